@@ -16,15 +16,8 @@ from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout import decoder, sampler
-from rlhf_cli.rollout.decoder import (
-    SINGLE_QUERY,
-    GraphDecoder,
-    InPlaceDecoder,
-    PaddedDecoder,
-    fast_decoding_attention,
-    fits_graphs,
-    open_decoder,
-)
+from rlhf_cli.rollout.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
+from rlhf_cli.rollout.kernels import SINGLE_QUERY, fast_decoding_attention
 from rlhf_cli.rollout.sampler import Request, Response, generate
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,

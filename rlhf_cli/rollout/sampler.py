@@ -32,7 +32,8 @@ from rlhf_cli.models.policy import Policy as Policy
 from rlhf_cli.models.policy import open_policy as open_policy
 from rlhf_cli.models.policy import open_tokenizer as open_tokenizer
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
-from rlhf_cli.rollout.decoder import PREFILL_TOKENS, Decoder, fast_decoding_attention, merged_adapters, open_decoder
+from rlhf_cli.rollout.decoder import PREFILL_TOKENS, Decoder, open_decoder
+from rlhf_cli.rollout.kernels import fast_decoding_attention, merged_adapters
 from rlhf_cli.rollout.request import Request as Request
 from rlhf_cli.rollout.request import Response as Response
 from rlhf_cli.rollout.stops import Stops, settled_text
