@@ -5,24 +5,46 @@ Shapes: n running rows of at most R, K key/value heads, C columns, P tokens of a
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 from transformers.cache_utils import DynamicLayer
+
+
+class Prefix(NamedTuple):
+    """A copy of the cache for the first `length` tokens of a row: keys and values (K, P, D) of each layer in turn."""
+
+    length: int
+    tensors: list[Tensor]
+
+
+class NewRow(NamedTuple):
+    """A row that is being filled from line `line` of a forward pass. The first `num_cached` of its tokens are there."""
+
+    row: int
+    line: int
+    length: int
+    num_cached: int
 
 
 class Window:
     """The part of an in-place cache that is in use, shared by its layers: rows 0..num_rows-1, columns first..end-1.
 
-    new_rows: while the model reads prompts, (row, prompt in the batch, its length) of each row to be filled; else None.
+    new_rows: while the model reads prompts, the rows to be filled; else None.
     fixed: during a step of GraphDecoder, how many rows and columns it reads instead, and the new column (1,) int64.
     """
 
     def __init__(self, num_rows: int, num_columns: int):
         self.max_rows, self.num_columns = num_rows, num_columns
         self.num_rows = self.first = self.end = 0
-        self.new_rows: list[tuple[int, int, int]] | None = None
+        self.new_rows: list[NewRow] | None = None
         self.fixed: tuple[int, int, Tensor] | None = None
+
+    @property
+    def past_width(self) -> int:
+        """While the model reads prompts: the cached tokens of the new row that has most."""
+        return max(row.num_cached for row in self.new_rows or ())
 
 
 class InPlaceLayer(DynamicLayer):
@@ -47,10 +69,7 @@ class InPlaceLayer(DynamicLayer):
         window = self.window
         first, end = window.first, window.end
         if window.new_rows is not None:
-            for row, prompt, length in window.new_rows:
-                self.keys[row, :, end - length : end] = key_states[prompt, :, :length]
-                self.values[row, :, end - length : end] = value_states[prompt, :, :length]
-            return key_states, value_states
+            return self._fill(self.keys, key_states), self._fill(self.values, value_states)
         if window.fixed is not None:
             rows, columns, new = window.fixed
             self.keys[:rows].index_copy_(2, new, key_states)
@@ -66,4 +85,16 @@ class InPlaceLayer(DynamicLayer):
         if window.fixed is not None:
             _, columns, _ = window.fixed
             return columns - 1
-        return 0 if window.new_rows is not None else window.end - window.first
+        return window.end - window.first if window.new_rows is None else window.past_width
+
+    def _fill(self, buffer: Tensor, states: Tensor) -> Tensor:
+        """Store the states of the new rows. Returns them behind the rows' cached tokens, padded on the left."""
+        end = self.window.end
+        width = self.window.past_width
+        past = states.new_zeros(len(states), states.shape[1], width, states.shape[3])
+        for row, line, length, num_cached in self.window.new_rows or ():
+            first_new = end - length + num_cached
+            buffer[row, :, first_new:end] = states[line, :, : length - num_cached]
+            if num_cached:
+                past[line, :, width - num_cached :] = buffer[row, :, end - length : first_new]
+        return torch.cat([past, states], 2) if width else states

@@ -9,7 +9,7 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Iterator, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -18,7 +18,7 @@ from transformers.cache_utils import Cache, DynamicCache, DynamicLayer, DynamicS
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
-from rlhf_cli.rollout.cache import InPlaceLayer, Window
+from rlhf_cli.rollout.cache import InPlaceLayer, NewRow, Prefix, Window
 from rlhf_cli.rollout.kernels import SINGLE_QUERY
 
 log = logging.getLogger(__name__)
@@ -27,11 +27,19 @@ log = logging.getLogger(__name__)
 # hidden 4096 in bf16 the widest activation of a Llama MLP then takes 0.4 GB). A CPU is busy with little, and reading
 # prompts of similar length apart saves padding (measured: 4 prompts of 64 cost as much each as 32).
 PREFILL_TOKENS = {"cpu": 512, "cuda": 16384}
+CACHED_PER_TOKEN = 4
 # Steps of a CUDA graph read a multiple of so many columns. Each graph costs about two steps to make.
 GRAPH_COLUMNS = 128
 GRAPH_ROUNDING = 0.02  # of the largest logit, between a graph and the same step without: kernels may differ
 # CUDA's kernel copies a mask, in each layer, whose width is no multiple of this.
 MASK_ALIGNMENT = 16
+
+
+class Prefill(NamedTuple):
+    """The forward passes that reading some prompts took, and the tokens of each prompt that needed none."""
+
+    num_passes: int
+    num_cached: list[int]
 
 
 class Decoder(Protocol):
@@ -40,8 +48,15 @@ class Decoder(Protocol):
     can_refill: bool
     device: torch.device
 
-    def prefill(self, prompts: Sequence[np.ndarray]) -> None:
-        """Read prompts (P,), all but the last token of each: new rows behind the running ones, in this order."""
+    def prefill(self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = ()) -> Prefill:
+        """Read prompts (P,), all but the last token of each: new rows behind the running ones, in this order.
+
+        Args:
+            prefixes: For each prompt, the cache of its beginning if there is one.
+        """
+
+    def copy_prefix(self, row: int, length: int) -> Prefix | None:
+        """The cache of a row's first tokens, or None if this decoder cannot continue from one."""
 
     def step(self, tokens: Tensor) -> Tensor:
         """tokens (n,) int64: the newest of each row, at first the last of its prompt -> logits (n, V) fp32.
@@ -100,36 +115,57 @@ class InPlaceDecoder:
         self._device_starts = self._columns = torch.arange(num_columns, device=self.device)
         self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
 
-    def prefill(self, prompts: Sequence[np.ndarray]) -> None:
+    def prefill(self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = ()) -> Prefill:
         """Equal prompts next to each other are read once."""
-        different: list[np.ndarray] = []
-        numbers = np.zeros(len(prompts), np.int64)  # of each prompt among the different ones
-        for i, prompt in enumerate(prompts):
-            if not different or not np.array_equal(prompt, different[-1]):
-                different.append(prompt)
-            numbers[i] = len(different) - 1
-        lengths = np.array([len(prompt) - 1 for prompt in different])
         window = self.window
+        lengths = np.array([len(prompt) - 1 for prompt in prompts])
         if not window.num_rows:
             window.first = window.end = int(lengths.max())
         elif window.end < lengths.max():
             self._move_columns(int(lengths.max()))
-        for chunk in similar_lengths(lengths, PREFILL_TOKENS.get(self.device.type, PREFILL_TOKENS["cuda"])):
-            places = {number: place for place, number in enumerate(chunk.tolist())}
+        cached = np.zeros_like(lengths)
+        copies: dict[int, list[int]] = {}  # a prompt that is read -> the prompts that it fills
+        original = 0
+        for i, prefix in enumerate(prefixes or [None] * len(prompts)):
+            if prefix is not None:
+                cached[i] = prefix.length
+                start = window.end - lengths[i]
+                for buffer, tensor in zip(self._buffers(), prefix.tensors, strict=True):
+                    buffer[window.num_rows + i, :, start : start + prefix.length] = tensor
+            if cached[i] or cached[original] or not np.array_equal(prompts[i], prompts[original]):
+                original = i
+            copies.setdefault(original, []).append(i)
+        originals = np.array(list(copies))
+        budget = PREFILL_TOKENS.get(self.device.type, PREFILL_TOKENS["cuda"])
+        chunks = [originals[chunk].tolist() for chunk in prefill_chunks(lengths[originals], cached[originals], budget)]
+        for chunk in chunks:
             window.new_rows = [
-                (window.num_rows + i, places[number], int(lengths[number]))
-                for i, number in enumerate(numbers.tolist())
-                if number in places
+                NewRow(window.num_rows + copy, line, int(lengths[i]), int(cached[i]))
+                for line, i in enumerate(chunk)
+                for copy in copies[i]
             ]
-            # Padded behind, where causal attention does not look, with any token; the logits are not needed.
-            longest = int(lengths[chunk[0]])
-            ids = np.stack([np.pad(different[i][:-1], (0, longest - lengths[i]), mode="edge") for i in chunk])
-            architecture.backbone(self.model)(
-                input_ids=torch.from_numpy(ids.astype(np.int64)).to(self.device), **self._with_cache
-            )
+            self._read([prompts[i][cached[i] : -1] for i in chunk], cached[chunk])
         window.new_rows = None
         window.num_rows += len(prompts)
-        self._set_starts(np.concatenate([self.starts, window.end - lengths[numbers]]))
+        self._set_starts(np.concatenate([self.starts, window.end - lengths]))
+        return Prefill(len(chunks), [int(cached[i] if i in copies else lengths[i]) for i in range(len(prompts))])
+
+    def _read(self, lines: Sequence[np.ndarray], cached: np.ndarray) -> None:
+        """One forward pass over these tokens, each line behind so many cached ones. The logits are not needed."""
+        longest = max(map(len, lines))
+        # Padded behind, where causal attention does not look, with any token.
+        arrays = {"input_ids": np.stack([np.pad(line, (0, longest - len(line)), mode="edge") for line in lines])}
+        if width := cached.max():
+            arrays["attention_mask"] = np.arange(width + longest) >= width - cached[:, None]
+            if self._takes_positions:
+                offsets = np.minimum(np.arange(longest), np.array([[len(line) - 1] for line in lines]))
+                arrays["position_ids"] = cached[:, None] + offsets
+        inputs = {name: torch.from_numpy(array.astype(np.int64)).to(self.device) for name, array in arrays.items()}
+        architecture.backbone(self.model)(**inputs, **self._with_cache)
+
+    def copy_prefix(self, row: int, length: int) -> Prefix | None:
+        start = int(self.starts[row])
+        return Prefix(length, [buffer[row, :, start : start + length].clone() for buffer in self._buffers()])
 
     def step(self, tokens: Tensor) -> Tensor:
         window = self.window
@@ -315,14 +351,20 @@ def takes_final_mask(model: Any, num_columns: int) -> bool:
     return bool(model._supports_attention_backend and is_boolean and narrowest >= num_columns)
 
 
-def similar_lengths(lengths: np.ndarray, max_tokens: int) -> Iterator[np.ndarray]:
-    """Indices of the prompts that have tokens to read, the longest first, in chunks of max_tokens with padding."""
-    order = np.argsort(-lengths, kind="stable")
-    order = order[lengths[order] > 0]
-    while len(order):
-        count = max(1, max_tokens // int(lengths[order[0]]))
-        yield order[:count]
-        order = order[count:]
+def prefill_chunks(lengths: np.ndarray, cached: np.ndarray, max_tokens: int) -> Iterator[np.ndarray]:
+    """Indices of the prompts that have tokens to read, the longest first, in chunks of max_tokens with padding.
+
+    Prompts with cached tokens go apart from the others, which need no mask. A pass copies one layer's cached tokens at
+    a time, and CACHED_PER_TOKEN of them count as one token.
+    """
+    new = lengths - cached
+    order = np.argsort(-new, kind="stable")
+    order = order[new[order] > 0]
+    for left in (order[cached[order] == 0], order[cached[order] > 0]):
+        while len(left):
+            count = max(1, max_tokens // int(new[left[0]] + cached[left].max() // CACHED_PER_TOKEN))
+            yield left[:count]
+            left = left[count:]
 
 
 class PaddedDecoder:
@@ -339,7 +381,7 @@ class PaddedDecoder:
         self._cache: Any = None
         self._prompts = self._mask = torch.zeros(0, 0, dtype=torch.int64, device=self.device)  # (n, C), 1 = a token
 
-    def prefill(self, prompts: Sequence[np.ndarray]) -> None:
+    def prefill(self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = ()) -> Prefill:
         """Begin a batch; the one before is over. The first step reads the prompts."""
         longest = max(len(prompt) for prompt in prompts)
         ids, mask = np.zeros((2, len(prompts), longest), np.int64)
@@ -347,6 +389,10 @@ class PaddedDecoder:
             ids[i, longest - len(prompt) :], mask[i, longest - len(prompt) :] = prompt, 1
         self._prompts, self._mask = (torch.from_numpy(x).to(self.device) for x in (ids, mask))
         self._cache = None
+        return Prefill(0, [0] * len(prompts))
+
+    def copy_prefix(self, row: int, length: int) -> Prefix | None:
+        return None
 
     def step(self, tokens: Tensor) -> Tensor:
         if self._cache is None:
