@@ -56,7 +56,7 @@ def gumbel_noise(keys: Tensor, tokens: Tensor) -> Tensor:
 
 
 def draw_tokens(logits: Tensor, keys: Tensor, tokens: Tensor, sampling: SamplingConfig) -> Tensor:
-    """One token for each row of logits (B, V) fp32, which are overwritten -> (B,) int64.
+    """One token for each row of logits (B, V) fp32, which are divided by the temperature in place -> (B,) int64.
 
     keys (B, 2) and tokens (V,) as for gumbel_noise. Of equal logits the lowest token wins at temperature 0.
     """

@@ -5,7 +5,8 @@ Shapes: P tokens of a prompt, T of a response.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from typing import Literal, NamedTuple
 
 import numpy as np
@@ -13,20 +14,57 @@ import numpy as np
 TextEnding = Literal["eos", "stop", "length"]
 
 
+class Sampled(NamedTuple):
+    """The tokens of a response so far, (T,) each, with their log-probabilities and policy versions."""
+
+    token_ids: np.ndarray
+    logprobs: np.ndarray
+    versions: np.ndarray
+
+    def extended(
+        self, token_ids: Sequence[int] | np.ndarray, logprobs: Sequence[float] | np.ndarray, version: int | None
+    ) -> Sampled:
+        return Sampled(
+            np.concatenate([self.token_ids, np.asarray(token_ids, np.int32)]),
+            np.concatenate([self.logprobs, np.asarray(logprobs, np.float32)]),
+            np.concatenate([self.versions, np.full(len(token_ids), version or 0, np.int32)]),
+        )
+
+
+NOTHING = Sampled(np.zeros(0, np.int32), np.zeros(0, np.float32), np.zeros(0, np.int32))
+
+
 @dataclass(frozen=True)
 class Request:
-    """prompt: (P,) int32, P >= 1; sample: 64-bit number that the noise is hashed with, its own for each response."""
+    """A response to generate.
+
+    Attributes:
+        prompt: (P,) int32, P >= 1.
+        sample: A 64-bit number that the noise is hashed with, its own for each response.
+        begun: The start of the response, from before a pause. It counts toward `max_new_tokens`.
+        priority: Lower values start first.
+        num_read: Leading tokens of the prompt that the model has read for an earlier turn.
+    """
 
     prompt: np.ndarray
     sample: int
     max_new_tokens: int
+    begun: Sampled = NOTHING
+    priority: int = 0
+    num_read: int = 0
+
+    @property
+    def context(self) -> np.ndarray:
+        """The tokens before the next one."""
+        return np.concatenate([self.prompt, self.begun.token_ids]) if len(self.begun.token_ids) else self.prompt
 
 
 class Response(NamedTuple):
     """token_ids: (T,) int32, T >= 1, the end token or the tokens of the stop string included.
 
     text: without the end; num_text_tokens: so many leading token_ids are exactly it, None when the stop string began
-    inside a token; ending: eos, stop (string) or length. logprobs (T,): what another engine says that its tokens had.
+    inside a token; ending: eos, stop (string) or length. logprobs, versions (T,): as in Sampled, where the
+    engine reports them.
     """
 
     token_ids: np.ndarray
@@ -34,3 +72,29 @@ class Response(NamedTuple):
     num_text_tokens: int | None
     ending: TextEnding
     logprobs: np.ndarray | None = None
+    versions: np.ndarray | None = None
+
+
+def fit_request(request: Request, context_length: int) -> Request:
+    """Shorten the response to what the context length allows. A prompt that leaves no room loses its beginning."""
+    prompt = request.prompt[-(context_length - 1) :]
+    assert len(prompt)
+    return replace(request, prompt=prompt, max_new_tokens=min(request.max_new_tokens, context_length - len(prompt)))
+
+
+def starting_order(requests: Mapping[int, Request]) -> list[int]:
+    """The keys by priority, and then the longest requests first, so that few are left over at the end.
+
+    Equal prompts stay next to each other.
+    """
+    groups: dict[tuple[int, bytes], list[int]] = {}
+    for key, request in requests.items():
+        groups.setdefault((request.priority, request.prompt.tobytes()), []).append(key)
+    for keys in groups.values():
+        keys.sort(key=lambda key: -requests[key].max_new_tokens)
+
+    def urgency(keys: list[int]) -> tuple[int, int, int]:
+        longest = requests[keys[0]]
+        return longest.priority, -longest.max_new_tokens, -len(longest.prompt)
+
+    return [key for keys in sorted(groups.values(), key=urgency) for key in keys]

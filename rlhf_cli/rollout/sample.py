@@ -63,7 +63,8 @@ class Sample:
         loss_mask: (S,) bool, True for the sampled tokens.
         text: The sampled text of all turns, without the end.
         num_text_tokens: How many of the sampled tokens precede the end; None if a stop string began inside a token.
-        logprobs: (T,) under the distribution that was sampled from; None if the policy's own modules sampled.
+        logprobs: (T,) as the engine reported them; None if it did not.
+        versions: (T,) with `logprobs`: the iterations that the policy had been trained for when it sampled each token.
     """
 
     prompt: Prompt
@@ -75,6 +76,7 @@ class Sample:
     num_text_tokens: int | None
     ending: Ending
     logprobs: np.ndarray | None = None
+    versions: np.ndarray | None = None
     episode: Episode | None = None
 
     @classmethod
@@ -90,6 +92,7 @@ class Sample:
             num_text_tokens=response.num_text_tokens,
             ending=response.ending,
             logprobs=response.logprobs,
+            versions=response.versions,
         )
 
     @classmethod

@@ -19,7 +19,7 @@ from typing import Any
 import numpy as np
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
-from rlhf_cli.rollout.request import Response
+from rlhf_cli.rollout.request import Response, Sampled
 
 BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
 BYTE_OF_CHARACTER = {character: byte for byte, character in bytes_to_unicode().items()}  # byte-level vocabularies
@@ -81,6 +81,22 @@ def _byte_steps(words: tuple[bytes, ...]) -> np.ndarray:
             else:
                 steps[state, byte] = next(states[text[i:]] for i in range(len(text) + 1) if text[i:] in states)
     return steps
+
+
+def state_after(stops: Stops, token_ids: np.ndarray) -> tuple[int, int]:
+    """The state after these tokens (T,) and their number, or both at the first token that ends the text."""
+    state = 0
+    for length, token in enumerate(token_ids.tolist(), 1):
+        state = int(stops.table[state, token])
+        if state >= stops.num_open:
+            return state, length
+    return state, len(token_ids)
+
+
+def finished_response(stops: Stops, sampled: Sampled, state: int, has_logprobs: bool) -> Response:
+    """As `make_response`, with the log-probabilities and versions if they were recorded."""
+    response = make_response(stops, sampled.token_ids, state)
+    return response._replace(logprobs=sampled.logprobs, versions=sampled.versions) if has_logprobs else response
 
 
 def make_response(stops: Stops, token_ids: np.ndarray, state: int) -> Response:

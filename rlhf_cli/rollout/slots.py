@@ -1,0 +1,117 @@
+"""The built-in engine's scheduler: which requests get the decoder's rows, and what stays cached between turns."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+import numpy as np
+
+from rlhf_cli.rollout.cache import Prefix
+from rlhf_cli.rollout.generation import Counts
+from rlhf_cli.rollout.request import Request, Response, Sampled, fit_request, starting_order
+from rlhf_cli.rollout.rows import Row, RunningRows
+from rlhf_cli.rollout.stops import finished_response
+
+# With refilling, new rows begin once this share of the batch is free: reading one prompt at a time wastes passes.
+REFILL_SHARE = 0.125
+
+
+class KeptTurn(NamedTuple):
+    """The tokens that a finished turn has read, and their keys and values."""
+
+    token_ids: np.ndarray
+    prefix: Prefix
+
+
+class Slots:
+    """The built-in engine's `Generation`. It decides by counts alone.
+
+    Args:
+        refills: Rows may start while others are running.
+        max_kept_tokens: Of finished turns, whose KV cache waits for the next turn; 0 if there are no turns.
+    """
+
+    is_repeatable = True
+
+    def __init__(self, rows: RunningRows, max_rows: int, context_length: int, refills: bool, max_kept_tokens: int):
+        self.rows = rows
+        self.decoder = rows.decoder
+        self.max_rows = max_rows
+        self.context_length = context_length
+        self.refills = refills and self.decoder.can_refill
+        self.max_kept_tokens = max_kept_tokens
+        self.waiting: list[Row] = []
+        self.kept: dict[int, KeptTurn] = {}
+        self.num_rounds = 0
+        self.counts = Counts()
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.waiting or self.rows)
+
+    def submit(self, requests: Mapping[int, Request]) -> None:
+        fitted = {key: fit_request(request, self.context_length) for key, request in requests.items()}
+        self.waiting += [Row(key, fitted[key]) for key in starting_order(fitted)]
+        # Later turns go first, which frees the memory that they keep.
+        self.waiting.sort(key=lambda row: (row.request.priority, row.key not in self.kept))
+
+    def collect(self) -> list[tuple[int, Response]]:
+        if not self.is_busy:
+            return []
+        self._start_rows()
+        steps, ended = self.rows.advance()
+        self.num_rounds += 1
+        self.counts.decode_steps += steps
+        self.counts.slots += steps * self.max_rows
+        self.counts.used_slots += steps * len(self.rows)
+        responses = [(self.rows.rows[row].key, self._finish(row, state)) for row, state in ended.items()]
+        if ended:
+            self.rows.remove(list(ended))
+        return responses
+
+    def forget(self, key: int) -> None:
+        self.kept.pop(key, None)
+
+    def pause(self) -> dict[int, Response | Sampled]:
+        unfinished: dict[int, Response | Sampled] = {row.key: row.request.begun for row in self.waiting}
+        return unfinished | {row.key: self.rows.sampled(number) for number, row in enumerate(self.rows.rows)}
+
+    def close(self) -> None:
+        """Free the KV cache. Only the counts may be read afterwards."""
+        del self.rows, self.decoder, self.kept
+
+    def _start_rows(self) -> None:
+        free = self.max_rows - len(self.rows)
+        enough = REFILL_SHARE * self.max_rows
+        if self.max_kept_tokens:  # a few turns must not wait for slots that nobody else wants
+            enough = min(enough, len(self.waiting))
+        if not self.waiting or not (free == self.max_rows or (self.refills and free >= enough)):
+            return
+        starting = self.waiting[:free]
+        del self.waiting[:free]
+        contexts = [row.request.context for row in starting]
+        prefixes = [self._take_prefix(row.key, context) for row, context in zip(starting, contexts, strict=True)]
+        prefill = self.decoder.prefill(contexts, prefixes)
+        self.counts.prefill_passes += prefill.num_passes
+        for row, context, num_cached in zip(starting, contexts, prefill.num_cached, strict=True):
+            self.counts.add_prefill(row.request, len(context) - 1, num_cached)
+        self.rows.add(starting)
+
+    def _take_prefix(self, key: int, context: np.ndarray) -> Prefix | None:
+        kept = self.kept.pop(key, None)
+        # A context that has lost its beginning to the context length does not continue the turn.
+        if kept is None or not np.array_equal(context[:-1][: len(kept.token_ids)], kept.token_ids):
+            return None
+        return kept.prefix
+
+    def _finish(self, number: int, state: int) -> Response:
+        key, request = self.rows.rows[number]
+        sampled = self.rows.sampled(number)
+        response = finished_response(self.rows.stops, sampled, state, self.rows.version is not None)
+        if self.max_kept_tokens and response.ending != "length":
+            read = np.concatenate([request.prompt, sampled.token_ids[:-1]])
+            fits = len(read) + sum(len(kept.token_ids) for kept in self.kept.values()) <= self.max_kept_tokens
+            if fits and (prefix := self.decoder.copy_prefix(number, len(read))) is not None:
+                self.kept[key] = KeptTurn(read, prefix)
+        return response
