@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
@@ -12,7 +13,8 @@ import numpy as np
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import whole_rows
-from rlhf_cli.rollout.request import Response
+from rlhf_cli.rollout.jobs import Progress
+from rlhf_cli.rollout.request import Response, Sampled
 from rlhf_cli.rollout.sample import Episode, Sample, ToolUse
 
 Row = dict[str, Any]
@@ -85,6 +87,57 @@ def sample_of(prompt: Prompt, row: Row) -> Sample:
         num_text_tokens=row["num_text_tokens"],
         ending=row["ending"],
         episode=episode,
+    )
+
+
+def flight_row(found: Sample | Progress) -> Row:
+    """A finished or unfinished response in a checkpoint, with its log-probabilities and versions."""
+    if isinstance(found, Sample):
+        return {
+            "finished": response_row(found),
+            "sampled": _sampled_row(found.sampled_ids, found.logprobs, found.versions),
+        }
+    turns = [
+        {
+            "sampled": _sampled_row(turn.token_ids, turn.logprobs, turn.versions),
+            "text": turn.text,
+            "num_text_tokens": turn.num_text_tokens,
+            "ending": turn.ending,
+        }
+        for turn in found.turns
+    ]
+    return {"sampled": _sampled_row(*found.begun), "turns": turns, "contexts": found.contexts}
+
+
+def from_flight_row(prompt: Prompt, row: Row) -> Sample | Progress:
+    """The inverse of `flight_row`."""
+    sampled = _sampled(row)
+    if "finished" in row:
+        return replace(sample_of(prompt, row["finished"]), logprobs=sampled.logprobs, versions=sampled.versions)
+    turns = [
+        Response(
+            text=turn["text"],
+            num_text_tokens=turn["num_text_tokens"],
+            ending=turn["ending"],
+            **_sampled(turn)._asdict(),
+        )
+        for turn in row["turns"]
+    ]
+    return Progress(sampled, tuple(turns), tuple(row["contexts"]))
+
+
+def _sampled_row(token_ids: np.ndarray, logprobs: np.ndarray | None, versions: np.ndarray | None) -> Row:
+    assert logprobs is not None
+    assert versions is not None
+    return {"token_ids": token_ids.tolist(), "logprobs": logprobs.tolist(), "versions": versions.tolist()}
+
+
+def _sampled(row: Row) -> Sampled:
+    stored = row["sampled"]
+    return Sampled(
+        np.array(stored["token_ids"], np.int32),
+        np.array(stored["logprobs"], np.float32),
+        np.array(stored["versions"], np.int32),
     )
 
 

@@ -163,6 +163,11 @@ def gather_objects(value: T) -> list[T]:
 # --- work that may take longer than launch.timeout
 
 
+def launch_timeout() -> float:
+    """The seconds that `init` was given."""
+    return distributed_c10d.default_pg_timeout.total_seconds()
+
+
 @contextmanager
 def long_work() -> Iterator[None]:
     """Wait for all ranks after a body that may take any time on some of them, such as tokenizing a dataset.
@@ -207,7 +212,7 @@ class _Rendezvous:
     def __init__(self) -> None:
         store = distributed_c10d._get_default_store()
         self._store = dist.PrefixStore(f"rendezvous/{next(self._numbers)}", store)  # type: ignore[attr-defined]
-        self._timeout = distributed_c10d.default_pg_timeout.total_seconds()
+        self._timeout = launch_timeout()
 
     @contextmanager
     def working(self, name: str = "a peer rank") -> Iterator[None]:
