@@ -107,6 +107,7 @@ class StandInProcess:
     """In place of VllmProcess. Every response has the maximum length."""
 
     shares = []
+    has_failed = False
 
     def __init__(self, *_):
         self.messages = []
@@ -116,20 +117,21 @@ class StandInProcess:
             self.num_bytes = round(arguments["gpu_memory_utilization"] * torch.cuda.mem_get_info()[1])
             self.shares.append(self.num_bytes)
             hold(vllm_memory.RESIDENT)
-            self.wake_and_sleep()
+            self.call("wake")
+            self.call("sleep")
+        elif method == "wake":
+            assert self.num_bytes <= torch.cuda.mem_get_info()[0], "vLLM is out of memory"
+            hold(self.num_bytes)
+        elif method == "sleep":
+            hold(-self.num_bytes)
 
-    def wake_and_sleep(self):
-        assert self.num_bytes <= torch.cuda.mem_get_info()[0], "vLLM is out of memory"
-        hold(self.num_bytes)
-        hold(-self.num_bytes)
+    def send(self, method, requests=(), sampling=None):
+        for key, _, length, _ in requests:
+            tokens = {"token_ids": [20] * length, "logprobs": [-1.0] * length}
+            self.messages.append({"key": key, **tokens, "num_cached": 0, "is_finished": True})
 
-    def send(self, method, requests, sampling):
-        self.wake_and_sleep()
-        for number, (_, length) in enumerate(requests):
-            self.messages.append({"response": number, "token_ids": [20] * length, "logprobs": [-1.0] * length})
-
-    def receive(self, timeout):
-        return self.messages.pop() if self.messages else {"done": True}
+    def receive(self, timeout=None):
+        return self.messages.pop() if self.messages else {"done": True, "weight_loads": 0}
 
 
 def load_without_values(config, settings, path, dtype, device, *_, **__):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import sys
+import time
 import types
 from pathlib import Path
 from typing import Any
@@ -37,7 +38,9 @@ def install() -> None:
     sampling.__dict__.update(RequestOutputKind=types.SimpleNamespace(FINAL_ONLY="final"))
     loader = types.ModuleType("vllm.model_executor.model_loader")
     loader.__dict__.update(DummyModelLoader=object, register_model_loader=lambda name: lambda loader: loader)
-    sys.modules |= {module.__name__: module for module in (vllm, sampling, loader)}
+    engine = types.ModuleType("vllm.v1.engine")
+    engine.__dict__.update(FinishReason=types.SimpleNamespace(ABORT="abort"))
+    sys.modules |= {module.__name__: module for module in (vllm, sampling, loader, engine)}
 
 
 class ParallelLMHead:
@@ -69,8 +72,29 @@ class Model:
         return set(loaded)
 
 
+class RequestState:
+    """A request with its tokens so far. It is its own detokenizer."""
+
+    def __init__(self, request_id, prompt, sampling, priority):
+        self.external_req_id = request_id
+        self.prompt = prompt
+        self.sampling = sampling
+        self.priority = priority
+        self.token_ids = []
+        self.logprobs = []
+        self.detokenizer = self
+
+    def num_output_tokens(self):
+        return len(self.token_ids)
+
+    def make_request_output(self, *_):
+        flat = types.SimpleNamespace(logprobs=self.logprobs, start_indices=range(len(self.logprobs)))
+        written = types.SimpleNamespace(token_ids=self.token_ids, logprobs=flat)
+        return types.SimpleNamespace(request_id=self.external_req_id, outputs=[written], num_cached_tokens=0)
+
+
 class LLM:
-    """One request after the other. It is its own engine and its only worker."""
+    """A step samples one token for each of the most urgent requests. It is its own engine and its only worker."""
 
     def __init__(self, model: str, seed: int, load_format: str, **arguments: Any):
         assert load_format == "dummy"
@@ -79,7 +103,12 @@ class LLM:
         self.config = json.loads(Path(model, "config.json").read_text())
         self.model = Model(self.config["num_hidden_layers"])
         self.llm_engine = self
-        self.requests: dict[str, tuple[list[int], Any]] = {}
+        self.output_processor = self
+        self.request_states = {}
+        self.max_num_seqs = arguments.get("max_num_seqs")
+        self.hangs_in = arguments.get("hangs_in")  # for generation.vllm.arguments
+        if self.hangs_in == "start":
+            time.sleep(600)
         self.asleep: set[str] = set()
 
     def collective_rpc(self, function: Any, kwargs: dict[str, Any]) -> list[Any]:
@@ -104,34 +133,32 @@ class LLM:
     def reset_prefix_cache(self) -> None:
         """There is none."""
 
-    def add_request(self, number: str, prompt: dict[str, list[int]], sampling: Any) -> None:
-        self.requests[number] = prompt["prompt_token_ids"], sampling
+    def add_request(self, request_id, prompt, sampling, priority):
+        self.request_states[request_id] = RequestState(request_id, prompt["prompt_token_ids"], sampling, priority)
 
-    def abort_request(self, numbers: list[str]) -> None:
-        self.requests.clear()
-
-    def has_unfinished_requests(self) -> bool:
-        return bool(self.requests)
+    def abort_request(self, request_ids):
+        for request_id in request_ids:
+            del self.request_states[request_id]
 
     @torch.no_grad()
-    def step(self) -> list[Any]:
-        """The whole response to the first request."""
+    def step(self):
         assert not self.asleep
-        number, (prompt, sampling) = next(iter(self.requests.items()))
-        del self.requests[number]
-        ids, logprobs = list(prompt), []
-        for _ in range(sampling.max_tokens):
-            scores = next_logits(self.config, self.model.weights, ids).float()
+        if self.hangs_in == "step":
+            time.sleep(0.01)
+            return []
+        outputs = []
+        for state in sorted(self.request_states.values(), key=lambda state: state.priority)[: self.max_num_seqs]:
+            sampling = state.sampling
+            scores = next_logits(self.config, self.model.weights, state.prompt + state.token_ids).float()
             if sampling.top_k:
                 scores[scores < scores.topk(sampling.top_k).values[-1]] = float("-inf")
             logs = (scores / (sampling.temperature or 1.0)).log_softmax(-1)
-            ids.append(int(torch.multinomial(logs.exp(), 1) if sampling.temperature else logs.argmax()))
-            logprobs.append(float(logs[ids[-1]]))
-            if ids[-1] in sampling.stop_token_ids:
-                break
-        flat = types.SimpleNamespace(logprobs=logprobs, start_indices=range(len(logprobs)))
-        written = types.SimpleNamespace(token_ids=ids[len(prompt) :], logprobs=flat)
-        return [types.SimpleNamespace(request_id=number, outputs=[written])]
+            token = int(torch.multinomial(logs.exp(), 1) if sampling.temperature else logs.argmax())
+            state.token_ids.append(token)
+            state.logprobs.append(float(logs[token]))
+            if token in sampling.stop_token_ids or len(state.token_ids) == sampling.max_tokens:
+                outputs.append(self.request_states.pop(state.external_req_id).make_request_output())
+        return outputs
 
 
 def next_logits(config: dict[str, Any], weights: dict[str, Tensor], ids: list[int]) -> Tensor:

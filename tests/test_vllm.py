@@ -93,14 +93,14 @@ def test_a_killed_engine_ends_the_run_which_goes_on_with_the_other_engine(
 
 def with_killed_engine(ranks: Ranks, run_dir: str, words: list[str]) -> Any:
     """What the user reads when the engine dies in the second iteration."""
-    write = VllmClient.generate
+    write = VllmClient.open
 
     def writing(client: Any, *arguments: Any, **callbacks: Any) -> Any:
         if client.policy.inner.global_steps:
             client.process._process.kill()
         return write(client, *arguments, **callbacks)
 
-    with mock.patch.object(VllmClient, "generate", writing):
+    with mock.patch.object(VllmClient, "open", writing):
         return run_stage("ppo", ranks, run_dir, words, refused=True)
 
 
@@ -113,7 +113,7 @@ def test_an_engine_dies_with_its_rank(ppo: Runs, python: str) -> None:
     theirs.close()
     arguments = {"model": str(ppo.policy / "model"), "seed": 0, "load_format": "dummy"}
     ours.sendall(json.dumps({"start": arguments}).encode() + b"\n")
-    assert json.loads(ours.recv(100)) == {"done": True}
+    assert json.loads(ours.recv(100)) == {"done": True, "weight_loads": 0}
     rank.kill()
     rank.wait()
     ours.settimeout(10)

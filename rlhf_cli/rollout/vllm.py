@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import shutil
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
@@ -19,13 +18,15 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig
 
+from rlhf_cli.errors import RlhfError
 from rlhf_cli.models import architecture, memory
-from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.models.save import copy_processor_files
 from rlhf_cli.rollout import sampler
-from rlhf_cli.rollout.request import Request, Response
-from rlhf_cli.rollout.stops import Stops, find_stops, make_response
-from rlhf_cli.rollout.vllm_memory import choose_share
+from rlhf_cli.rollout.generation import Demand, Generation
+from rlhf_cli.rollout.stops import find_stops
+from rlhf_cli.rollout.vllm_generation import VllmGeneration, sampling_parameters
+from rlhf_cli.rollout.vllm_memory import gpu_arguments
 from rlhf_cli.rollout.vllm_process import VllmProcess
 from rlhf_cli.rollout.vllm_weights import served_model, tied_head_name, weight_files
 from rlhf_cli.runtime.distributed import Ranks, barrier, broadcast_object, long_work
@@ -35,7 +36,6 @@ from rlhf_cli.schema import RolloutConfig, WritingConfig
 
 GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
 CPU_CACHE_BYTES = 4 * 2**30  # the most for a KV cache on a CPU, where vLLM allocates all of it at once
-POLL_SECONDS = 0.2  # between calls of should_stop
 
 
 class VllmClient:
@@ -46,7 +46,7 @@ class VllmClient:
         folder: A directory that all ranks can see. It exists only while vLLM starts.
         length: Tokens of the longest prompt with its response.
         seed: What the sampling noise depends on, besides the rank.
-        sleeps: Whether vLLM releases its GPU memory between calls of `generate`.
+        sleeps: Whether vLLM releases its GPU memory while it is not `awake`.
     """
 
     def __init__(
@@ -64,6 +64,9 @@ class VllmClient:
         self.tokenizer = tokenizer
         self.ranks = ranks
         self.tied_head = tied_head_name(model)
+        self._is_awake = False
+        self._is_generating = False
+        self._weight_loads = 0
         served = served_model(model).config
         on_cpu = ranks.device.type == "cpu"
         group_size = config.vllm.tensor_parallel
@@ -83,6 +86,7 @@ class VllmClient:
             "language_model_only": architecture.is_wrapper(served),
             "enforce_eager": on_cpu,  # compiling takes longer there than it saves
             "enable_sleep_mode": sleeps,
+            "scheduling_policy": "priority",
             "seed": int(np.random.SeedSequence([*seed, ranks.rank]).generate_state(1)[0]),
         }
         settings = {}
@@ -91,69 +95,64 @@ class VllmClient:
             cache = max(sequence, min(rows * sequence, CPU_CACHE_BYTES))
             settings = {"VLLM_CPU_KVCACHE_SPACE": str(cache // 2**30 + 1), "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         else:
-            arguments["gpu_memory_utilization"] = choose_share(config.vllm, self.base.config, dtype, length, ranks)
+            arguments |= gpu_arguments(config.vllm, self.base.config, dtype, length, rows * group_size, ranks)
         self.process = VllmProcess(config.vllm.python_path, ranks, group_size, settings)
         with _model_folder(folder, served, tokenizer, ranks):
-            self.process.call("start", **arguments)
+            self.process.call("start", **arguments | config.vllm.arguments)
 
     def load_weights(self, files: list[str]) -> None:
-        """Generate with the weights in `files` (see `weight_files`) from now on. A vLLM that sleeps reads them in every
-        call of `generate`."""
+        """Generate with the weights in `files` (see `weight_files`) from now on. A vLLM that sleeps reads them whenever
+        it wakes."""
         self.process.call("set_weights", files=files, tied_head=self.tied_head)
         barrier()
 
     def sync_weights(self) -> None:
         """The weights of a policy that is not trained never change."""
 
-    def generate(
-        self,
-        requests: Sequence[Request],
-        sampling: RolloutConfig,
-        stop: Sequence[str],
-        on_response: Callable[[int, Response], None],
-        should_stop: Callable[[], bool],
-    ) -> list[Response]:
-        """See RolloutEngine. A response also depends on the others in its batch, and on earlier calls."""
-        prompts, limits = sampler.fit_requests(self.base, requests)
+    @contextmanager
+    def awake(self) -> Iterator[None]:
+        if self._is_awake:
+            yield
+            return
+        with self._make_room():
+            if self.ranks.device.type == "cuda":
+                torch.cuda.empty_cache()  # vLLM needs the memory that torch keeps for reuse
+            self.process.call("wake")
+            self._is_awake = True
+            try:
+                yield
+            except (StopRequested, RlhfError):  # on all ranks, which may now need the memory to save a checkpoint
+                self._sleep()
+                raise
+            self._sleep()
+
+    @contextmanager
+    def open(self, sampling: RolloutConfig, stop: Sequence[str], demand: Demand) -> Iterator[Generation]:
+        """See RolloutEngine. A response also depends on the others in its batch, and on earlier ones."""
         stops = find_stops(self.base, self.tokenizer, (*stop, *sampling.stop))
-        order = sampler.starting_order(prompts, limits)
-        if self.ranks.device.type == "cuda":
-            torch.cuda.empty_cache()  # vLLM needs the memory that torch keeps for reuse
-        self.process.send(
-            "generate",
-            requests=[(prompts[i].tolist(), int(limits[i])) for i in order],
-            sampling=_sampling_parameters(sampling, stops),
-        )
-        responses: dict[int, Response] = {}
-        for message in self._messages(should_stop):
-            number = order[message["response"]]
-            responses[number] = _response(message, stops)
-            on_response(number, responses[number])
-        if len(responses) < len(requests):  # another rank of the group was asked to stop
-            raise StopRequested
-        return [responses[i] for i in range(len(requests))]
+        with self.awake():
+            self.process.send("generate", sampling=sampling_parameters(sampling, stops, self.tokenizer))
+            generation = VllmGeneration(self.process, stops, num_positions(self.base.config), demand.version)
+            self._is_generating = True
+            yield generation
+            generation.counts.weight_loads = generation.total_weight_loads - self._weight_loads
+            self._weight_loads = generation.total_weight_loads
+            self._is_generating = False
 
     def close(self) -> None:
         self.process.close()
 
-    def _messages(self, should_stop: Callable[[], bool]) -> Iterator[dict[str, Any]]:
-        """The server's responses until it is done. Raises StopRequested after the last one if it was told to stop."""
-        stopping = False
-        next_poll = time.monotonic() + POLL_SECONDS
-        while not (message := self.process.receive(POLL_SECONDS)).get("done"):
-            if message:
-                yield message
-            if not stopping and time.monotonic() >= next_poll:
-                next_poll = time.monotonic() + POLL_SECONDS
-                stopping = should_stop()
-                if stopping:
-                    self.process.send("stop")
-        if stopping:
-            raise StopRequested
+    def _make_room(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def _sleep(self) -> None:
+        self._is_awake = False
+        if not (self._is_generating or self.process.has_failed):  # otherwise the job is ending
+            self.process.call("sleep")
 
 
 class LearnerClient(VllmClient):
-    """vLLM with the weights of a policy under training. On a GPU it holds memory only while it generates.
+    """vLLM with the weights of a policy under training. On a GPU it holds memory only while it is awake.
 
     Args:
         make_room: A context in which the trainer holds as much GPU memory as it will whenever vLLM generates.
@@ -185,20 +184,12 @@ class LearnerClient(VllmClient):
         self.load_weights(self._files.enter_context(weight_files(self.policy.unhooked, self.ranks)))
         self._synced_step = step
 
-    def generate(
-        self,
-        requests: Sequence[Request],
-        sampling: RolloutConfig,
-        stop: Sequence[str],
-        on_response: Callable[[int, Response], None],
-        should_stop: Callable[[], bool],
-    ) -> list[Response]:
-        with self.make_room():
-            return super().generate(requests, sampling, stop, on_response, should_stop)
-
     def close(self) -> None:
         super().close()
         self._files.close()
+
+    def _make_room(self) -> AbstractContextManager[None]:
+        return self.make_room()
 
 
 @contextmanager
@@ -261,31 +252,3 @@ def _model_folder(folder: Path, config: PretrainedConfig, tokenizer: Any, ranks:
         yield
     if ranks.is_main:
         shutil.rmtree(folder)
-
-
-def _sampling_parameters(sampling: RolloutConfig, stops: Stops) -> dict[str, Any]:
-    """Arguments of vllm.SamplingParams."""
-    return {
-        "temperature": sampling.temperature,
-        "top_k": sampling.top_k,
-        "top_p": sampling.top_p,
-        "min_tokens": sampling.min_new_tokens,
-        "stop_token_ids": np.flatnonzero(stops.table[0] > stops.num_open).tolist(),
-        "ignore_eos": True,
-        "stop": [string.decode() for string in stops.strings],
-        "skip_special_tokens": False,
-        "spaces_between_special_tokens": False,
-    }
-
-
-def _response(message: dict[str, Any], stops: Stops) -> Response:
-    """Cut vLLM's tokens where the built-in sampler would have stopped; vLLM looks for stop strings in decoded text."""
-    token_ids = message["token_ids"]
-    state = 0
-    for length, token in enumerate(token_ids, 1):
-        state = int(stops.table[state, token])
-        if state >= stops.num_open:
-            token_ids = token_ids[:length]
-            break
-    response = make_response(stops, np.array(token_ids, np.int32), state)
-    return response._replace(logprobs=np.array(message["logprobs"][: len(token_ids)], np.float32))

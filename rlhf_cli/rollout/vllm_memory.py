@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import gc
 import math
+import shutil
 from collections.abc import Sequence
+from typing import Any
 
 import torch
 from transformers import PretrainedConfig
@@ -29,6 +31,7 @@ class VllmNeeds:
     Attributes:
         weights: Its shard of the language model, whose head is never tied.
         sequence: Its shard of the KV cache for the longest sequence that will occur.
+        recurrent_state: The part of that which does not grow with the length; 0 unless the model is a hybrid.
         minimum: What it needs to start: also a KV cache for one sequence of the length limit.
 
     Raises:
@@ -54,6 +57,7 @@ class VllmNeeds:
         self.weights = dtype.itemsize * sum(p.numel() for layer in layers for p in layer.parameters(False)) // size
         cache_shards = min(size, block_sizes.kv_heads(config))
         self.sequence = memory.cache_bytes(config, dtype, 1, longest or length) // cache_shards
+        self.recurrent_state = memory.cache_bytes(config, dtype, 1, 0) // cache_shards
         self.minimum = self.weights + WORKSPACE + memory.cache_bytes(config, dtype, 1, length) // cache_shards
 
     def share(self, free: int, total: int) -> float:
@@ -65,6 +69,10 @@ class VllmNeeds:
     def num_sequences(self, num_bytes: int) -> int:
         """How many sequences of full length the KV cache holds if vLLM gets `num_bytes` of each GPU."""
         return max(0, num_bytes - self.weights - WORKSPACE) // max(1, self.sequence)
+
+    def num_states(self, num_bytes: int) -> int:
+        """As `num_sequences`, for the recurrent states alone; at least 1."""
+        return max(1, (num_bytes - self.weights - WORKSPACE) // self.recurrent_state)
 
     def describe(self, gpu_sizes: Sequence[int], taken: int) -> list[tuple[str, str]]:
         """A line of the dry run for each size of GPU, of which the trainer takes `taken` bytes."""
@@ -114,10 +122,10 @@ def plan_vllm(
     return VllmNeeds(settings, config, dtype, length, longest)
 
 
-def choose_share(
-    settings: VllmConfig, config: PretrainedConfig, dtype: torch.dtype, length: int, ranks: Ranks
-) -> float:
-    """vLLM's `gpu_memory_utilization`, from the memory that is free now on the fullest GPU. All ranks call it.
+def gpu_arguments(
+    settings: VllmConfig, config: PretrainedConfig, dtype: torch.dtype, length: int, max_num_seqs: int, ranks: Ranks
+) -> dict[str, Any]:
+    """The arguments of vLLM that depend on the memory that is free now on the fullest GPU. All ranks call it.
 
     Raises:
         ConfigError: vLLM does not fit.
@@ -128,4 +136,11 @@ def choose_share(
     needs = VllmNeeds(settings, config, dtype, length)
     if problem := needs.problem(free, total):
         raise ConfigError(problem)
-    return needs.share(free, total)
+    share = needs.share(free, total)
+    arguments: dict[str, Any] = {"gpu_memory_utilization": share}
+    if needs.recurrent_state:
+        # vLLM does not start unless its cache has a recurrent state for every concurrent sequence.
+        arguments["max_num_seqs"] = min(max_num_seqs, needs.num_states(round(share * total)))
+        if not shutil.which("nvcc"):  # which FlashInfer needs to compile its kernel
+            arguments["gdn_prefill_backend"] = "triton"
+    return arguments

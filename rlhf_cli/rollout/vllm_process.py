@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 import psutil
 
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
-from rlhf_cli.runtime.distributed import Ranks, gather_objects
+from rlhf_cli.runtime.distributed import Ranks, gather_objects, launch_timeout
 
 SERVER = Path(__file__).with_name("vllm_server.py")
 EXIT_SECONDS = 20.0
@@ -70,13 +70,17 @@ class VllmProcess:
         self._unread = bytearray()
         self._process: subprocess.Popen[bytes] | None = None
         self._connection, server_ends = _connect_group(group, ranks.rank)
+        self.has_failed = False
+        self._timeout = launch_timeout()
+        self._silent_seconds = 0.0  # waited for a message since the last one
+        self._connection.settimeout(self._timeout)
         if not server_ends:
             return
         descriptors = [end.fileno() for end in server_ends]
         self._process = subprocess.Popen(
             [python, "-I", SERVER, ",".join(map(str, descriptors)), str(os.getpid())],
             pass_fds=descriptors,
-            env=_environment(ranks, group) | settings,
+            env=_environment(python, ranks, group) | settings,
             stdin=subprocess.DEVNULL,
         )
         for end in server_ends:
@@ -92,6 +96,8 @@ class VllmProcess:
     def send(self, method: str, **arguments: Any) -> None:
         try:
             self._connection.sendall(json.dumps({method: arguments}).encode() + b"\n")
+        except TimeoutError as error:
+            raise self._hang() from error
         except OSError as error:
             raise self._failure() from error
 
@@ -99,11 +105,16 @@ class VllmProcess:
         """The server's next message, or {} if none arrives within `timeout` seconds.
 
         Raises:
-            RunFailed: The server reported an error or died.
+            RunFailed: The server reported an error, died, or has been silent for `launch.timeout`.
         """
         while b"\n" not in self._unread:
-            if not select.select([self._connection], [], [], timeout)[0]:
+            seconds = self._timeout if timeout is None else timeout
+            if not select.select([self._connection], [], [], seconds)[0]:
+                self._silent_seconds += seconds
+                if self._silent_seconds >= self._timeout:
+                    raise self._hang()
                 return {}
+            self._silent_seconds = 0.0
             try:
                 received = self._connection.recv(1 << 20)
             except ConnectionResetError:  # killed before it had read everything
@@ -134,7 +145,13 @@ class VllmProcess:
                 while worker.status() != psutil.STATUS_ZOMBIE:
                     time.sleep(0.05)
 
+    def _hang(self) -> RunFailed:
+        failure = self._failure(f"it made no progress for {self._timeout:g} seconds (launch.timeout)")
+        self.close()
+        return failure
+
     def _failure(self, error: str | None = None) -> RunFailed:
+        self.has_failed = True
         if error is None:
             error = "its process ended"
             if self._process is not None:
@@ -173,10 +190,12 @@ def _connect_group(group: list[Member], rank: int) -> tuple[socket.socket, list[
     return ours, list(ends.values())
 
 
-def _environment(ranks: Ranks, group: list[Member]) -> dict[str, str]:
+def _environment(python: Path, ranks: Ranks, group: list[Member]) -> dict[str, str]:
     """The rank's environment without its allocator settings, which vLLM's own allocator does not support."""
     environment = {name: value for name, value in os.environ.items() if not name.endswith("ALLOC_CONF")}
     environment |= {
+        # As if its environment were active: vLLM uses FlashInfer only if it finds ninja.
+        "PATH": os.pathsep.join([str(python.parent), os.environ.get("PATH", os.defpath)]),
         "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler runs in the server's process
         "VLLM_WORKER_MULTIPROC_METHOD": "spawn",  # forked workers would keep the ranks' sockets open
         "VLLM_LOGGING_LEVEL": os.environ.get("VLLM_LOGGING_LEVEL", "WARNING"),

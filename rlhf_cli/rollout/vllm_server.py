@@ -4,9 +4,14 @@ Argument 1 lists the descriptors of sockets, one to each rank that shares this v
 Both sides write JSON, one object per line:
 
     {METHOD: ARGUMENTS}    calls a method of Server once all ranks have sent it; answered by {"done": true}
-                           Before that, `generate` sends {"response": NUMBER, "token_ids": [...], "logprobs": [...]} for
-                           each response as it ends, to the rank that asked for it.
-    {"stop": {}}           from any rank, ends `generate` early for all
+
+While `generate` runs, each rank sends these when it likes:
+
+    {"submit": {"requests": [[KEY, PROMPT, MAXIMUM LENGTH, PRIORITY], ...]}}
+    {"pause": {}}          ends its requests; `generate` is done when all ranks have paused
+
+It receives {"key": KEY, "token_ids": [...], "logprobs": [...], "num_cached": N, "is_finished": BOOL} for each request,
+when that ends or is paused, and {"progress": true} now and then while it has requests and tokens are being generated.
 
 An exception is sent as {"error": TEXT}, and the program exits.
 """
@@ -14,70 +19,77 @@ An exception is sent as {"error": TEXT}, and the program exits.
 from __future__ import annotations
 
 import ctypes
+import itertools
 import json
 import os
-import select
+import queue
 import signal
 import socket
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
+PROGRESS_SECONDS = 0.5
 
 
 class Connection:
-    """The socket to one rank."""
+    """The socket to one rank. A thread reads it, so that a rank can send while the server is sending to it."""
 
-    def __init__(self, descriptor: int):
+    def __init__(self, descriptor: int, arrived: threading.Event):
         self.socket = socket.socket(fileno=descriptor)
         self.socket.set_inheritable(False)
-        self.unread = b""
+        self.socket.setblocking(True)
+        self.lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self.arrived = arrived
+        threading.Thread(target=self._read, daemon=True).start()
 
     def next_call(self) -> tuple[str, dict[str, Any]]:
-        """The next method and its arguments, skipping a `stop`. Raises EOFError when the rank has hung up."""
-        while True:
-            while b"\n" not in self.unread:
-                received = self.socket.recv(1 << 20)
-                if not received:
-                    raise EOFError
-                self.unread += received
-            line, _, self.unread = self.unread.partition(b"\n")
-            ((method, arguments),) = json.loads(line).items()
-            if method != "stop":
-                return method, arguments
-
-    def has_data(self) -> bool:
-        return bool(self.unread or select.select([self.socket], [], [], 0)[0])
+        """The next method and its arguments. Raises EOFError when the rank has hung up."""
+        line = self.lines.get()
+        if not line.endswith(b"\n"):
+            raise EOFError
+        ((method, arguments),) = json.loads(line).items()
+        return method, arguments
 
     def send(self, **content: Any) -> None:
         self.socket.sendall(json.dumps(content).encode() + b"\n")
 
+    def _read(self) -> None:
+        with suppress(ConnectionResetError):
+            for line in self.socket.makefile("rb"):
+                self.lines.put(line)
+                self.arrived.set()
+        self.lines.put(b"")
+        self.arrived.set()
+
 
 class Server:
-    """One vLLM. In sleep mode it holds GPU memory only during `generate`, and reads its weights again each time."""
+    """One vLLM. In sleep mode it holds GPU memory only from `wake` to `sleep`, and reads its weights in `wake`."""
 
-    def __init__(self, connections: list[Connection]):
-        self.connections = connections
+    def __init__(self, descriptors: list[int]):
+        self.arrived = threading.Event()
+        self.connections = [Connection(descriptor, self.arrived) for descriptor in descriptors]
         self.llm: Any = None
         self.sleeps = False
         self.weights: dict[str, Any] = {}
+        self.weight_loads = 0
+        self.requests: dict[str, tuple[Connection, int]] = {}  # who asked, and the key, by vLLM's request ID
+        self.request_ids = map(str, itertools.count())
 
     def serve(self) -> None:
         """Answer calls until a rank hangs up."""
-        while True:
-            try:
+        with suppress(EOFError):
+            while True:
                 calls = [connection.next_call() for connection in self.connections]
-            except (EOFError, ConnectionResetError):
-                return
-            method, arguments = calls[0]
-            assert all(name == method for name, _ in calls), "the ranks made different calls"
-            if method == "generate":
-                arguments = arguments | {"requests": [theirs["requests"] for _, theirs in calls]}
-            getattr(self, method)(**arguments)
-            for connection in self.connections:
-                connection.send(done=True)
+                method, arguments = calls[0]
+                assert all(name == method for name, _ in calls), "the ranks made different calls"
+                getattr(self, method)(**arguments)
+                for connection in self.connections:
+                    connection.send(done=True, weight_loads=self.weight_loads)
 
     def start(self, **arguments: Any) -> None:
         """Construct `vllm.LLM` with these arguments."""
@@ -86,8 +98,7 @@ class Server:
         register_loader()
         self.llm = LLM(**arguments)
         self.sleeps = arguments.get("enable_sleep_mode", False)
-        if self.sleeps:
-            self.llm.sleep(2)
+        self.sleep()
 
     def set_weights(self, **weights: Any) -> None:
         """Use new weights; see `load_in_worker`. In sleep mode the files must exist until the next call."""
@@ -95,50 +106,95 @@ class Server:
         if not self.sleeps:
             self._load_weights()
 
-    def generate(self, requests: list[list[tuple[list[int], int]]], sampling: dict[str, Any]) -> None:
-        """Generate a response to each (prompt, maximum length) of each rank, with these `vllm.SamplingParams`."""
-        if not any(requests):
-            return
+    def wake(self) -> None:
         if self.sleeps:
             self.llm.wake_up(["weights"])
             self._load_weights()
             self.llm.wake_up(["kv_cache"])
-        self._run(requests, sampling)
+
+    def sleep(self) -> None:
         if self.sleeps:
             self.llm.sleep(2)
+
+    def generate(self, sampling: dict[str, Any]) -> None:
+        """Serve requests with these `vllm.SamplingParams` until all ranks have paused."""
+        engine = self.llm.llm_engine
+        submitting = list(self.connections)
+        next_report = 0.0
+        lengths = None
+        while True:
+            self.arrived.clear()
+            submitting = [connection for connection in submitting if self._take_calls(connection, sampling)]
+            if not submitting:
+                return
+            if not self.requests:
+                self.arrived.wait()
+                continue
+            for output in engine.step():
+                self._send(output, is_finished=True)
+            if time.monotonic() >= next_report:
+                next_report = time.monotonic() + PROGRESS_SECONDS
+                before = lengths
+                states = engine.output_processor.request_states
+                lengths = {name: state.detokenizer.num_output_tokens() for name, state in states.items()}
+                if lengths != before:
+                    for connection in {connection for connection, _ in self.requests.values()}:
+                        connection.send(progress=True)
 
     def _load_weights(self) -> None:
         missing = sorted(set().union(*self.llm.collective_rpc(load_in_worker, kwargs=self.weights)))
         if missing:
             raise ValueError(f"{len(missing)} of its parameters received no weights: {', '.join(missing[:3])}")
         self.llm.reset_prefix_cache()
+        self.weight_loads += 1
 
-    def _run(self, requests: list[list[tuple[list[int], int]]], sampling: dict[str, Any]) -> None:
+    def _take_calls(self, connection: Connection, sampling: dict[str, Any]) -> bool:
+        """Handle what a rank has sent. Returns False if it has paused."""
+        while not connection.lines.empty():
+            method, arguments = connection.next_call()
+            if method == "pause":
+                self._pause(connection)
+                return False
+            self._submit(connection, sampling, **arguments)
+        return True
+
+    def _submit(self, connection: Connection, sampling: dict[str, Any], requests: list[list[Any]]) -> None:
         from vllm import SamplingParams
         from vllm.sampling_params import RequestOutputKind
 
-        engine = self.llm.llm_engine
         # Without these two, vLLM builds several Python objects per token, which takes longer than a step on a GPU.
         fast = {"flat_logprobs": True, "detokenize": bool(sampling["stop"])}
-        # The ranks take turns, so that the longest requests of all of them start first.
-        places = sorted((number, rank) for rank, theirs in enumerate(requests) for number in range(len(theirs)))
-        for index, (number, rank) in enumerate(places):
-            prompt, length = requests[rank][number]
+        for key, prompt, length, priority in requests:
             parameters = SamplingParams(
                 **sampling, **fast, max_tokens=length, logprobs=0, output_kind=RequestOutputKind.FINAL_ONLY
             )
-            engine.add_request(str(index), {"prompt_token_ids": prompt}, parameters)
-        while engine.has_unfinished_requests():
-            for output in engine.step():
-                number, rank = places[int(output.request_id)]
-                response = output.outputs[0]
-                token_ids = list(response.token_ids)
-                logprobs = [response.logprobs.logprobs[start] for start in response.logprobs.start_indices]
-                assert len(logprobs) == len(token_ids)
-                self.connections[rank].send(response=number, token_ids=token_ids, logprobs=logprobs)
-            if any(connection.has_data() for connection in self.connections):  # a stop, or a rank has hung up
-                engine.abort_request([str(index) for index in range(len(places))])
-                break
+            request_id = next(self.request_ids)
+            self.requests[request_id] = connection, key
+            self.llm.llm_engine.add_request(request_id, {"prompt_token_ids": prompt}, parameters, priority=priority)
+
+    def _pause(self, connection: Connection) -> None:
+        """Send every token of a rank's requests, and abort them.
+
+        Streamed outputs would lack the newest tokens. Dropping those only from responses that have not ended would
+        favor short responses.
+        """
+        from vllm.v1.engine import FinishReason
+
+        engine = self.llm.llm_engine
+        theirs = {request_id for request_id, (owner, _) in self.requests.items() if owner is connection}
+        for state in engine.output_processor.request_states.values():
+            if state.external_req_id in theirs:
+                self._send(state.make_request_output([], None, FinishReason.ABORT, None), is_finished=False)
+        engine.abort_request(list(theirs))
+
+    def _send(self, output: Any, is_finished: bool) -> None:
+        connection, key = self.requests.pop(output.request_id)
+        response = output.outputs[0]
+        token_ids = list(response.token_ids)
+        logprobs = [response.logprobs.logprobs[start] for start in response.logprobs.start_indices]
+        assert len(logprobs) == len(token_ids)
+        num_cached = output.num_cached_tokens or 0
+        connection.send(key=key, token_ids=token_ids, logprobs=logprobs, num_cached=num_cached, is_finished=is_finished)
 
 
 def register_loader() -> None:
@@ -219,11 +275,11 @@ def main() -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
     if os.getppid() != parent:  # it has died already
         return
-    connections = [Connection(int(descriptor)) for descriptor in sys.argv[1].split(",")]
+    server = Server([int(descriptor) for descriptor in sys.argv[1].split(",")])
     try:
-        Server(connections).serve()
+        server.serve()
     except Exception as error:
-        for connection in connections:
+        for connection in server.connections:
             with suppress(OSError):
                 connection.send(error=f"{type(error).__name__}: {error}")
         raise

@@ -5,11 +5,33 @@ import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal
+from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import MAX_RESPONSE_LENGTH
 from rlhf_cli.schema.options import Length, known_length, opt, section, unread
+
+# Arguments of vllm.LLM that generation.vllm.arguments must not set.
+OWNED_BY_OPTION = {
+    "model": "model.path",
+    "tokenizer": "model.path",
+    "dtype": "model.dtype",
+    "seed": "the stage's seed",
+    "max_model_len": "the prompt length and generation.max_new_tokens",
+    "max_num_seqs": "generation.batch_size",
+    "tensor_parallel_size": "generation.vllm.tensor_parallel",
+    "gpu_memory_utilization": "generation.vllm.memory",
+}
+OWNED = (
+    "load_format",
+    "logprobs_mode",
+    "generation_config",
+    "enable_sleep_mode",
+    "scheduling_policy",
+    "pipeline_parallel_size",
+    "data_parallel_size",
+    "trust_remote_code",
+)
 
 
 @dataclass
@@ -52,8 +74,17 @@ class VllmConfig:
     )
     tensor_parallel: int = opt(1, "GPUs that share one vLLM; must divide the ranks per node", ge=1)
 
+    arguments: dict[str, Any] = opt({}, "further arguments of vllm.LLM, e.g. {kv_cache_dtype: fp8}")
+
     # The default of `memory` in earlier releases, which stored it in every run's config.
     FORMER_MEMORY = 0.9
+
+    def check(self) -> Iterator[Problem]:
+        for name in self.arguments:
+            if name in OWNED_BY_OPTION:
+                yield Problem(f"arguments.{name}", f"follows from {OWNED_BY_OPTION[name]}; set that instead")
+            elif name in OWNED:
+                yield Problem(f"arguments.{name}", "cannot be changed, because rlhf depends on its value; remove it")
 
     @property
     def python_path(self) -> Path:
