@@ -14,8 +14,7 @@ from unittest import mock
 from rlhf_cli.data.render.clock import template_time
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rollout import engine as rollout_engine
-from rlhf_cli.rollout import sampler
+from rlhf_cli.rollout import driver, sampler
 from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopListener
@@ -38,7 +37,7 @@ PLACES = {
     "update": Place([(Engine, "step")], count=2),
     "checkpoint": Place([(checkpoint, "put_in_place")]),
     "evaluate": Place([(IterationLoop, "evaluate"), (Loop, "_evaluate")]),
-    "generate": Place([(rollout_engine, "generate")], count=3, callback="ended"),
+    "generate": Place([(driver, "run_jobs")], count=3, callback="on_sample"),
     "score": Place([(Rewards, "combine")]),
 }
 

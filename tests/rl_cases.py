@@ -22,8 +22,7 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.raft import rollout as raft_rollout
 from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import SampleScorer
-from rlhf_cli.rollout import engine as rollout_engine
-from rlhf_cli.rollout import sampler, storage
+from rlhf_cli.rollout import driver, sampler, storage
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.metrics import read_metrics
@@ -93,22 +92,26 @@ def run(ranks: Ranks, stage: str, run_dir: str, words: list[str], **more: bool) 
 @contextmanager
 def noted(run_dir: Path) -> Iterator[None]:
     """Note every response of raft that is on disk, by the number that its noise is made from, and every scored part."""
-    generate, add_scores = rollout_engine.generate, ResponseStore.add_scores
+    run_jobs = driver.run_jobs
+    add_scores = ResponseStore.add_scores
 
     def note(kind: str, what: Any) -> None:
         with beside(run_dir, kind).open("a") as file:
             file.write(json.dumps(what) + "\n")
 
-    def generating(model: Any, tokenizer: Any, requests: Any, *args: Any, ended: Any, **more: Any) -> Any:
-        ends = lambda number, response: (ended(number, response), note("generated", requests[number].sample))
-        return generate(model, tokenizer, requests, *args, ended=ends, **more)
+    def generating(engine, workload, jobs, *args, on_sample, **more):
+        def ends(key, sample):
+            on_sample(key, sample)
+            note("generated", jobs[key].request.sample)
+
+        return run_jobs(engine, workload, jobs, *args, on_sample=ends, **more)
 
     def adding(store: Any, part: Any) -> None:
         add_scores(store, part)
         note("scored", [store.finished.name, part["first"]])
 
     adds = mock.patch.object(ResponseStore, "add_scores", adding)
-    with mock.patch.object(rollout_engine, "generate", generating), adds:
+    with mock.patch.object(driver, "run_jobs", generating), adds:
         yield
 
 
@@ -117,7 +120,7 @@ class Killed(Exception):
 
 
 PHASES: dict[str, tuple[Any, str]] = {
-    "generate": (rollout_engine, "generate"),
+    "generate": (driver, "run_jobs"),
     "write": (storage, "response_line"),
     "score": (SampleScorer, "score"),
     "source": (Rewards, "take_source_stats"),

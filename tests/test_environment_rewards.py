@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.environment.runner import EpisodeFailed
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.rules import RuleHits
@@ -17,6 +16,7 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.raft.selection import select
 from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
+from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.stages.evaluate import rank_crashes_last
@@ -105,7 +105,7 @@ def test_a_crash_never_beats_a_wrong_answer(root, wrong, crash):
 def test_hanging_get_reward_is_a_crash_unless_it_never_works(root):
     (sample,) = exam(root, ["later hang"])
     assert (sample.ending, sample.episode.reward) == ("crash", 0)
-    with pytest.raises(EpisodeFailed, match=r"Stuck\.get_reward"):
+    with pytest.raises(JobFailed, match=r"Stuck\.get_reward"):
         play(environment(root, "Stuck"), [["Done."]])
 
 

@@ -384,11 +384,9 @@ def test_each_episode_has_its_own_environment(tools, monkeypatch):
 
 
 def test_mistakes_in_an_environment_are_named(tools):
-    with pytest.raises(
-        runner.EpisodeFailed, match=r"Broken\.reset failed for row 0: KeyError: 'level' \(in .*tools\.py:"
-    ):
+    with pytest.raises(runner.JobFailed, match=r"Broken\.reset failed for row 0: KeyError: 'level' \(in .*tools\.py:"):
         play({"path": str(tools), "factory": "Broken"}, [["x"]])
-    with pytest.raises(runner.EpisodeFailed, match=r"generation\.max_new_tokens"):
+    with pytest.raises(runner.JobFailed, match=r"generation\.max_new_tokens"):
         play({"path": str(tools), "factory": "Counter"}, [["x"]], limit=3)
     with pytest.raises(DataError, match="row 0: the column 'environment' is 'chess'"):
         play({"path": str(tools), "factory": "BOTH"}, [["x"]], columns=[{"environment": "chess"}])

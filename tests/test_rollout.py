@@ -18,6 +18,7 @@ from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout import decoder, sampler
 from rlhf_cli.rollout.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
 from rlhf_cli.rollout.kernels import SINGLE_QUERY, fast_decoding_attention
+from rlhf_cli.rollout.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.sampler import Request, Response, generate
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
@@ -156,7 +157,7 @@ def test_stop_strings_end_rows(steps: int, refill: bool, monkeypatch: pytest.Mon
     some steps behind their end, as on a GPU."""
     model, asked, stop = tiny_model("llama"), requests(40), ("e", "ll")
     free = run(model, asked)
-    monkeypatch.setitem(sampler.STEPS_PER_LOOK, "cpu", steps)
+    monkeypatch.setitem(STEPS_PER_LOOK, "cpu", steps)
     found = run(model, asked, ("ll",), stop=["e"], refill=refill)
     assert {response.ending for response in found} == {"eos", "stop", "length"}
     for whole, cut in zip(free, found, strict=True):

@@ -18,6 +18,7 @@ from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.rollout.engine import generate_all
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm import LearnerClient, VllmClient
 from rlhf_cli.rollout.vllm_weights import served_model, tied_head_name, weight_files, write_weights
@@ -153,7 +154,7 @@ def greedy_after_updates(ranks, path, zero_stage, with_adapter, tensor_parallel)
             policy.backward(policy.forward(input_ids=text, targets=text))
             policy.step(0.005)
             client.sync_weights()
-            responses = client.generate(requests, config, [], lambda *_: None, lambda: False)
+            responses = generate_all(client, requests, config, [])
             with engines.gathered_for_generation(policy) as module, torch.no_grad():
                 results.append([compare(module, *pair) for pair in zip(requests, responses, strict=True)])
     return results

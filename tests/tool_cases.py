@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -15,6 +16,7 @@ from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.models.load import make_config, new_model
+from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.schema import ArchConfig, EnvironmentConfig, RolloutConfig, build
 from tests.data_tokenizers import byte_bpe
@@ -190,21 +192,44 @@ class ScriptedEngine:
         self.end = end
         self.scripts = [list(script) for script in scripts]
         self.rounds = []  # of (episode, context, sampled tokens)
+        self.requests = {}
+        self.is_repeatable = True
+        self.num_rounds = 0
+        self.counts = Counts()
 
-    def generate(self, requests, sampling, stop, *, on_response, should_stop):
+    def open(self, sampling, stop, demand):
+        return nullcontext(self)
+
+    @property
+    def is_busy(self):
+        return bool(self.requests)
+
+    def submit(self, requests):
+        self.requests |= requests
+
+    def collect(self):
         self.rounds.append([])
-        for index, request in enumerate(requests):
-            context = self.tokenizer.decode(request.prompt.tolist())
-            number = int(context.partition("Task ")[2].partition(".")[0])
-            text = self.scripts[number].pop(0)
-            ids = [token for character in text for token in self.tokenizer.encode(character, add_special_tokens=False)]
-            ids = np.array([*ids, self.tokenizer.convert_tokens_to_ids(self.end)], np.int32)
-            response = Response(ids, text, len(ids) - 1, "eos" if self.end == self.tokenizer.eos_token else "stop")
-            if len(ids) > request.max_new_tokens:
-                limit = request.max_new_tokens
-                response = Response(ids[:limit], text[:limit], limit, "length")
-            self.rounds[-1].append((number, request.prompt, response.token_ids))
-            on_response(index, response)
+        self.num_rounds += 1
+        return [(key, self.respond(self.requests.pop(key))) for key in list(self.requests)]
+
+    def forget(self, key):
+        assert key not in self.requests
+
+    def pause(self):
+        return {key: request.begun for key, request in self.requests.items()}
+
+    def respond(self, request):
+        context = self.tokenizer.decode(request.prompt.tolist())
+        number = int(context.partition("Task ")[2].partition(".")[0])
+        text = self.scripts[number].pop(0)
+        ids = [token for character in text for token in self.tokenizer.encode(character, add_special_tokens=False)]
+        ids = np.array([*ids, self.tokenizer.convert_tokens_to_ids(self.end)], np.int32)
+        response = Response(ids, text, len(ids) - 1, "eos" if self.end == self.tokenizer.eos_token else "stop")
+        if len(ids) > request.max_new_tokens:
+            limit = request.max_new_tokens
+            response = Response(ids[:limit], text[:limit], limit, "length")
+        self.rounds[-1].append((number, request.prompt, response.token_ids))
+        return response
 
 
 def play(

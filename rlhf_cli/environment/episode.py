@@ -20,7 +20,8 @@ from rlhf_cli.environment.results import ResultEncoder
 from rlhf_cli.environment.sessions import Session, ToolServer
 from rlhf_cli.environment.toolbox import SELECTOR, Toolbox
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.rollout.request import Request, Response
+from rlhf_cli.rollout.jobs import Progress
+from rlhf_cli.rollout.request import NOTHING, Request, Response
 from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, Ending, Episode, Sample, ToolUse
 
 
@@ -66,6 +67,8 @@ class RunningEpisode:
         self.prompt_messages = prompt.messages
         self.prompt_ids = request.prompt
         self.turns: list[Response] = []
+        self.begun = NOTHING  # of the next turn
+        self.contexts: list[int] = []  # the `context_hash` of each turn
         self.result_ids: list[np.ndarray] = []  # after each turn but the last
         self.messages: list[Message] = []
         self.uses: list[ToolUse] = []
@@ -183,13 +186,25 @@ class RunningEpisode:
         sample = self.first_request.sample
         if self.turns:
             sample = _hash(sample, len(self.turns))
-        context = np.concatenate([self.prompt_ids, *self._parts()]) if self.turns else self.prompt_ids
-        return Request(context, sample, self.tokens_left)
+        context = self._context()
+        num_read = len(context) - len(self.result_ids[-1]) - 1 if self.turns else 0
+        return Request(context, sample, self.tokens_left, self.begun, num_read=num_read)
+
+    @property
+    def context_hash(self) -> int:
+        """Of the tokens before the next turn."""
+        return _hash(*self._context().tolist())
+
+    def progress(self) -> Progress:
+        begun_context = [self.context_hash] if len(self.begun.token_ids) else []
+        return Progress(self.begun, tuple(self.turns), (*self.contexts, *begun_context))
 
     def add_turn(self, turn: Response) -> None:
         """Take a generated turn. Sets `ending` unless there are tools to call."""
         follows_result = bool(self.turns)
+        self.contexts.append(self.context_hash)
         self.turns.append(turn)
+        self.begun = NOTHING
         renderer = self.results.renderer
         if turn.ending == "length":
             self.messages.append(raw_message(renderer, turn.text, follows_result))
@@ -228,6 +243,7 @@ class RunningEpisode:
         assert self.ending is not None
         parts = self._parts()
         logprobs = [turn.logprobs for turn in self.turns if turn.logprobs is not None]
+        versions = [turn.versions for turn in self.turns if turn.versions is not None]
         last = self.turns[-1]
         num_end_tokens = 1 if last.num_text_tokens is None else len(last.token_ids) - last.num_text_tokens
         return Sample(
@@ -240,6 +256,7 @@ class RunningEpisode:
             num_text_tokens=sum(len(turn.token_ids) for turn in self.turns) - num_end_tokens,
             ending=self.ending,
             logprobs=np.concatenate(logprobs) if logprobs else None,
+            versions=np.concatenate(versions) if versions else None,
             episode=Episode(
                 self.prompt_messages,
                 tuple(self.messages),
@@ -249,6 +266,9 @@ class RunningEpisode:
                 self.ending == "crash",
             ),
         )
+
+    def _context(self) -> np.ndarray:
+        return np.concatenate([self.prompt_ids, *self._parts()]) if self.turns else self.prompt_ids
 
     def _parts(self) -> list[np.ndarray]:
         """Sampled turns and tool results, alternating."""

@@ -1,58 +1,51 @@
 """Run many episodes with one generation engine.
 
-Generation goes in rounds, because all ranks must call an engine together. Each round generates the next turn of every
-episode that is ready. A tool starts as soon as its turn is complete, while the others are still being generated.
+Each episode advances by itself: a tool starts as soon as its turn is complete, and the next turn joins whatever the
+engine is generating then.
 """
 
 from __future__ import annotations
 
+import logging
+import math
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
-from contextlib import closing, suppress
-from functools import partial
+from contextlib import closing
+from dataclasses import replace
 from typing import Any, NamedTuple
-
-import torch.distributed as dist
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.environment.episode import RunningEpisode, ToolProtocol
 from rlhf_cli.environment.sessions import ToolServer
 from rlhf_cli.environment.toolbox import Toolbox
-from rlhf_cli.errors import RlhfError, RunFailed
+from rlhf_cli.errors import RlhfError
+from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import RolloutEngine
+from rlhf_cli.rollout.generation import Generation
+from rlhf_cli.rollout.jobs import Job, JobFailed, Progress
 from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.runtime.distributed import gather_objects
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import EnvironmentConfig, RolloutConfig
 
-# A round waits this long for a tool. With faster tools the batches, and so their rounding, do not depend on timing.
-# A slower tool's episode joins a later round.
+log = logging.getLogger(__name__)
+
+# The built-in engine takes a tool's result at the first multiple of JOIN_STEPS decode steps that is at least as many
+# after the call, or as soon as it has nothing else to do. It then waits until PATIENCE_SECONDS after the call. So with
+# faster tools nothing depends on timing. A slower tool's episode continues whenever the result is there.
+JOIN_STEPS = 32
 PATIENCE_SECONDS = 2.0
 POLL_SECONDS = 0.1
 
 
-class EpisodeFailed(RunFailed):
-    """An environment could not be reset or scored. Raised on all ranks."""
-
-
-class Status(NamedTuple):
-    """What the ranks tell each other before a round."""
-
-    has_requests: bool
-    is_finished: bool
-    is_stopping: bool
-    error: str | None
-
-
 class Waiting(NamedTuple):
-    """A step of an episode that runs in a thread, and what follows it in the main thread."""
+    """A step of an episode that runs in a thread, and what follows it in the main thread; None after the last."""
 
     future: Future[None]
-    then: Callable[[], None]
+    then: Callable[[], None] | None
     deadline: float
+    due_step: int
 
 
 class EpisodeRunner:
@@ -74,31 +67,12 @@ class EpisodeRunner:
         on_sample: Callable[[int, Sample], None],
         should_stop: Callable[[], bool],
     ) -> list[Sample]:
-        """Like `RolloutEngine.generate`, with an episode for each request and its prompt. All ranks call it.
-
-        Raises:
-            StopRequested: On all ranks.
-            EpisodeFailed: On all ranks.
-        """
+        """Run an episode for each request and its prompt to its end. See `run_jobs`."""
+        jobs = dict(enumerate(map(Job, prompts, requests)))
         stop = self.protocol.template.stop
-        with closing(Rounds(self, prompts, requests, on_sample)) as rounds:
-            while True:
-                rounds.collect()
-                mine = Status(bool(rounds.ready), rounds.is_finished, should_stop(), rounds.error)
-                statuses = gather_objects(mine) if dist.is_initialized() else [mine]  # `rlhf chat` has no ranks
-                if errors := [status.error for status in statuses if status.error]:
-                    raise EpisodeFailed(errors[0])
-                if all(status.is_finished for status in statuses):
-                    return [rounds.samples[number] for number in range(len(requests))]
-                if any(status.is_stopping for status in statuses):
-                    raise StopRequested
-                if any(status.has_requests for status in statuses):
-                    numbers, turns = rounds.take_requests()
-                    on_turn = partial(rounds.add_turn, numbers)
-                    with suppress(StopRequested):  # raised on all ranks above
-                        engine.generate(turns, sampling, stop, on_response=on_turn, should_stop=should_stop)
-                else:
-                    rounds.wait_for_tools()
+        with closing(Episodes(self)) as episodes:
+            outcome = run_jobs(engine, episodes, jobs, sampling, stop, on_sample=on_sample, should_stop=should_stop)
+        return [outcome.samples[key] for key in jobs]
 
 
 def open_episodes(config: EnvironmentConfig, tokenizer: Any, template: Template, seed: int) -> EpisodeRunner | None:
@@ -106,59 +80,60 @@ def open_episodes(config: EnvironmentConfig, tokenizer: Any, template: Template,
     return EpisodeRunner(Toolbox(config), tokenizer, template, seed) if config.is_enabled else None
 
 
-class Rounds:
-    """This rank's episodes during one call of `EpisodeRunner.generate`, by the index of their request."""
+class Episodes:
+    """The `Workload` with tools. Episodes and their tool processes stay alive over a pause.
 
-    def __init__(
-        self,
-        runner: EpisodeRunner,
-        prompts: Sequence[Prompt],
-        requests: Sequence[Request],
-        on_sample: Callable[[int, Sample], None],
-    ):
+    A job with progress but no live episode comes from a checkpoint. Its environment is rebuilt by repeating its tool
+    calls. If a result differs from the one that the policy saw, the episode starts again.
+    """
+
+    has_turns = True
+    generation: Generation
+    jobs: Mapping[int, Job]
+
+    def __init__(self, runner: EpisodeRunner):
         self.runner = runner
-        self.prompts = prompts
-        self.requests = requests
-        self.on_sample = on_sample
         self.max_concurrent = runner.toolbox.config.max_concurrent
         self.pool = ThreadPoolExecutor(self.max_concurrent)
         self.server: ToolServer | None = None
+        self.queued: list[int] = []
         self.active: dict[int, RunningEpisode] = {}
+        self.replays: dict[int, Progress] = {}
         self.waiting: dict[int, Waiting] = {}
         self.ready: list[int] = []
-        self.samples: dict[int, Sample] = {}
-        self.error: str | None = None
 
     @property
-    def is_finished(self) -> bool:
-        return len(self.samples) == len(self.requests)
+    def has_work(self) -> bool:
+        return bool(self.active or self.queued)
 
-    def collect(self) -> None:
-        """Start episodes where there is room, and advance those whose tools have answered. Sets `error` on failure."""
-        try:
-            self._admit()
-            while self._advance():
-                self._admit()
-        except RlhfError as error:
-            self.error = str(error)
+    def begin(self, generation: Generation, jobs: Mapping[int, Job]) -> dict[int, Sample]:
+        self.generation = generation
+        self.jobs = jobs
 
-    def wait_for_tools(self) -> None:
-        """Wait for any slow tool, but only briefly: another rank's may answer first."""
-        wait([step.future for step in self.waiting.values()], POLL_SECONDS, FIRST_COMPLETED)
+        def urgency(key: int) -> tuple[bool, int, int]:
+            return jobs[key].progress is None, jobs[key].request.priority, key
 
-    def take_requests(self) -> tuple[list[int], list[Request]]:
-        numbers = sorted(self.ready)
-        self.ready = []
-        return numbers, [self.active[number].next_request() for number in numbers]
+        self.queued = sorted(jobs.keys() - self.active.keys(), key=urgency)
+        self.ready = list(self.active.keys() - self.waiting.keys())
+        self.waiting = {key: step._replace(due_step=0) for key, step in self.waiting.items()}
+        return self._join()
 
-    def add_turn(self, numbers: Sequence[int], index: int, turn: Response) -> None:
-        number = numbers[index]
-        episode = self.active[number]
-        episode.add_turn(turn)
-        if episode.ending is None:
-            self._start(number, episode.call_tools, episode.add_results)
-        else:
-            self._schedule(number)
+    def advance(self) -> dict[int, Sample]:
+        samples = self._join()
+        if self.generation.is_busy:
+            for key, turn in self.generation.collect():
+                self._add_turn(key, turn)
+        elif not samples:
+            wait([step.future for step in self.waiting.values()], POLL_SECONDS, FIRST_COMPLETED)
+        return samples
+
+    def pause(self) -> dict[int, Sample | Progress]:
+        for key, found in self.generation.pause().items():
+            if isinstance(found, Response):
+                self._add_turn(key, found)
+            else:
+                self.active[key].begun = found
+        return {key: self.replays.get(key) or episode.progress() for key, episode in self.active.items()}
 
     def close(self) -> None:
         if self.server is not None:
@@ -167,43 +142,94 @@ class Rounds:
         for episode in self.active.values():
             episode.session.close()
 
+    def _join(self) -> dict[int, Sample]:
+        """Start episodes where there is room, continue those whose tools have answered, and submit their turns."""
+        samples: dict[int, Sample] = {}
+        try:
+            self._admit()
+            while answered := [key for key, step in sorted(self.waiting.items()) if self._has_answered(step)]:
+                for key in answered:
+                    samples |= self._continue(key)
+                self._admit()
+        except RlhfError as error:
+            raise JobFailed(str(error)) from error
+        if self.ready:
+            self.generation.submit({key: self._next_request(key) for key in sorted(self.ready)})
+            self.ready = []
+        return samples
+
+    def _has_answered(self, step: Waiting) -> bool:
+        generation = self.generation
+        if not generation.is_repeatable:
+            return step.future.done()
+        if generation.is_busy and generation.counts.decode_steps < step.due_step:
+            return False
+        return bool(wait([step.future], max(0.0, step.deadline - time.monotonic())).done)
+
+    def _next_request(self, key: int) -> Request:
+        return replace(self.active[key].next_request(), priority=self.jobs[key].request.priority)
+
     def _admit(self) -> None:
+        while self.queued and len(self.active) < self.max_concurrent:
+            key = self.queued.pop(0)
+            if (progress := self.jobs[key].progress) is not None:
+                self.replays[key] = progress
+            self._reset(key)
+
+    def _reset(self, key: int) -> None:
         runner = self.runner
-        while len(self.active) < self.max_concurrent:
-            number = len(self.active) + len(self.samples)
-            if number == len(self.requests):
-                return
-            self.server = self.server or ToolServer(runner.toolbox.config)
-            episode = RunningEpisode(
-                self.prompts[number], self.requests[number], runner.toolbox, runner.protocol, self.server, runner.seed
-            )
-            self.active[number] = episode
-            self._start(number, episode.reset, episode.add_observation)
+        job = self.jobs[key]
+        self.server = self.server or ToolServer(runner.toolbox.config)
+        episode = RunningEpisode(job.prompt, job.request, runner.toolbox, runner.protocol, self.server, runner.seed)
+        self.active[key] = episode
+        self._start(key, episode.reset, episode.add_observation)
 
-    def _advance(self) -> bool:
-        """Wait for every step up to its deadline, and continue those that are done. Returns whether any was."""
-        done = []
-        for number, step in sorted(self.waiting.items()):
-            if wait([step.future], max(0.0, step.deadline - time.monotonic())).done:
-                done.append(number)
-        for number in done:
-            step = self.waiting.pop(number)
-            step.future.result()
-            step.then()
-            if number in self.active:
-                self._schedule(number)
-        return bool(done)
-
-    def _schedule(self, number: int) -> None:
-        episode = self.active[number]
+    def _continue(self, key: int) -> dict[int, Sample]:
+        """Take the result of an episode's step, and start its next one. Returns its sample if there is none."""
+        episode = self.active[key]
+        step = self.waiting.pop(key)
+        step.future.result()
+        if step.then is None:
+            return {key: self.active.pop(key).sample()}
+        step.then()
+        if key in self.replays and self._replay(key):
+            return {}
         if episode.ending is None:
-            self.ready.append(number)
+            self.ready.append(key)
         else:
-            self._start(number, episode.finish, partial(self._complete, number))
+            self._finish(key)
+        return {}
 
-    def _start(self, number: int, work: Callable[[], None], then: Callable[[], None]) -> None:
-        self.waiting[number] = Waiting(self.pool.submit(work), then, time.monotonic() + PATIENCE_SECONDS)
+    def _replay(self, key: int) -> bool:
+        """Take the next step toward the stored progress. Returns False if the episode has reached it."""
+        episode = self.active[key]
+        stored = self.replays[key]
+        number = len(episode.turns)
+        if number < len(stored.contexts) and (episode.ending or episode.context_hash != stored.contexts[number]):
+            log.warning("an episode of %s starts again: its tools now give other results", episode.prompt.source)
+            del self.replays[key]
+            episode.session.close()
+            self._reset(key)
+            return True
+        if number < len(stored.turns):
+            self._add_turn(key, stored.turns[number])
+            return True
+        episode.begun = self.replays.pop(key).begun
+        return False
 
-    def _complete(self, number: int) -> None:
-        self.samples[number] = self.active.pop(number).sample()
-        self.on_sample(number, self.samples[number])
+    def _add_turn(self, key: int, turn: Response) -> None:
+        episode = self.active[key]
+        episode.add_turn(turn)
+        if episode.ending is None:
+            self._start(key, episode.call_tools, episode.add_results)
+        else:
+            self._finish(key)
+
+    def _finish(self, key: int) -> None:
+        self.replays.pop(key, None)
+        self.generation.forget(key)
+        self._start(key, self.active[key].finish, None)
+
+    def _start(self, key: int, work: Callable[[], None], then: Callable[[], None] | None) -> None:
+        due_step = math.ceil(self.generation.counts.decode_steps / JOIN_STEPS + 1) * JOIN_STEPS
+        self.waiting[key] = Waiting(self.pool.submit(work), then, time.monotonic() + PATIENCE_SECONDS, due_step)

@@ -163,6 +163,11 @@ def refilled_columns(columns: int) -> int:
     return columns + columns // 2
 
 
+def turn_columns(columns: int, refill: bool) -> int:
+    """Columns per row with tools: the cache, and as much again for the episodes that wait for their tools."""
+    return (refilled_columns(columns) if refill else columns) + columns
+
+
 class RowRoom(NamedTuple):
     """What a rank has to write, and how much of it fits into its memory at the same time.
 

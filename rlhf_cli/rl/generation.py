@@ -2,23 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 from itertools import groupby
+from typing import cast
 
 import numpy as np
 
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare.prompts import Prompt
-from rlhf_cli.environment.runner import EpisodeRunner
+from rlhf_cli.environment.runner import EpisodeRunner, Episodes
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rollout.engine import RolloutEngine
+from rlhf_cli.rollout import driver
+from rlhf_cli.rollout.generation import Counts, of_all_ranks
+from rlhf_cli.rollout.jobs import Job, Progress, Responses, Workload
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.rollout.sampler import Request, Response
+from rlhf_cli.rollout.sampler import Request
 from rlhf_cli.runtime.distributed import gather_objects
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RolloutConfig
 
 
@@ -30,6 +32,7 @@ class SampleGenerator:
         self.run = models.run
         self.prompts = prompts
         self.episodes = episodes
+        self.counts = Counts()  # of all ranks, since a caller last reset it
         self._order = BatchSchedule(np.ones(len(prompts), np.int64), 1, models.config.train.seed)
 
     def take(self, cursor: int, count: int) -> list[Prompt]:
@@ -43,67 +46,88 @@ class SampleGenerator:
         requests: dict[int, Request],
         sampling: RolloutConfig,
         on_sample: Callable[[int, Sample], object] = lambda key, sample: None,
+        on_poll: Callable[[], object] = lambda: None,
+        version: int | None = None,
     ) -> dict[int, Sample]:
-        """A sample for each request, on every rank; the ranks share the work. Raises StopRequested.
+        """A sample for each request, on every rank; the ranks share the work. See `run_jobs`.
 
         Args:
             prompts: The prompt of each key of `requests`.
-            on_sample: Called with a key and its sample as soon as that is complete, on the rank that generated it.
         """
         ranks = self.run.ranks
-        mine = deal_requests(requests, ranks.world_size)[ranks.rank]
+        jobs = {key: Job(prompts[key], requests[key]) for key in deal_requests(requests, ranks.world_size)[ranks.rank]}
+        with closing(self.new_workload()) as workload:
+            found = self.run_jobs(workload, jobs, dict(enumerate(prompts)), sampling, on_sample, on_poll, jobs, version)
+        samples = {key: cast(Sample, found[key]) for key in requests}
+        self.check_tasks(samples.values())
+        return samples
+
+    def run_jobs(
+        self,
+        workload: Workload,
+        jobs: Mapping[int, Job],
+        prompts: Mapping[int, Prompt],
+        sampling: RolloutConfig,
+        on_sample: Callable[[int, Sample], object],
+        on_poll: Callable[[], object],
+        needed: Collection[int],
+        version: int | None,
+    ) -> dict[int, Sample | Progress]:
+        """Work on this rank's jobs as `driver.run_jobs` does. Returns how far the started jobs of all ranks have come.
+
+        Args:
+            prompts: By key, of all ranks' jobs.
+            on_sample: Called with a key and its sample as soon as that is complete, on the rank that generated it.
+            on_poll: Called often while any rank generates.
+        """
         finished = 0
 
-        def on_finished(number: int, sample: Sample) -> None:
+        def on_finished(key: int, sample: Sample) -> None:
             nonlocal finished
-            finished += 1
-            on_sample(mine[number], sample)
-            self.run.phase(f"generating {finished}/{len(mine)}")
+            finished += key in needed
+            on_sample(key, sample)
+            self.run.phase(f"generating {finished}/{len(needed)}")
 
-        samples: list[Sample] = []
-        with suppress(StopRequested):  # raised on all ranks below
-            engine = self.models.rollout_engine
-            engine.sync_weights()
-            samples = generate_samples(
-                engine,
-                self.episodes,
-                [prompts[key] for key in mine],
-                [requests[key] for key in mine],
-                sampling,
-                self.models.bundle.template.stop,
-                on_sample=on_finished,
-                should_stop=lambda: bool(self.run.watch.requested),
-            )
+        def should_stop() -> bool:
+            on_poll()
+            return bool(self.run.watch.requested)
+
+        engine = self.models.rollout_engine
+        engine.sync_weights()
+        stop = self.models.bundle.template.stop
+        outcome = driver.run_jobs(
+            engine,
+            workload,
+            jobs,
+            sampling,
+            stop,
+            on_sample=on_finished,
+            should_stop=should_stop,
+            needed=needed,
+            version=version,
+        )
         self.run.raise_if_stop_requested()
         # Every rank has the rows, whose columns may be large.
-        sent = [replace(sample, prompt=sample.prompt._replace(columns={})) for sample in samples]
-        found = dict(pair for part in gather_objects(list(zip(mine, sent, strict=True))) for pair in part)
-        by_key = {key: replace(found[key], prompt=prompts[key]) for key in requests}
-        if self.episodes is not None and ranks.is_main:
-            warn_of_unshared_tasks(by_key.values())
-        return by_key
+        sent = {key: replace(s, prompt=s.prompt._replace(columns={})) for key, s in outcome.samples.items()}
+        outcomes = gather_objects(outcome._replace(samples=sent))
+        self.counts += of_all_ranks([theirs.counts for theirs in outcomes])
+        results: dict[int, Sample | Progress] = {}
+        for theirs in outcomes:
+            results |= {key: replace(sample, prompt=prompts[key]) for key, sample in theirs.samples.items()}
+            results |= theirs.unfinished
+        return results
+
+    def new_workload(self) -> Workload:
+        return new_workload(self.episodes)
+
+    def check_tasks(self, samples: Iterable[Sample]) -> None:
+        if self.episodes is not None and self.run.ranks.is_main:
+            warn_of_unshared_tasks(samples)
 
 
-def generate_samples(
-    engine: RolloutEngine,
-    episodes: EpisodeRunner | None,
-    prompts: Sequence[Prompt],
-    requests: Sequence[Request],
-    sampling: RolloutConfig,
-    stop: Sequence[str],
-    *,
-    on_sample: Callable[[int, Sample], None],
-    should_stop: Callable[[], bool],
-) -> list[Sample]:
-    """A sample for each of this rank's requests: an episode if there are tools. See `RolloutEngine.generate`."""
-    if episodes is not None:
-        return episodes.generate(engine, prompts, requests, sampling, on_sample=on_sample, should_stop=should_stop)
-
-    def on_response(number: int, response: Response) -> None:
-        on_sample(number, Sample.from_response(prompts[number], response))
-
-    responses = engine.generate(requests, sampling, stop, on_response=on_response, should_stop=should_stop)
-    return [Sample.from_response(prompt, response) for prompt, response in zip(prompts, responses, strict=True)]
+def new_workload(episodes: EpisodeRunner | None) -> Workload:
+    """Episodes if there are tools, and otherwise single responses."""
+    return Responses() if episodes is None else Episodes(episodes)
 
 
 def deal_requests(requests: Mapping[int, Request], world_size: int) -> list[list[int]]:

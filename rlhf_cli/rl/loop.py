@@ -17,7 +17,7 @@ from torch import Tensor
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
-from rlhf_cli.environment.runner import EpisodeFailed, open_episodes
+from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.files import write_rows
 from rlhf_cli.ops.diversity import distinct_n
@@ -38,9 +38,10 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.plan.dry_run import check_memory
 from rlhf_cli.rl.samples import sample_row
 from rlhf_cli.rl.scoring import CollectingFailed, SampleScorer, crashed
+from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.sampler import Request
-from rlhf_cli.runtime.checkpoint import WRITE_FAILURES
+from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import any_rank
 from rlhf_cli.runtime.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
@@ -134,8 +135,10 @@ class IterationLoop(Generic[StateT]):
         run.record_alarms(Alarm(*stored) for stored in state.alarms)
         run.announce("loading the models")
         self.models = models = Models(config, bundle, run, checkpoint)
+        self.parts = models.parts()
+        self._checkpoint = checkpoint
         if checkpoint is not None:
-            run.load_checkpoint(checkpoint, models.parts())
+            run.load_checkpoint(checkpoint, self.parts)
         for side in filter(None, (prompts.train, prompts.eval)):
             models.rewards.check_columns([prompt.columns for prompt in side], config.environment.is_enabled)
             models.rewards.check_tests(side)
@@ -158,6 +161,12 @@ class IterationLoop(Generic[StateT]):
         self.peak = PeakFlops(lambda: measured_peak_flops(run.ranks.device, models.dtype))
         self.clock = Clock()
 
+    def add_part(self, name: str, part: CheckpointPart) -> None:
+        """Keep a further directory in every checkpoint, and read it now if the run has resumed."""
+        self.parts[name] = part
+        if self._checkpoint is not None:
+            part.read(self._checkpoint / name)
+
     def train(self, iterate: Callable[[], None]) -> bool:
         """From state.iteration to the last one, or to an alarm that stops (state.halted). Returns False when
         interrupted; a checkpoint is there then.
@@ -166,7 +175,7 @@ class IterationLoop(Generic[StateT]):
         with a state that a checkpoint can go on from.
         """
         run, state, save_every = self.run, self.state, self.config.train.save_every
-        total, save = self.config.algorithm.num_iterations, lambda: run.save_checkpoint(state, self.models.parts())
+        total, save = self.config.algorithm.num_iterations, lambda: run.save_checkpoint(state, self.parts)
         run.watch.loop_started()
         if run.display is not None:
             run.display.start(state.iteration, total, "iteration")
@@ -186,7 +195,7 @@ class IterationLoop(Generic[StateT]):
                 self._add_time("other")
             except StopRequested:
                 stopped = True
-            except (CollectingFailed, EpisodeFailed):
+            except (CollectingFailed, JobFailed):
                 if state.iteration:  # what failed, a server for one, may come back
                     save()
                 if self.log is not None:
@@ -413,11 +422,11 @@ class IterationLoop(Generic[StateT]):
         }  # fmt: skip
         run.stop_progress()
         kept = state.best_step if takes_best and state.best_step is not None else state.iteration
-        with run.checkpoint_on_failure(state, self.models.parts(), WRITE_FAILURES):
+        with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
             alarms = self._hardly_moved(kept, advice)
             run.record_alarms(alarms)
         run.announce("saving the model")
-        with run.checkpoint_on_failure(state, self.models.parts(), WRITE_FAILURES):
+        with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
             self.models.save(run.run_dir, results)
         if run.ranks.is_main:
             run.show_results(metrics, summary)

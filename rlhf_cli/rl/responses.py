@@ -6,7 +6,7 @@ Shapes: N prompts, K responses to each; response number i answers prompt i // K.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -21,9 +21,11 @@ from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, response_format
-from rlhf_cli.rl.generation import generate_samples
+from rlhf_cli.rl.generation import new_workload
 from rlhf_cli.rl.plan.inference import PolicyPlan, WritingStageConfig, response_settings
+from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
+from rlhf_cli.rollout.jobs import Job
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
@@ -36,7 +38,6 @@ from rlhf_cli.rollout.storage import (
 )
 from rlhf_cli.rollout.vllm import open_vllm
 from rlhf_cli.runtime.distributed import broadcast_object, long_work
-from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.training import fit
 from rlhf_cli.training.partial import Progress, input_digest, open_unfinished
 from rlhf_cli.training.session import Run
@@ -115,9 +116,10 @@ def generate_responses(
     by_prompt = [list(group) for _, group in groupby(missing, lambda i: i // count)]
     mine = [i for group in by_prompt[ranks.rank :: ranks.world_size] for i in group]
     # The sample number does not depend on K, so raising K keeps the first responses.
-    requests = [
-        Request(prompts[i // count].token_ids, (i // count) << 32 | i % count, sampling.max_new_tokens) for i in mine
-    ]
+    jobs = {}
+    for i in mine:
+        prompt = prompts[i // count]
+        jobs[i] = Job(prompt, Request(prompt.token_ids, (i // count) << 32 | i % count, sampling.max_new_tokens))
     rollout = schema.RolloutConfig(**vars(sampling))
     length = max(len(prompt.token_ids) for prompt in prompts) + sampling.max_new_tokens
 
@@ -136,24 +138,21 @@ def generate_responses(
             )
         else:
             run.announce("loading the model")
+            with long_work():
+                policy.on_device()
             engine = BuiltinEngine(lambda: nullcontext(policy.on_device()), policy.tokenizer, settings.seed)
         file = stack.enter_context(open_to_append(folder / f"written_{ranks.rank}.jsonl"))
         progress = Progress(run, len(known), total, "response")
 
         def on_sample(number: int, sample: Sample) -> None:
-            file.write(response_line(mine[number], sample))
+            file.write(response_line(number, sample))
             progress.advance(1)
 
         def should_stop() -> bool:
             return bool(run.watch.requested)
 
-        # The slowest rank may need longer than launch.timeout, unless the ranks meet after every turn of the episodes.
-        # StopRequested is raised on all ranks below.
-        with long_work() if episodes is None else nullcontext(), suppress(StopRequested):
-            rows = [prompts[i // count] for i in mine]
-            generate_samples(
-                engine, episodes, rows, requests, rollout, policy.stop, on_sample=on_sample, should_stop=should_stop
-            )
+        workload = stack.enter_context(closing(new_workload(episodes)))
+        run_jobs(engine, workload, jobs, rollout, policy.stop, on_sample=on_sample, should_stop=should_stop)
     run.raise_if_stop_requested()
     progress.show(total)
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, Literal, Protocol
 
 from torch import nn
 
+from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.request import Request, Response
-from rlhf_cli.rollout.sampler import generate
+from rlhf_cli.rollout.sampler import open_slots
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
 from rlhf_cli.schema.stages import beyond_vllm
@@ -20,32 +21,15 @@ EngineName = Literal["own", "vllm"]
 class RolloutEngine(Protocol):
     """Generates responses with the weights of one policy. All ranks call each method together."""
 
-    def generate(
-        self,
-        requests: Sequence[Request],
-        sampling: RolloutConfig,
-        stop: Sequence[str],
-        *,
-        on_response: Callable[[int, Response], None],
-        should_stop: Callable[[], bool],
-    ) -> list[Response]:
-        """Generate a response to each of this rank's requests, which may be none.
-
-        A response ends as described in `sampler.generate`. An engine that does not compute with the trainer's own
-        modules also returns the log-probabilities of the distribution that it sampled from.
+    def open(self, sampling: RolloutConfig, stop: Sequence[str], demand: Demand) -> AbstractContextManager[Generation]:
+        """A context in which each rank generates at its own pace. The rank must pause before it leaves.
 
         Args:
             stop: The chat template's stop strings, in addition to `sampling.stop`.
-            on_response: Called with the index of a request and its response as soon as that is complete.
-            should_stop: Polled during generation.
-
-        Returns:
-            The responses, in the order of the requests.
-
-        Raises:
-            StopRequested: `should_stop` returned True, here or on a rank that shares the engine.
-            RunFailed: The engine died or ran out of memory.
         """
+
+    def awake(self) -> AbstractContextManager[object]:
+        """A context in which the weights stay loaded from one `open` to the next. No other model may run in it."""
 
     def sync_weights(self) -> None:
         """Take over the policy's current weights. Costs nothing if they have not changed."""
@@ -58,7 +42,7 @@ class BuiltinEngine:
     """The sampler of rollout/sampler.py, which computes with the policy's own modules.
 
     Args:
-        open_model: Yields the policy in evaluation mode with unsharded weights, for one call of `generate`.
+        open_model: Yields the policy in evaluation mode with unsharded weights, for one call of `open`.
     """
 
     def __init__(self, open_model: Callable[[], AbstractContextManager[nn.Module]], tokenizer: Any, seed: int):
@@ -66,25 +50,32 @@ class BuiltinEngine:
         self.tokenizer = tokenizer
         self.seed = seed
 
-    def generate(
-        self,
-        requests: Sequence[Request],
-        sampling: RolloutConfig,
-        stop: Sequence[str],
-        *,
-        on_response: Callable[[int, Response], None],
-        should_stop: Callable[[], bool],
-    ) -> list[Response]:
-        with self.open_model() as model:
-            return generate(
-                model, self.tokenizer, requests, sampling, stop, self.seed, ended=on_response, should_stop=should_stop
-            )
+    @contextmanager
+    def open(self, sampling: RolloutConfig, stop: Sequence[str], demand: Demand) -> Iterator[Generation]:
+        with self.open_model() as model, open_slots(model, self.tokenizer, sampling, stop, self.seed, demand) as slots:
+            yield slots
+
+    def awake(self) -> AbstractContextManager[object]:
+        return nullcontext()
 
     def sync_weights(self) -> None:
         """The weights are the policy's own."""
 
     def close(self) -> None:
         """Nothing is held between calls."""
+
+
+def generate_all(
+    engine: RolloutEngine, requests: Sequence[Request], sampling: RolloutConfig, stop: Sequence[str]
+) -> list[Response]:
+    """The responses to this rank's requests, in order. The stages use `driver.run_jobs`, which can be stopped."""
+    responses: dict[int, Response] = {}
+    with engine.open(sampling, stop, Demand(list(requests))) as generation:
+        generation.submit(dict(enumerate(requests)))
+        while generation.is_busy:
+            responses.update(generation.collect())
+        generation.pause()
+    return [responses[number] for number in range(len(requests))]
 
 
 def choose_engine(config: RlConfig | GenerateConfig | EvaluateConfig, has_gpu: bool) -> tuple[EngineName, str]:

@@ -50,6 +50,7 @@ from transformers import (
     LlamaForCausalLM,
 )
 
+from rlhf_cli.rollout.engine import generate_all
 from rlhf_cli.rollout.sampler import Request, generate
 from rlhf_cli.rollout.vllm import VllmClient, weight_files
 from rlhf_cli.runtime.distributed import Ranks
@@ -243,7 +244,7 @@ def start_vllm(python: Path, shape: Shape, subject: Subject, ranks: Ranks) -> Ca
         client.load_weights(files)
 
     def write(model: Any, tokenizer: Any, task: Task) -> list[int]:
-        responses = client.generate(*asked(model, task), [], lambda number, response: None, lambda: False)
+        responses = generate_all(client, *asked(model, task), [])
         return [len(r.token_ids) for r in responses]
 
     return write

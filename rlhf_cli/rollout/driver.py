@@ -1,0 +1,146 @@
+"""Run every rank's jobs in an engine until the needed ones are finished on all ranks.
+
+The ranks do not wait for each other before that. One that has finished its needed jobs continues its others. With the
+built-in engine it makes exactly as many rounds as the slowest rank needs, so the pause does not depend on timing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
+
+import torch.distributed as dist
+
+from rlhf_cli.rollout import sampler
+from rlhf_cli.rollout.engine import RolloutEngine
+from rlhf_cli.rollout.generation import Counts, Demand, Generation
+from rlhf_cli.rollout.jobs import Job, JobFailed, Progress, Workload
+from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.runtime.board import Board
+from rlhf_cli.runtime.distributed import gather_objects
+from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.schema import RolloutConfig
+
+
+class Outcome(NamedTuple):
+    """What has become of one rank's jobs, by key. A job that has not started is in neither dict."""
+
+    samples: dict[int, Sample]
+    unfinished: dict[int, Progress]
+    counts: Counts
+
+
+def run_jobs(
+    engine: RolloutEngine,
+    workload: Workload,
+    jobs: Mapping[int, Job],
+    sampling: RolloutConfig,
+    stop: Sequence[str],
+    *,
+    on_sample: Callable[[int, Sample], object],
+    should_stop: Callable[[], bool],
+    needed: Collection[int] | None = None,
+    version: int | None = None,
+) -> Outcome:
+    """Work on this rank's jobs, which may be none. All ranks call it.
+
+    Args:
+        stop: The chat template's stop strings, in addition to `sampling.stop`.
+        on_sample: Called with a key and its sample as soon as that is complete.
+        should_stop: Polled during generation.
+        needed: The keys of the jobs that must finish; None = all.
+        version: See `Demand`.
+
+    Raises:
+        StopRequested: On all ranks, if `should_stop` returned True on any.
+        JobFailed: On all ranks.
+        RunFailed: The engine died, hangs or ran out of memory.
+    """
+    demand = Demand([job.request for job in jobs.values()], workload.has_turns, version)
+    board = Board()
+    failure: Exception | None = None
+    try:
+        with engine.open(sampling, stop, demand) as generation:
+            driver = Driver(
+                generation, workload, board, set(jobs if needed is None else needed), on_sample, should_stop
+            )
+            try:
+                driver.run(jobs)
+            except (JobFailed, StopRequested) as error:
+                failure = error
+                board.report("cancelled", generation.num_rounds)
+            unfinished = driver.pause()
+    except BaseException:
+        board.report("failed", 0)
+        raise
+    failures = gather_objects(failure) if dist.is_initialized() else [failure]  # `rlhf chat` has no ranks
+    for kind in (JobFailed, StopRequested):
+        for found in failures:
+            if isinstance(found, kind):
+                raise found
+    return Outcome(driver.samples, unfinished, generation.counts)
+
+
+class Driver:
+    """One rank's part of `run_jobs`."""
+
+    def __init__(
+        self,
+        generation: Generation,
+        workload: Workload,
+        board: Board,
+        needed: set[int],
+        on_sample: Callable[[int, Sample], object],
+        should_stop: Callable[[], bool],
+    ):
+        self.generation = generation
+        self.workload = workload
+        self.board = board
+        self.missing = needed
+        self.on_sample = on_sample
+        self.should_stop = should_stop
+        self.samples: dict[int, Sample] = {}
+        self._num_polls = 0
+
+    def run(self, jobs: Mapping[int, Job]) -> None:
+        """Return when all ranks have their needed samples, or when another one has cancelled."""
+        self._take(self.workload.begin(self.generation, jobs))
+        while self.missing and self._may_continue():
+            self._take(self.workload.advance())
+        if self.missing:
+            return
+        self.board.report("finished", self.generation.num_rounds)
+        while self._may_continue():
+            if not self._advance_others():
+                if self.board.is_finished:
+                    return
+                self.board.sleep()
+
+    def pause(self) -> dict[int, Progress]:
+        paused = self.workload.pause()
+        self._take({key: found for key, found in paused.items() if isinstance(found, Sample)})
+        return {key: found for key, found in paused.items() if isinstance(found, Progress)}
+
+    def _advance_others(self) -> bool:
+        """Work on jobs that are not needed yet, if another rank leaves time for it. Returns whether there is more."""
+        generation = self.generation
+        before = generation.num_rounds
+        has_time = before < self.board.furthest if generation.is_repeatable else not self.board.is_finished
+        if not (has_time and self.workload.has_work):
+            return False
+        self._take(self.workload.advance())
+        # Without a new round, all jobs wait for slow tools. That must not hold up the pause.
+        return generation.num_rounds > before or not self.board.is_finished
+
+    def _may_continue(self) -> bool:
+        if self._num_polls % sampler.LOOKS_PER_POLL == 0 and self.should_stop():
+            raise StopRequested
+        self._num_polls += 1
+        self.board.update(self.generation.num_rounds)
+        return not self.board.is_cancelled
+
+    def _take(self, samples: Mapping[int, Sample]) -> None:
+        for key, sample in samples.items():
+            self.samples[key] = sample
+            self.missing.discard(key)
+            self.on_sample(key, sample)
