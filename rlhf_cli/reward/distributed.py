@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from functools import partial
 from typing import Any, TypeVar
@@ -21,7 +21,13 @@ HEARTBEAT_SECONDS = 1.0
 T = TypeVar("T")
 
 
-def score_on_all_ranks(rewards: Rewards, texts: Sequence[ScoredText], ranks: Ranks, progress: Progress) -> Scores:
+def score_on_all_ranks(
+    rewards: Rewards,
+    texts: Sequence[ScoredText],
+    ranks: Ranks,
+    progress: Progress,
+    known: Mapping[str, Mapping[int, float]] = {},
+) -> Scores:
     """Score the same texts on all ranks. Every rank gets all scores and stats, or raises the same error.
 
     Rank r scores texts r, r + R, ... with each source. Only rank 0 calls a judge, so that it sees whole groups, its
@@ -29,28 +35,35 @@ def score_on_all_ranks(rewards: Rewards, texts: Sequence[ScoredText], ranks: Ran
 
     Args:
         progress: Called with this rank's share of the work that is done. It may raise StopRequested.
+        known: By source, the scores of the texts with these indices, which are not computed again.
     """
     judges = [
         s for s, settings in zip(rewards.sources, rewards.config.sources, strict=True) if settings.type == "judge"
     ]
-    mine = texts[ranks.rank :: ranks.world_size]
+    by_source = {source.name: torch.empty(len(texts), dtype=torch.float64) for source in rewards.sources}
+    missing = {name: [i for i in range(len(texts)) if i not in known.get(name, ())] for name in by_source}
 
-    def score_share() -> tuple[dict[str, list[float]], Any]:
-        scores = {source.name: source.score(mine, progress) for source in rewards.sources if source not in judges}
+    def score(source: RewardSource, indices: Sequence[int], report: Progress) -> dict[int, float]:
+        return dict(zip(indices, source.score([texts[i] for i in indices], report), strict=True))
+
+    def score_share() -> tuple[dict[str, dict[int, float]], Any]:
+        shared = [source for source in rewards.sources if source not in judges]
+        scores = {s.name: score(s, missing[s.name][ranks.rank :: ranks.world_size], progress) for s in shared}
         return scores, rewards.take_source_stats()
 
-    def ask(judge: RewardSource, report: Progress) -> tuple[list[float], Any]:
-        return judge.score(texts, report), rewards.take_source_stats()
+    def ask(judge: RewardSource, report: Progress) -> tuple[dict[str, dict[int, float]], Any]:
+        return {judge.name: score(judge, missing[judge.name], report)}, rewards.take_source_stats()
 
-    by_source = {source.name: torch.empty(len(texts), dtype=torch.float64) for source in rewards.sources}
-    for rank, (scores, stats) in enumerate(gather_results(score_share)):
+    def record(scores: Mapping[str, Mapping[int, float]], stats: Any) -> None:
         rewards.add_stats(stats)
         for name, values in scores.items():
-            by_source[name][rank :: ranks.world_size] = torch.tensor(values, dtype=torch.float64)
+            by_source[name][list(values)] = torch.tensor(list(values.values()), dtype=torch.float64)
+
+    record(known, {})
+    for result in gather_results(score_share):
+        record(*result)
     for judge in judges:
-        verdicts, stats = on_main_rank(partial(ask, judge), ranks, progress)
-        rewards.add_stats(stats)
-        by_source[judge.name] = torch.tensor(verdicts, dtype=torch.float64)
+        record(*on_main_rank(partial(ask, judge), ranks, progress))
     return rewards.combine(texts, by_source)
 
 

@@ -13,6 +13,7 @@ from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import fill_unscored
 from rlhf_cli.reward.rules import RuleHits, apply_rules
 from rlhf_cli.reward.source import response_format, scored_response
+from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.process import StopRequested
@@ -45,9 +46,9 @@ class SampleScorer:
         self.rules = models.config.reward.rules
         self.format = response_format(*models.bundle[:2])  # what the policy's tokens mean
 
-    def score(self, samples: Sequence[Sample]) -> ScoredResponses:
+    def score(self, samples: Sequence[Sample], early: EarlyRewards | None = None) -> ScoredResponses:
         """Rewards and rules, the same on every rank; the ranks share the work. Raises CollectingFailed on all of them
-        when a source fails on one, and StopRequested."""
+        when a source fails on one, and StopRequested. early: what has been started for these samples."""
 
         def check_stop(scored: int) -> None:
             if self.run.watch.requested:
@@ -56,7 +57,8 @@ class SampleScorer:
         texts = [scored_response(sample, self.format) for sample in samples]
         with self.models.scoring() as rewards:
             try:
-                scores = score_on_all_ranks(rewards, texts, self.run.ranks, check_stop)
+                known = {} if early is None else early.finish(check_stop)
+                scores = score_on_all_ranks(rewards, texts, self.run.ranks, check_stop, known)
             except RlhfError as error:
                 raise CollectingFailed(str(error)) from error
         reward = fill_unscored(scores.total, torch.tensor([sample.group for sample in samples]))

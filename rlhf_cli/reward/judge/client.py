@@ -88,6 +88,7 @@ class Judge(JsonServer):
         self.options = {name: value for name, value in options.items() if value is not None}
         self.token_limit_name = "max_tokens"
         self.has_given_verdict = False
+        self._problems_of_parts: list[tuple[str, str | None]] = []
 
     def compare(self, prompt: str, a: str, b: str, waiting: Progress) -> Verdict:
         """Whether response a or b is better. See `decide`."""
@@ -131,7 +132,12 @@ class Judge(JsonServer):
         return hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()[:32]
 
     def decide_all(
-        self, questions: Sequence[Question], store: VerdictStore, stats: Stats, progress: Progress
+        self,
+        questions: Sequence[Question],
+        store: VerdictStore,
+        stats: Stats,
+        progress: Progress,
+        is_part: bool = False,
     ) -> list[Verdict]:
         """The verdict on each question, from the store or with `parallel` requests at a time.
 
@@ -140,6 +146,7 @@ class Judge(JsonServer):
         Args:
             stats: Counts requests, tokens and cost.
             progress: Called with the number of requests that are done. It may raise StopRequested.
+            is_part: More questions of the same batch follow, so it is too early to give up on the judge.
 
         Raises:
             RunFailed: The server failed, or the judge was asked about several rows and has never given a verdict.
@@ -160,11 +167,13 @@ class Judge(JsonServer):
         )
         if self.config.price is not None:
             stats.counts["cost"] += cost(self.config.price, input_tokens, output_tokens)
+        problems = [(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
+        in_batch = self._problems_of_parts + problems
+        self._problems_of_parts = in_batch if is_part else []
+        if not (is_part or self.has_given_verdict) and len({source for source, _ in in_batch}) > 1:
+            raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {_example(in_batch)}")
         if failed:
-            digest, first = next(iter(failed.items()))
-            example = f"{missing[digest].source or 'the first'}: {first.problem}"
-            if not self.has_given_verdict and len({missing[digest].source for digest in failed}) > 1:
-                raise RunFailed(f"{self.who} gave no verdict in {len(failed)} requests; {example}")
+            example = _example(problems)
             log.warning("%s gave no verdict in %d of %d requests; %s", self.who, len(failed), len(received), example)
         return [failed.get(digest) or store.verdicts[digest] for digest in digests]
 
@@ -234,3 +243,8 @@ def _text_of(content: Any) -> str:
 
 def _count(value: Any) -> int:
     return value if isinstance(value, int) else 0
+
+
+def _example(problems: Sequence[tuple[str, str | None]]) -> str:
+    source, problem = problems[0]
+    return f"{source or 'the first'}: {problem}"

@@ -40,8 +40,8 @@ class JudgeSource:
     def store(self) -> VerdictStore:
         return VerdictStore(None if self.context.run_dir is None else self.context.run_dir / VERDICTS)
 
-    def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
-        """Raises DataError for a row without a required reference, RunFailed if the server fails."""
+    def score(self, texts: Sequence[ScoredText], progress: Progress, is_part: bool = False) -> list[float]:
+        """Raises DataError for a row without a required reference; see `Judge.decide_all` for the rest."""
         graded, pairs = self._plan(texts)
         contested = [(a, b) for a, b in pairs if self._shown(texts[a]) != self._shown(texts[b])]
         questions = [self.question(texts, index) for index in graded]
@@ -57,7 +57,8 @@ class JudgeSource:
             progress(texts_done - reported)
             reported = texts_done
 
-        verdicts = [verdict.better for verdict in self.judge.decide_all(questions, self.store, self.stats, report)]
+        decided = self.judge.decide_all(questions, self.store, self.stats, report, is_part)
+        verdicts = [verdict.better for verdict in decided]
         results: defaultdict[int, list[float]] = defaultdict(list)
         for index, grade in zip(graded, verdicts, strict=False):
             if grade is not None:
