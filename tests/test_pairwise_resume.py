@@ -65,7 +65,8 @@ STEPS = ("train.max_steps=6", "train.save_every=2", "train.global_batch_size=4",
 ITERATIONS = ("train.save_every=1", "generation.max_new_tokens=8", "data.max_prompt_length=64")
 PPO = (*ITERATIONS, "ppo.num_iterations=3", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=2", "ppo.ppo_epochs=1")
 RAFT = (*ITERATIONS, "raft.num_iterations=3", "raft.batch_size=4", "raft.top_fraction=0.5", "raft.epochs=3")
-EPISODES = ("environment.max_turns=2", "generation.max_new_tokens=48")
+LAG = ("ppo.lag=2", "generation.batch_size=5", "generation.length_sampler=[2,8]")
+EPISODES = ("environment.max_turns=2", "generation.max_new_tokens=48", "generation.length_sampler=null")
 FUNCTION = "{type: function, path: $root/code.py, function: checksum}"
 TOOLS = ("environment.tools=[{path: $root/code.py, function: add}]", *EPISODES)
 ENVIRONMENT = ("environment.path=$root/code.py", "environment.factory=$environment", *EPISODES)
@@ -98,6 +99,7 @@ FACTORS = {
         "zero3": Choice(ZERO3),
     },
     "ranks": {"1": Choice(), "2": Choice()},
+    "lag": {"on_policy": Choice(), "lag": Choice(LAG, only={"stage": ("ppo", "grpo")}, rejected_as="ppo.lag")},
     "tools": {
         "no_tools": Choice(),
         "tools": Choice(in_stages={RL: TOOLS}),  # supervised stages read the calls from their data
@@ -279,6 +281,8 @@ def assert_features_were_used(case, run_dir, policy):
     last = read_metrics(run_dir)[-1]
     if metric := FACTORS["reward"][case["reward"]].value:
         assert metric in last
+    if case["lag"] == "lag":
+        assert any(line.get("rollout/lag") for line in read_metrics(run_dir))
     if case["reward"] == "code":
         assert any(0 < line.get("reward/code", 0) < 1 for line in read_metrics(run_dir))
     if case["stage"] in RL and case["tools"] != "no_tools":

@@ -19,6 +19,8 @@ from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.scoring import ScoredResponses
+from rlhf_cli.rollout.engine import EngineName
+from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import token_pieces
 from rlhf_cli.runtime.metrics import PeakFlops, flops_per_token
@@ -72,7 +74,7 @@ def objective_metrics(
         kind: masked_sum(kl_estimate(logprobs, reference, kind), keep, dim=-1).double() for kind in ("k1", "k2", "k3")
     }
     if batch.has_logprobs is None or batch.has_logprobs.all():
-        entropy = -masked_sum(batch.logprobs, batch.keep_mask, dim=-1).double()
+        entropy = -masked_sum(batch.sampling_logprobs, batch.keep_mask, dim=-1).double()
     else:  # the responses that were skipped are not a random choice
         entropy = -masked_sum(logprobs, keep, dim=-1).double()
     total = masked_sum(rewards, batch.keep_mask, dim=-1).double()
@@ -96,11 +98,43 @@ def objective_metrics(
 
 
 def engine_gap(batch: RolloutBatch) -> dict[str, float]:
-    """How far vLLM's log-probabilities are from the policy's, in nats per token; {} for the built-in engine."""
-    if batch.engine_logprobs is None:
+    """How far the engine's log-probabilities are from those of the same weights in the trainer, in nats per token."""
+    known = batch.measured_mask
+    if batch.lags is not None:
+        known = known & (batch.lags == 0)
+    if batch.engine_logprobs is None or not known.any():
         return {}
-    known = batch.keep_mask if batch.has_logprobs is None else batch.keep_mask & batch.has_logprobs[:, None]
     return {ENGINE_GAP: masked_mean((batch.logprobs - batch.engine_logprobs).abs(), known).item()}
+
+
+def engine_metrics(counts: Counts, engine: EngineName) -> dict[str, float]:
+    """rollout/...: the engine's work in an iteration, also on later batches."""
+    metrics: dict[str, float] = {
+        "rollout/prefilled_tokens": counts.prefilled,
+        "rollout/prefilled_again_tokens": counts.prefilled_again,
+    }
+    if engine == "vllm":
+        return metrics | {"rollout/weight_loads": counts.weight_loads}
+    return metrics | {
+        "rollout/decode_steps": counts.decode_steps,
+        "rollout/prefill_passes": counts.prefill_passes,
+        "rollout/slot_use": counts.used_slots / max(1, counts.slots),
+    }
+
+
+def lag_metrics(batch: RolloutBatch, cap: float | None) -> dict[str, float]:
+    """rollout/...: how many iterations old the tokens are, and how many of their importance weights are truncated."""
+    if batch.lags is None:
+        return {"rollout/lag": 0.0}
+    assert batch.engine_logprobs is not None
+    assert cap is not None
+    known = batch.measured_mask
+    is_capped = batch.logprobs - batch.engine_logprobs > math.log(cap)
+    return {
+        "rollout/lag": batch.lags[batch.keep_mask].double().mean().item(),
+        "rollout/max_lag": float(batch.lags[batch.keep_mask].max()),
+        "rollout/capped_weights": is_capped[known].double().mean().item(),
+    }
 
 
 class Work(NamedTuple):

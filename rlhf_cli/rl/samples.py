@@ -58,7 +58,7 @@ def write_samples(
 ) -> None:
     """samples/iteration_N.jsonl, a table and TensorBoard text. Rank 0 only. iteration: how many the policy had learnt
     from when it wrote them."""
-    kl = masked_sum(kl_estimate(batch.logprobs, batch.ref_logprobs, "k1"), batch.keep_mask, dim=-1)
+    kl = masked_sum(kl_estimate(batch.sampling_logprobs, batch.ref_logprobs, "k1"), batch.keep_mask, dim=-1)
     if batch.has_reference is not None:
         kl = kl.masked_fill(~batch.has_reference, math.nan)
     rows = [
@@ -69,6 +69,7 @@ def write_samples(
             "rules": [name for name, hit in scored.rules.hits.items() if hit[i]],
             "kl": nan_to_none(kl[i]),
             "tokens": sample.num_sampled,
+            **({} if batch.lags is None else {"lag": int(batch.lags[i, 0])}),
             **sample_row(sample, format, scored, i),
         }
         for i, sample in enumerate(samples)

@@ -282,6 +282,8 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
             names.insert(names.index("train.seed"), "train.epochs")
         if settings.get("dpo.sft_coef"):
             names.insert(names.index("dpo.beta") + 1, "dpo.sft_coef")
+        if settings.get("ppo.lag"):
+            names.insert(names.index("ppo.samples_per_prompt") + 1, "ppo.lag")
         chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings)]
         if settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")

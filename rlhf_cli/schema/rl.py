@@ -14,6 +14,7 @@ from rlhf_cli.schema.sections import LoggingConfig
 
 MISSING_EOS = re.compile(r"none|ignore|(set|subtract):(-?\d+(\.\d*)?(e-?\d+)?)", re.IGNORECASE)
 UNSCORED = ("normalize", "clip", "moments", "batch_size")  # options of reward that nothing reads without sources
+LAG_CAP = 2.0
 WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number: 0.142857 is meant as 1/7
 
 
@@ -89,7 +90,7 @@ class RlMethodConfig:
     kl_samples: int | Literal["legacy"] | None = opt(
         None,
         "with kl_coef=0: responses per iteration on which the KL to the reference is estimated; null = 1 in 16, at"
-        " least 4; legacy = only for resumed runs of earlier releases",
+        " least 2 to 4; legacy = only for resumed runs of earlier releases",
         before="legacy",
         ge=2,
     )
@@ -109,6 +110,12 @@ class PpoMethodConfig(RlMethodConfig):
     rollout_batch_size: int = opt(128, "responses per iteration, over all ranks", ge=1)
     samples_per_prompt: int | None = opt(
         None, "responses per prompt (group size); null = 1, or 4 for rloo and grpo", ge=1
+    )
+    lag: int = opt(
+        0,
+        "later batches that are generated in the slots that the current one leaves free, and continued after the"
+        " update; a token is at most this many iterations old; 0 = on-policy",
+        ge=0,
     )
     ppo_epochs: int = opt(4, "training epochs over the responses of an iteration", ge=1)
     num_mini_batches: int = opt(1, "optimizer steps per epoch", ge=1)
@@ -205,8 +212,8 @@ class PpoMethodConfig(RlMethodConfig):
     critic_lr: float | None = opt(None, "peak learning rate of the critic; null = optim.lr", gt=0)
     importance_cap: float | None = opt(
         None,
-        "with vLLM: weight each token by policy probability / vLLM probability, capped at this value (truncated"
-        " importance sampling); null = off",
+        "with vLLM or ppo.lag: weight each token by policy probability / sampling probability, capped at this value"
+        " (truncated importance sampling); null = 2 with ppo.lag, otherwise off",
         gt=0,
     )
     target_kl: float | None = opt(
@@ -265,6 +272,11 @@ class PpoMethodConfig(RlMethodConfig):
     def group_size(self) -> int:
         """Responses to each prompt."""
         return self.samples_per_prompt or (4 if self.advantage in ("rloo", "grpo") else 1)
+
+    @property
+    def weight_cap(self) -> float | None:
+        """At which importance weights are truncated; None = tokens are not weighted."""
+        return self.importance_cap or (LAG_CAP if self.lag else None)
 
     @property
     def has_critic(self) -> bool:

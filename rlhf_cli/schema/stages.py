@@ -325,8 +325,10 @@ class PpoConfig(RlConfig):
                 "is required, e.g. reward.sources=[{type: model, path: runs/rm}]; or, for distillation,"
                 " method=distill ppo.ref=...",
             )
-        if self.generation.engine == "own":
-            yield from unread(self.ppo, ("importance_cap",), "generation.engine=vllm", "ppo.")
+        if self.generation.engine == "own" and not self.ppo.lag:
+            yield from unread(self.ppo, ("importance_cap",), "generation.engine=vllm or ppo.lag > 0", "ppo.")
+        if self.ppo.lag and not self.generation.refill:
+            yield Problem("ppo.lag", "starts later responses as others end, so it needs generation.refill=true")
         if self.ppo.overlong_tokens > known_length(self.generation.max_new_tokens, sys.maxsize):
             longest = f"generation.max_new_tokens = {self.generation.max_new_tokens}"
             yield Problem("ppo.overlong_tokens", f"{self.ppo.overlong_tokens} is more than {longest}")

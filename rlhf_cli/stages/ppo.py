@@ -5,6 +5,7 @@ Shapes: R responses of an iteration, T tokens of the longest.
 
 from __future__ import annotations
 
+from contextlib import closing, nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Any
 
@@ -25,9 +26,10 @@ from rlhf_cli.rl.alarms import (
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.learning_signal import find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, Results, RlState, open_prompts
-from rlhf_cli.rl.metrics import ENGINE_GAP, engine_gap, objective_metrics, text_metrics
+from rlhf_cli.rl.metrics import ENGINE_GAP, engine_gap, lag_metrics, objective_metrics, text_metrics
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.plan.dry_run import dry_run as dry_run
+from rlhf_cli.rl.ppo.flight import IN_FLIGHT, Flight
 from rlhf_cli.rl.ppo.measure import measure_for_update, measure_rollout, planned_work
 from rlhf_cli.rl.ppo.rollout import Rollout, produce_rollout
 from rlhf_cli.rl.ppo.update import PtxTerm, Updater
@@ -82,8 +84,11 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     updater = Updater(models.policy, models.critic, config, models.pad_id, ptx, batching=loop.passes.batching)
     if models.average is not None:
         updater.after_step = models.average.update
-    if not loop.train(lambda: iterate(config, loop, updater)):
-        return run.interrupted(f"iteration {state.iteration}")
+    with closing(Flight(loop.generator, config)) if config.ppo.lag else nullcontext() as flight:
+        if flight is not None:
+            loop.add_part(IN_FLIGHT, flight.checkpoint_part())
+        if not loop.train(lambda: iterate(config, loop, updater, flight)):
+            return run.interrupted(f"iteration {state.iteration}")
     results: Results = {MODEL: None}
     if state.halted and state.best_step is not None:
         results = {LAST: None, MODEL: run.load_best(state.best_step)}
@@ -99,9 +104,11 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
 run = as_rank(train)
 
 
-def iterate(config: PpoConfig, loop: IterationLoop[PpoState], updater: Updater) -> None:
+def iterate(config: PpoConfig, loop: IterationLoop[PpoState], updater: Updater, flight: Flight | None) -> None:
     """One iteration. Raises StopRequested before anything has changed, never after."""
-    train_on_rollout(config, loop, updater, produce_rollout(loop, config))
+    train_on_rollout(config, loop, updater, produce_rollout(loop, config, flight))
+    if flight is not None:
+        flight.commit()
 
 
 def train_on_rollout(config: PpoConfig, loop: IterationLoop[PpoState], updater: Updater, rollout: Rollout) -> None:
@@ -111,7 +118,7 @@ def train_on_rollout(config: PpoConfig, loop: IterationLoop[PpoState], updater: 
     scored = rollout.scored
     moments, scores = final_scores(config, samples, scored, state)
     in_reward = state.kl_coef if settings.kl_in == "reward" else 0.0
-    batch = measure_rollout(loop.passes, samples, scores, in_reward > 0)
+    batch = measure_rollout(loop.passes, samples, scores, in_reward > 0, state.iteration if settings.lag else None)
     run.raise_if_stop_requested()  # from here on the iteration is finished
     loop.note_initial_policy(samples)
 
@@ -127,16 +134,16 @@ def train_on_rollout(config: PpoConfig, loop: IterationLoop[PpoState], updater: 
         rewards, batch.values, batch.keep_mask, batch.groups, settings
     )
     measure_for_update(loop.passes, batch, updater, state.iteration)
-    work = planned_work(batch, updater, state.iteration, loop.passes.batching.share_prompts)
+    work = planned_work(batch, updater, state.iteration, loop.passes)
     clock.lap("score")
     run.phase("updating")
     update_metrics, steps = updater.update(batch, state.iteration)
     clock.lap("train")
 
-    engine_metrics = engine_gap(batch)
+    engine_metrics = engine_gap(batch) if models.engine_name == "vllm" else {}
     text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
     metrics = objective_metrics(batch, scored, state.kl_coef, rewards) | critic_metrics | text | update_metrics
-    metrics |= engine_metrics | rollout.metrics
+    metrics |= engine_metrics | lag_metrics(batch, settings.weight_cap) | rollout.metrics
     kl = metrics["objective/kl"]
     watched = watched_metrics(kl, text) | critic_metrics
     state.cursor = rollout.cursor

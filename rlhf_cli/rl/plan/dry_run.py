@@ -18,7 +18,7 @@ from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rl.plan.memory import Estimate, agree_on_training_engine, choose_training_engine, with_engine
 from rlhf_cli.runtime.metrics import Display
-from rlhf_cli.schema import PpoConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import PpoConfig, PpoMethodConfig, RaftConfig, RlConfig
 from rlhf_cli.training import fit
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.commands import command_name
@@ -95,9 +95,17 @@ def describe_ppo(config: PpoConfig, world_size: int) -> Rows:
             f"{settings.num_iterations} of {size} responses ({prompts} prompts x {settings.group_size}), at most"
             f" {longest} tokens each",
         ),
+        *_describe_lag(settings),
         ("steps", f"{each} per iteration, {settings.total_steps} in all, {warm_up} of them warm-up"),
         _describe_batch(size // settings.num_mini_batches, config.train.micro_batch_size, world_size),
     ]
+
+
+def _describe_lag(settings: PpoMethodConfig) -> Rows:
+    if not settings.lag:
+        return []
+    age = f"a token is at most {settings.lag} iterations old, and its importance weight at most {settings.weight_cap:g}"
+    return [("lag", f"{settings.lag + 1} batches in flight; {age}")]
 
 
 def describe_raft(config: RaftConfig, num_prompts: int, world_size: int) -> Rows:

@@ -176,10 +176,12 @@ class Estimate:
         sampling, policy = self.config.generation, self._trained[0][0]
         free = round((1 - memory.SPARE) * gpu_bytes) - memory.CUDA_CONTEXT
         free -= sum(self.at_rest.values()) + self._gathered_policy
-        reading = prefill_bytes(meta_model(policy), self.dtype, self.length - sampling.max_new_tokens)
-        room = memory.row_room(
-            policy, self.dtype, free, self._num_responses, self.length, sampling.refill, sampling.top_p, *reading
-        )
+        has_turns = self.config.environment.is_enabled
+        longest = self.length if has_turns or self._lag else self.length - sampling.max_new_tokens
+        reading = prefill_bytes(meta_model(policy), self.dtype, longest)
+        columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
+        refill = sampling.refill and not has_turns
+        room = memory.row_room(policy, self.dtype, free, self._num_in_flight, columns, refill, sampling.top_p, *reading)
         return memory.rows_at_once([room])
 
     @property
@@ -192,12 +194,12 @@ class Estimate:
             return self.rows_at_once(self.gpu_bytes) if sampling.batch_size == "auto" else self._num_sequences
         cached = self.vllm.num_sequences(self.phases["generate"]["vLLM"]) // sampling.vllm.tensor_parallel
         limit = GPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size
-        return max(1, min(cached, limit, self._num_responses))
+        return max(1, min(cached, limit, self._num_in_flight))
 
     def describe_generation(self) -> Rows:
         """The dry run's lines about how many responses are generated concurrently."""
         sizes = fit.PLANNED_GPUS if self.gpu_bytes is None else [self.gpu_bytes]
-        responses = f"{self._num_responses:,} responses per rank"
+        responses = f"{self._num_in_flight:,} responses per rank"
         if self.vllm is not None:
             trainer = max(self.total("score"), self.total("train"))
             large_enough = [size for size in sizes if trainer < size] or sizes[-1:]
@@ -328,8 +330,10 @@ class Estimate:
                 taken = max(taken, round(share * self.gpu_bytes))
             return {"vLLM": taken, "offloaded": -self._offloaded}
         sequences = self.concurrent_responses
-        refills = sampling.refill and (sequences < self._num_responses or self.gpu_bytes is None)
+        refills = sampling.refill and (sequences < self._num_in_flight or self.gpu_bytes is None)
         columns = memory.refilled_columns(self.length) if refills else self.length
+        if self.config.environment.is_enabled:
+            columns = memory.turn_columns(self.length, sampling.refill)
         return {
             "gathered": self._gathered_policy,
             "KV cache": memory.cache_bytes(policy, self.dtype, sequences, columns),
@@ -352,12 +356,20 @@ class Estimate:
         return self._share(config.ppo.rollout_batch_size if isinstance(config, PpoConfig) else config.raft.num_samples)
 
     @property
+    def _num_in_flight(self) -> int:
+        return self._num_responses * (1 + self._lag)
+
+    @property
+    def _lag(self) -> int:
+        return self.config.ppo.lag if isinstance(self.config, PpoConfig) else 0
+
+    @property
     def _num_sequences(self) -> int:
         """Those that the phase `generate` counts."""
         batch_size = self.config.generation.batch_size
         if batch_size == "auto":
             batch_size = CPU_ROWS if self.on_cpu else 1
-        return min(batch_size, self._num_responses)
+        return min(batch_size, self._num_in_flight)
 
     def _score(self) -> dict[str, int]:
         """The largest of the passes that run one after the other."""

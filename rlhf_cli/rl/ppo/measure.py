@@ -5,6 +5,8 @@
 | in the loss   | those that are trained only after the first step  | all responses                   |
 | none          | the same, and the rest of the reference's sample  | a sample, for objective/kl only |
 
+Without a penalty, the old log-probabilities are the built-in engine's own where `reuses_logprobs` holds.
+
 Shapes: R responses, T tokens of the longest.
 """
 
@@ -12,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
@@ -21,15 +24,21 @@ from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import token_values
 from rlhf_cli.rl.metrics import Work
 from rlhf_cli.rl.micro_batches import count_tokens
+from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.passes import ForwardPasses, num_kl_samples
 from rlhf_cli.rl.ppo.update import Updater, mini_batches
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.schema import PpoConfig
 
 
 def measure_rollout(
-    passes: ForwardPasses, samples: Sequence[Sample], scores: Tensor, kl_in_reward: bool
+    passes: ForwardPasses, samples: Sequence[Sample], scores: Tensor, kl_in_reward: bool, version: int | None = None
 ) -> RolloutBatch:
-    """The responses with everything that their advantages depend on. Raises StopRequested."""
+    """The responses with everything that their advantages depend on. Raises StopRequested.
+
+    Args:
+        version: Of the policy, if the samples may be from earlier ones.
+    """
     lengths = torch.tensor([sample.num_sampled for sample in samples])
     keep_mask = torch.arange(int(lengths.max())) < lengths[:, None]
     batch = RolloutBatch(
@@ -48,11 +57,25 @@ def measure_rollout(
     critic = passes.models.critic
     if critic is not None:
         batch.values = passes.measure(partial(token_values, critic.forward), samples)
-    reported = [sample.logprobs for sample in samples if sample.logprobs is not None]
-    if reported:
-        batch.engine_logprobs = torch.zeros(keep_mask.shape)
-        batch.engine_logprobs[keep_mask] = torch.from_numpy(np.concatenate(reported)).float()
+    if samples[0].logprobs is not None and not reuses_logprobs(passes.models):
+        batch.engine_logprobs = _per_token([sample.logprobs for sample in samples], keep_mask)
+    if version is not None:
+        batch.lags = version - _per_token([sample.versions for sample in samples], keep_mask)
     return batch
+
+
+def reuses_logprobs(models: Models) -> bool:
+    """Whether the engine's log-probabilities can be the old ones: it has the same weights, and rounds as finely."""
+    config = models.config
+    assert isinstance(config, PpoConfig)
+    is_exact = models.engine_name == "own" and models.dtype == torch.float32 and config.model.quantization == "none"
+    return is_exact and not config.ppo.lag and not config.ppo.kl_coef
+
+
+def _per_token(values: Sequence[Any], keep_mask: Tensor) -> Tensor:
+    """One array per response -> (R, T)."""
+    joined = torch.from_numpy(np.concatenate(values))
+    return joined.new_zeros(keep_mask.shape).masked_scatter_(keep_mask, joined)
 
 
 def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Updater, iteration: int) -> None:
@@ -72,7 +95,10 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
     batch.has_reference = torch.from_numpy(np.isin(np.arange(len(samples)), sample))
 
     others = np.setdiff1d(np.concatenate([sample, *later]), first)
-    if len(others):
+    if reuses_logprobs(models):
+        others = np.setdiff1d(np.arange(len(samples)), first)
+        batch.add_logprobs(others, _per_token([sample.logprobs for sample in samples], batch.keep_mask))
+    elif len(others):
         batch.add_logprobs(others, passes.logprobs(models.policy.forward, samples, temperature, others))
 
     if not batch.kl_coef and iteration == 0 and config.ppo.ref is None:
@@ -85,16 +111,17 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
             batch.ref_logprobs[rows] = passes.logprobs(call, samples, temperature, rows)[rows]
 
 
-def planned_work(batch: RolloutBatch, updater: Updater, iteration: int, share_prompts: bool) -> Work:
+def planned_work(batch: RolloutBatch, updater: Updater, iteration: int, passes: ForwardPasses) -> Work:
     """The tokens of an iteration's passes. Call it between `measure_for_update` and the update."""
     num_responses = len(batch.samples)
 
     def tokens(rows: Iterable[int]) -> int:
-        return count_tokens(batch.samples, rows, share_prompts)
+        return count_tokens(batch.samples, rows, passes.batching.share_prompts)
 
     def marked(mask: Tensor | None) -> Iterable[int]:
         return range(num_responses) if mask is None else mask.nonzero()[:, 0].tolist()
 
     steps = mini_batches(updater.config, iteration, num_responses)
     trained = sum(tokens(updater.policy_rows(batch, rows)) for rows in steps)
-    return Work(tokens(marked(batch.has_logprobs)), tokens(marked(batch.has_reference)), trained)
+    read = 0 if reuses_logprobs(passes.models) else tokens(marked(batch.has_logprobs))
+    return Work(read, tokens(marked(batch.has_reference)), trained)

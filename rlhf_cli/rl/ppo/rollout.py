@@ -4,17 +4,24 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.ops import advantages as estimators
 from rlhf_cli.reward.rules import rule_names
+from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
+from rlhf_cli.rl.metrics import engine_metrics
+from rlhf_cli.rl.ppo.flight import Draw, Flight, sample_number
+from rlhf_cli.rl.ppo.measure import reuses_logprobs
 from rlhf_cli.rl.scoring import CollectingFailed, ScoredResponses, rule_hits
+from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
@@ -28,7 +35,7 @@ class Rollout(NamedTuple):
     Attributes:
         samples: Whole groups, each in consecutive rows.
         cursor: How many prompts the run has taken, including those for these samples.
-        metrics: About the samples that were replaced.
+        metrics: About the engine's work and the samples that were replaced.
     """
 
     samples: list[Sample]
@@ -37,40 +44,75 @@ class Rollout(NamedTuple):
     metrics: dict[str, float]
 
 
-def produce_rollout(loop: IterationLoop, config: PpoConfig) -> Rollout:
+def produce_rollout(loop: IterationLoop, config: PpoConfig, flight: Flight | None = None) -> Rollout:
     """Generate and score the samples of the next iteration, without changing the state. Raises StopRequested."""
-    samples, cursor, redrawn = generate_batch(loop, config, loop.state.cursor)
-    loop.clock.lap("generate")
-    loop.run.phase("scoring")
-    scored = loop.scorer.score(samples)
-    metrics: dict[str, float] = {}
-    if config.ppo.advantage in ("rloo", "grpo"):
-        scored, cursor, metrics = replace_equal_groups(loop, config, samples, scored, cursor)
+    models = loop.models
+    loop.generator.counts = Counts()
+    with ExitStack() as stack:
+        if config.ppo.drop_equal_groups and not models.frozen_rewards:  # no model runs between the rounds
+            models.rollout_engine.sync_weights()
+            stack.enter_context(models.rollout_engine.awake())
+        samples, scored, cursor, redrawn = scored_batch(loop, config, flight, loop.state.cursor)
+        metrics: dict[str, float] = {}
+        if config.ppo.advantage in ("rloo", "grpo"):
+            scored, cursor, metrics = replace_equal_groups(loop, config, flight, samples, scored, cursor)
     metrics |= {f"rules/{name}_redrawn": float(count) for name, count in redrawn.items()}
+    metrics |= engine_metrics(loop.generator.counts, models.engine_name)
     return Rollout(samples, scored, cursor, metrics)
 
 
-def generate_batch(
-    loop: IterationLoop, config: PpoConfig, cursor: int, size: int | None = None, number: int = 0
-) -> tuple[list[Sample], int, dict[str, int]]:
-    """Generate rollout_batch_size responses; those that a rule discards are replaced. Raises StopRequested.
+def scored_batch(
+    loop: IterationLoop, config: PpoConfig, flight: Flight | None, cursor: int, size: int | None = None, number: int = 0
+) -> tuple[list[Sample], ScoredResponses, int, dict[str, int]]:
+    """Generate and score `size` responses, by default rollout_batch_size. Raises StopRequested.
 
-    size: of another number of responses; number: of the call within the iteration. Returns them, how many prompts are
-    taken by then, and how many responses were discarded, by rule.
+    Args:
+        number: Of the call within the iteration.
+
+    Returns:
+        The samples, their scores, how many prompts are taken by then, and how many responses each rule has discarded.
     """
-    rules, size, group_size = config.reward.rules, size or config.ppo.rollout_batch_size, config.ppo.group_size
+    group_size = config.ppo.group_size
+    draws = [Draw(cursor * group_size + i) for i in range(size or config.ppo.rollout_batch_size)]
+
+    def prompt_of(index: int) -> Prompt:
+        return loop.generator.take(draws[index].number // group_size, 1)[0]
+
+    with closing(EarlyRewards(loop.models, loop.scorer.format, group_size, prompt_of)) as early:
+        samples, cursor, redrawn = generate_batch(loop, config, flight, draws, number, early)
+        loop.clock.lap("generate")
+        loop.run.phase("scoring")
+        return samples, loop.scorer.score(samples, early), cursor, redrawn
+
+
+def generate_batch(
+    loop: IterationLoop, config: PpoConfig, flight: Flight | None, draws: list[Draw], number: int, early: EarlyRewards
+) -> tuple[list[Sample], int, dict[str, int]]:
+    """Generate these responses. Those that a rule discards are replaced, also in `draws`. See `scored_batch`."""
+    rules = config.reward.rules
+    size = len(draws)
+    group_size = config.ppo.group_size
     iteration = loop.state.iteration
-    prompts = [prompt for prompt in loop.generator.take(cursor, size // group_size) for _ in range(group_size)]
-    cursor += size // group_size
+    cursor = draws[-1].number // group_size + 1
+    version = iteration if reuses_logprobs(loop.models) else None
+
+    def on_sample(index: int, sample: Sample) -> None:
+        if not rule_hits(rules, [sample]).discard.item():
+            early.add(index, sample)
+
     samples: dict[int, Sample] = {}
     redrawn = {n: 0 for n, rule in zip(rule_names(rules), rules, strict=True) if rule.action == "discard"}
     missing = list(range(size))
     for attempt in range(number * ATTEMPTS, (number + 1) * ATTEMPTS):
-        limits = response_limits(config.generation, size, (config.train.seed, iteration, attempt))
-        # No two responses of a run share their noise: there are at most 248 attempts (ppo.drop_equal_groups <= 30).
-        first = iteration << 32 | attempt << 24
-        requests = {i: Request(prompts[i].token_ids, first | i, int(limits[i])) for i in missing}
-        newest = loop.generator.generate(prompts, requests, config.generation)
+        if flight is None:
+            prompts = [early.prompt_of(i) for i in range(size)]
+            limits = response_limits(config.generation, size, (config.train.seed, iteration, attempt))
+            requests = {
+                i: Request(prompts[i].token_ids, sample_number(iteration, attempt, i), int(limits[i])) for i in missing
+            }
+            newest = loop.generator.generate(prompts, requests, config.generation, on_sample, early.poll, version)
+        else:
+            newest = flight.take({i: draws[i] for i in missing}, cursor, iteration, on_sample, early.poll)
         hits = rule_hits(config.reward.rules, list(newest.values()))
         samples |= newest
         for name in redrawn:
@@ -78,10 +120,12 @@ def generate_batch(
         missing = [i for i, discard in zip(newest, hits.discard.tolist(), strict=True) if discard]
         if not missing:
             return [replace(samples[i], group=i // group_size) for i in range(size)], cursor, redrawn
-        if group_size == 1:  # another prompt may be easier to answer
-            for i, prompt in zip(missing, loop.generator.take(cursor, len(missing)), strict=True):
-                prompts[i] = prompt
-            cursor += len(missing)
+        for i in missing:
+            if group_size == 1:  # another prompt may be easier to answer
+                draws[i] = Draw(cursor)
+                cursor += 1
+            else:
+                draws[i] = draws[i]._replace(attempt=draws[i].attempt + 1)
     raise CollectingFailed(
         f"after {ATTEMPTS} attempts {len(missing)} of {size} responses still hit a rule with action: discard"
         f" ({', '.join(f'{n} {c} times' for n, c in redrawn.items())}); the last one is"
@@ -92,6 +136,7 @@ def generate_batch(
 def replace_equal_groups(
     loop: IterationLoop,
     config: PpoConfig,
+    flight: Flight | None,
     samples: list[Sample],
     scored: ScoredResponses,
     cursor: int,
@@ -108,9 +153,7 @@ def replace_equal_groups(
             break
         count = num_replacements(len(rows) // group_size, 1 - before, len(samples) // group_size)
         loop.clock.lap("score")
-        found, cursor, _ = generate_batch(loop, config, cursor, count * group_size, number)
-        loop.clock.lap("generate")
-        newest = loop.scorer.score(found)
+        found, newest, cursor, _ = scored_batch(loop, config, flight, cursor, count * group_size, number)
         chosen = _has_equal_rewards(found, newest).argsort(stable=True)[: len(rows)]  # whole groups, useful ones first
         scored.reward[rows] = newest.reward[chosen]
         for name, values in scored.by_source.items():

@@ -153,8 +153,8 @@ class Updater:
     def _backward_policy(self, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Tensor:
         """Add the policy loss's gradient. Returns this rank's share of POLICY_MEANS and the router loss, (7,) fp64.
 
-        Before an iteration's first step the policy is still the one that generated the responses. If they have no
-        log-probabilities yet, those of this forward pass become their old ones.
+        Before an iteration's first step the policy is still the old one. If the responses have no log-probabilities
+        yet, those of this forward pass become their old ones.
         """
         settings = self.config.ppo
         generation = self.config.generation
@@ -202,10 +202,13 @@ class Updater:
         """A micro-batch's share of the loss. logprobs, old_logprobs, weights: (N,) of its targets."""
         settings = self.config.ppo
         advantages = weights * micro_batch.at(batch.advantages)
-        if batch.engine_logprobs is not None and settings.importance_cap is not None:
-            # Truncated importance sampling (Ionides 2008) makes up for the difference between vLLM and the policy.
-            log_ratio = old_logprobs - micro_batch.at(batch.engine_logprobs)
-            advantages = advantages * log_ratio.exp().clamp(max=settings.importance_cap)
+        if batch.engine_logprobs is not None and settings.weight_cap is not None:
+            # Decoupled PPO (Hilton et al., arXiv 2110.00641): the ratio is clipped around the policy before the update,
+            # and a truncated importance weight (Ionides 2008) leads from there to the one that sampled the token.
+            importance = (old_logprobs - micro_batch.at(batch.engine_logprobs)).exp().clamp(max=settings.weight_cap)
+            advantages = advantages * importance
+            if batch.lags is not None:
+                weights = weights * importance
         compared = logprobs
         if settings.ratio == "response":
             compared = response_ratio(logprobs, old_logprobs, micro_batch.counts)
