@@ -9,6 +9,7 @@ Shapes: Y = 13 answers, T = 2 tokens, R drawn ones.
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -46,13 +47,17 @@ def small_model(kind: Any, seed: int, **more: int) -> Any:
     return kind(GPT2Config(**shape, **dropout, **ends, **more, initializer_range=0.1, use_cache=False))
 
 
-def solve(ranks: Ranks, advantage: str) -> tuple[float, float, float]:
-    """What there is to gain of reward − β KL, the share of it that the production update gains, and KL(π‖π*)."""
+def solve(ranks: Ranks, advantage: str, lag: int) -> tuple[float, float, float]:
+    """What there is to gain of reward − β KL, the share of it that the production update gains, and KL(π‖π*).
+
+    With a lag, every answer is as old as it may be, and there are half as many iterations again.
+    """
+    iterations = ITERATIONS * 3 // 2 if lag else ITERATIONS
     torch.set_num_threads(1)
     config = ppo_config(
         Path("policy"), [{"path": "rm"}], 1, generation={"temperature": TEMPERATURE, "max_new_tokens": 2},
         optim={"lr": 1e-3, "schedule": "linear", "min_lr_ratio": 0.0, "warmup_ratio": 0.0, "weight_decay": 0},
-        train={"micro_batch_size": 256, "seed": SEED}, num_iterations=ITERATIONS, rollout_batch_size=256,
+        train={"micro_batch_size": 256, "seed": SEED}, num_iterations=iterations, rollout_batch_size=256, lag=lag,
         samples_per_prompt=GROUP, ppo_epochs=2, num_mini_batches=2, kl_coef=BETA, advantage=advantage,
         **({"critic_lr": 1e-2} if advantage == "gae" else {}),
     )  # fmt: skip
@@ -68,15 +73,20 @@ def solve(ranks: Ranks, advantage: str) -> tuple[float, float, float]:
     measure = lambda of_batch: measure_tokens(of_batch, SAMPLES, PAD, len(PAIRS), ranks)  # (Y, T)
     scores = torch.from_numpy(np.random.default_rng(SEED).normal(0, 1, len(PAIRS)))
     updater, reference = Updater(policy, critic, config, PAD), measure(logprobs_of)
-    for iteration in range(ITERATIONS):
+    versions = deque(maxlen=lag + 1)
+    for iteration in range(iterations):
         logprobs, values = measure(logprobs_of), None if critic is None else measure(values_of)
-        chances = logprobs.double().sum(1).exp().numpy()
+        versions.append(logprobs)
+        chances = versions[0].double().sum(1).exp().numpy()
         assert abs(chances.sum() - 1) < 1e-4  # these are all answers there are, each counted once
         rows = np.random.default_rng([SEED, iteration]).choice(len(PAIRS), 256, p=chances / chances.sum())
         batch = RolloutBatch(
             [SAMPLES[i] for i in rows], whole_mask(PAIRS)[rows], logprobs[rows], reference[rows],
             None if values is None else values[rows], scores[rows].float(), torch.arange(len(rows)) // GROUP,
         )  # fmt: skip
+        if lag:
+            batch.engine_logprobs = versions[0][rows]
+            batch.lags = torch.full(batch.keep_mask.shape, len(versions) - 1)
         rewards = token_rewards(batch.scores, batch.logprobs, batch.ref_logprobs, batch.keep_mask, BETA)
         learnt = compute_advantages(rewards, batch.values, batch.keep_mask, batch.groups, config.ppo)
         batch.advantages, batch.returns = learnt
@@ -94,12 +104,13 @@ def solve(ranks: Ranks, advantage: str) -> tuple[float, float, float]:
 
 
 @pytest.mark.distributed
+@pytest.mark.parametrize("lag", [0, 2])
 @pytest.mark.parametrize("advantage", ["gae", "rloo"])
-def test_the_optimum_is_reached(run_on_ranks: Any, advantage: str) -> None:
+def test_the_optimum_is_reached(run_on_ranks: Any, advantage: str, lag: int) -> None:
     """With the KL penalty in the reward every estimator should: at the optimum score − β KL is the same for all
     answers, so what compares answers is zero there, and near it each pair of answers is pushed in the right direction.
     For gae what is still to come is the same for all that can follow, a number that a critic can learn."""
-    to_gain, gained, kl = run_on_ranks(1, "tests.test_ppo_exact:solve", timeout=500.0, advantage=advantage)[0]
+    to_gain, gained, kl = run_on_ranks(1, "tests.test_ppo_exact:solve", timeout=500.0, advantage=advantage, lag=lag)[0]
     assert to_gain > 0.2
     assert gained >= 0.95
     assert kl <= 0.1

@@ -69,8 +69,8 @@ def engine_logprobs(row):
     return np.linspace(-5, -3, len(EXCHANGES[row][1]), dtype=np.float32)
 
 
-def update(ranks, kind, checkpointing=False, iteration=ITERATION, **options):
-    """The production path from responses to the last step."""
+def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False, **options):
+    """The production path from responses to the last step. is_exact: the engine reports the policy's own values."""
     torch.set_num_threads(1)
     config = config_of(**options)
     model = make_policy(kind).train()
@@ -80,6 +80,8 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, **options):
         config=config,
         policy=engine_of(model, config, ranks),
         critic=None,
+        engine_name=config.generation.engine,
+        dtype=torch.float32 if is_exact else torch.bfloat16,
         reference=FrozenModel(make_reference(kind), "keep", ranks),
         pad_id=PAD,
         run=SimpleNamespace(ranks=ranks, say=print),
@@ -95,11 +97,12 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, **options):
 
     model.register_forward_pre_hook(lambda _, *call: record("old", *call), with_kwargs=True)
     models.reference.module.register_forward_pre_hook(lambda _, *call: record("reference", *call), with_kwargs=True)
-    samples = [
-        replace(sample, group=row // 4, logprobs=engine_logprobs(row))
-        for row, sample in enumerate(as_samples(EXCHANGES))
-    ]
-    batch = measure_rollout(forward, samples, torch.zeros(16), kl_in_reward=False)
+    own = naive_logprobs(make_policy(kind), EXCHANGES, TEMPERATURE).numpy() if is_exact else None
+    samples = []
+    for row, sample in enumerate(as_samples(EXCHANGES)):
+        logprobs = own[row, : sample.num_sampled] if is_exact else engine_logprobs(row)
+        samples.append(replace(sample, group=row // 4, logprobs=logprobs, versions=np.zeros(len(logprobs), np.int32)))
+    batch = measure_rollout(forward, samples, torch.zeros(16), False, iteration if config.ppo.lag else None)
     batch.advantages = ADVANTAGES[:, None] * batch.keep_mask
     batch.kl_coef = config.ppo.kl_coef
     updater = Updater(models.policy, None, config, PAD, batching=forward.batching)
@@ -127,13 +130,14 @@ def plain_update(kind, checkpointing=False, **options):
             new = (logits / TEMPERATURE).log_softmax(-1)[range(len(response)), response]
             before = old[row, : len(response)]
             gain = ADVANTAGES[row]
-            if settings.importance_cap:
-                gain = gain * (before - torch.from_numpy(engine_logprobs(row))).exp().clamp(max=settings.importance_cap)
+            kl_coef = settings.kl_coef
+            if cap := settings.importance_cap or 2.0 * bool(settings.lag):
+                importance = (before - torch.from_numpy(engine_logprobs(row))).exp().clamp(max=cap)
+                gain = gain * importance
+                kl_coef = kl_coef * importance if settings.lag else kl_coef
             ratio = (new - before).exp()
             log_r = reference[row, : len(response)] - new
-            loss = torch.max(-gain * ratio, -gain * ratio.clamp(0.8, 1.2)) + settings.kl_coef * (
-                log_r.exp() - 1 - log_r
-            )
+            loss = torch.max(-gain * ratio, -gain * ratio.clamp(0.8, 1.2)) + kl_coef * (log_r.exp() - 1 - log_r)
             divisor = {
                 "tokens": sum(len(EXCHANGES[i][1]) for i in rows),
                 "responses": len(rows) * len(response),
@@ -166,7 +170,7 @@ def assert_same_gradients(results, expected):
 @pytest.mark.parametrize("kind", ["llama", "lora"])
 @pytest.mark.parametrize(("world", "stage"), [(1, 2), (1, 3), (2, 2), (2, 3)])
 def test_one_step_has_the_gradient_of_the_plain_computation(run_on_ranks, world, stage, kind):
-    options = {"kind": kind, "stage": stage, "checkpointing": stage == 3}
+    options = {"kind": kind, "stage": stage, "checkpointing": stage == 3, "kl_samples": 4}
     results = run_on_ranks(world, "tests.test_ppo_savings:update", **options)
     expected, kl = plain_update(**options)
     assert_same_gradients(results, expected)
@@ -186,6 +190,7 @@ def test_one_step_has_the_gradient_of_the_plain_computation(run_on_ranks, world,
     [
         ({"num_mini_batches": 4, "ppo_epochs": 2, "importance_cap": 1.5, "kl_samples": 9}, 2 * 11, 9),
         ({"num_mini_batches": 2, "kl_coef": 0.5, "kl_in": "loss", "kl_estimator": "k3"}, 16, 16),
+        ({"num_mini_batches": 2, "kl_coef": 0.5, "kl_in": "loss", "kl_estimator": "k3", "lag": 1}, 16, 16),
     ],
 )
 def test_later_steps_still_compare_with_the_policy_that_generated(run_on_ranks, options, trained, reference):
@@ -197,6 +202,22 @@ def test_later_steps_still_compare_with_the_policy_that_generated(run_on_ranks, 
     assert responses_in(results, "old") < 16
 
 
+def test_exact_log_probabilities_of_the_engine_save_the_old_policy_its_pass(run_on_ranks):
+    results = run_on_ranks(1, "tests.test_ppo_savings:update", kind="llama", is_exact=True, num_mini_batches=4)
+    expected, kl = plain_update("llama", num_mini_batches=4)
+    assert_same_gradients(results, expected)
+    assert responses_in(results, "old") == 0
+    assert responses_in(results, "reference") == 2
+    assert results[0][1]["objective/kl"] == pytest.approx(kl[[0, 4]].mean().item(), abs=1e-5)
+
+
+def test_with_lag_the_kl_is_that_of_the_weights_that_sampled(run_on_ranks):
+    ((_, metrics, _),) = run_on_ranks(1, "tests.test_ppo_savings:update", kind="llama", lag=1, kl_samples=16)
+    reference = naive_logprobs(make_reference("llama"), EXCHANGES, TEMPERATURE).sum().item()
+    sampling = sum(engine_logprobs(row).sum() for row in range(16))
+    assert metrics["objective/kl"] == pytest.approx((sampling - reference) / 16, abs=1e-4)
+
+
 @pytest.mark.parametrize("average", ["responses", "length"])
 def test_skipped_responses_still_count_in_the_average(run_on_ranks, average):
     results = run_on_ranks(1, "tests.test_ppo_savings:update", kind="llama", loss_average=average)
@@ -205,7 +226,9 @@ def test_skipped_responses_still_count_in_the_average(run_on_ranks, average):
 
 
 def test_another_reference_is_measured_in_the_first_iteration(run_on_ranks):
-    ((_, metrics, _),) = run_on_ranks(1, "tests.test_ppo_savings:update", kind="llama", iteration=0, ref="other")
+    ((_, metrics, _),) = run_on_ranks(
+        1, "tests.test_ppo_savings:update", kind="llama", iteration=0, ref="other", kl_samples=4
+    )
     kl = plain_update("llama")[1][::4].mean().item()
     assert abs(kl) > 1e-3
     assert metrics["objective/kl"] == pytest.approx(kl, abs=1e-5)
@@ -237,7 +260,7 @@ def test_a_resumed_grpo_run_repeats_the_uninterrupted_one_bit_for_bit(run_on_ran
     assert "prompts are computed once" in said(tmp_path / "whole")
     first, *_, last = lines(tmp_path / "whole")
     assert first["objective/kl"] == 0 != last["objective/kl"]
-    assert last["objective/kl_samples"] == 4
+    assert last["objective/kl_samples"] == 2
 
 
 def requests_for(num_prompts, prompt_length, max_new_tokens):

@@ -14,20 +14,29 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
+import numpy as np
 import psutil
 import pytest
 import torch
+from transformers import AutoConfig
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.launch.job import checked
 from rlhf_cli.models.load import load_policy, make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
+from rlhf_cli.rollout.request import NOTHING, Request
+from rlhf_cli.rollout.stops import make_stops, token_pieces
 from rlhf_cli.rollout.vllm import VllmClient
-from rlhf_cli.rollout.vllm_process import SERVER
+from rlhf_cli.rollout.vllm_generation import VllmGeneration, sampling_parameters
+from rlhf_cli.rollout.vllm_memory import WORKSPACE, VllmNeeds, gpu_arguments
+from rlhf_cli.rollout.vllm_process import SERVER, VllmProcess
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.metrics import read_metrics
-from rlhf_cli.schema import ArchConfig, LoraConfig, ReadModelConfig
+from rlhf_cli.schema import ArchConfig, LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
 from rlhf_cli.stages.ppo import dry_run
+from tests.data_tokenizers import byte_bpe
 from tests.ppo_models import write_policy_run
 from tests.reward_models import write_run
 from tests.rl_cases import Runs, lines
@@ -193,3 +202,81 @@ def count_engines(ranks: Ranks, **case: Any) -> dict[str, Any]:
         found = run(ranks, **case)
     count()
     return found | {"engines": alive}
+
+
+# --- arguments, stop strings and hangs
+
+
+@pytest.mark.parametrize("place", ["start", "step"])
+def test_an_engine_that_hangs_ends_the_run(place, ppo, run_on_ranks, tmp_path):
+    python = write_python(tmp_path / "python")
+    words = ["generation.engine=vllm", f"generation.vllm.python={python}"]
+    words += [f"generation.vllm.arguments={{hangs_in: {place}}}"]
+    case = {"run_dir": str(tmp_path / "run"), "words": ppo.words(*words), "place": place}
+    ((told, children),) = run_on_ranks(1, "tests.test_vllm:with_short_timeout", **case)
+    assert "no progress for 1 seconds (launch.timeout)" in told
+    assert not children
+
+
+def with_short_timeout(ranks, run_dir, words, place):
+    send = VllmProcess.send
+
+    def sending(process, method, **arguments):
+        if method == {"start": "start", "step": "submit"}[place]:
+            process._timeout = 1.0
+        send(process, method, **arguments)
+
+    before = set(psutil.Process().children())
+    with mock.patch.object(VllmProcess, "send", sending):
+        told = run_stage("ppo", ranks, run_dir, words, refused=True)
+    return told, [child.cmdline() for child in set(psutil.Process().children()) - before]
+
+
+@pytest.mark.parametrize("name", ["max_num_seqs", "logprobs_mode"])
+def test_arguments_that_we_set_are_rejected(name, ppo, engine):
+    with pytest.raises(ConfigError) as caught:
+        checked(compose_stage("ppo", ppo.words(*engine, f"generation.vllm.arguments={{{name}: 1}}")))
+    assert [problem.key for problem in caught.value.problems] == [f"generation.vllm.arguments.{name}"]
+
+
+def test_a_stop_string_that_is_a_special_token_is_sent_as_its_id():
+    tokenizer = byte_bpe()
+    end = tokenizer.convert_tokens_to_ids("<|im_end|>")
+    stops = make_stops(token_pieces(tokenizer, len(tokenizer)), ("<|im_end|>", "\nUser:"), frozenset([0]))
+    parameters = sampling_parameters(RolloutConfig(), stops, tokenizer)
+    assert parameters["stop_token_ids"] == [0, end]
+    assert parameters["stop"] == ["\nUser:"]
+
+
+def test_a_stop_string_that_spans_a_pause_ends_the_response():
+    stops = make_stops((b"a", b"b", b"c"), ("ab",), frozenset())
+    process = mock.Mock()
+    message = {"key": 7, "token_ids": [1, 2], "logprobs": [-2.0, -3.0], "num_cached": 0, "is_finished": False}
+    process.receive.side_effect = [message, {"done": True, "weight_loads": 1}]
+    generation = VllmGeneration(process, stops, 64, version=4)
+    generation.submit({7: Request(np.array([2, 2]), 0, 10, NOTHING.extended([2, 0], [-0.5, -1.0], 3))})
+    process.send.assert_called_once_with("submit", requests=[(7, [2, 2, 2, 0], 8, 0)])
+    response = generation.pause()[7]
+    assert (response.text, response.ending) == ("c", "stop")
+    assert response.logprobs.tolist() == [-0.5, -1.0, -2.0]
+    assert response.versions.tolist() == [3, 3, 4]
+
+
+def test_a_hybrid_model_gets_no_more_sequences_than_recurrent_states_fit(ranks_of_one_gpu):
+    config = AutoConfig.for_model("qwen3_next", num_hidden_layers=4, num_experts=4)
+    needs = VllmNeeds(VllmConfig(), config, torch.bfloat16, 128)
+    # Three linear layers, each with 32 heads of 128 x 128 in fp32, and a small convolution state.
+    assert needs.recurrent_state == pytest.approx(3 * 32 * 128 * 128 * 4, rel=0.1)
+    total = 80 * 2**30
+    share = (needs.weights + WORKSPACE + 100.5 * needs.recurrent_state) / total
+    with mock.patch.object(torch.cuda, "mem_get_info", return_value=(total, total)):
+        arguments = gpu_arguments(VllmConfig(memory=share), config, torch.bfloat16, 128, 256, ranks_of_one_gpu)
+    assert arguments["max_num_seqs"] == 100
+    assert arguments["gdn_prefill_backend"] == "triton"
+
+
+@pytest.fixture
+def ranks_of_one_gpu(monkeypatch):
+    monkeypatch.setattr("rlhf_cli.rollout.vllm_memory.gather_objects", lambda value: [value])
+    monkeypatch.setenv("PATH", "")  # without nvcc
+    return Ranks(0, 1, 0, torch.device("cpu"))
