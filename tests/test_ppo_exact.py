@@ -50,7 +50,7 @@ def small_model(kind: Any, seed: int, **more: int) -> Any:
 def solve(ranks: Ranks, advantage: str, lag: int) -> tuple[float, float, float]:
     """What there is to gain of reward − β KL, the share of it that the production update gains, and KL(π‖π*).
 
-    With a lag, every answer is as old as it may be, and there are half as many iterations again.
+    With a lag, every response is as old as it may be, and there are half as many iterations again.
     """
     iterations = ITERATIONS * 3 // 2 if lag else ITERATIONS
     torch.set_num_threads(1)

@@ -1,5 +1,6 @@
 """GRPO skips work that its update does not need, and gets the gradient of the plain computation."""
 
+import math
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,10 +13,11 @@ from transformers import AutoModelForCausalLM
 from rlhf_cli.models import router
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.generation import deal_requests
 from rlhf_cli.rl.metrics import engine_gap, objective_metrics
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.ppo.measure import measure_for_update, measure_rollout
+from rlhf_cli.rl.ppo.measure import measure_for_update, measure_rollout, reuses_logprobs
 from rlhf_cli.rl.ppo.rollout import num_replacements
 from rlhf_cli.rl.ppo.update import Updater, mini_batches
 from rlhf_cli.rollout.request import Request
@@ -211,11 +213,26 @@ def test_exact_log_probabilities_of_the_engine_save_the_old_policy_its_pass(run_
     assert results[0][1]["objective/kl"] == pytest.approx(kl[[0, 4]].mean().item(), abs=1e-5)
 
 
-def test_with_lag_the_kl_is_that_of_the_weights_that_sampled(run_on_ranks):
-    ((_, metrics, _),) = run_on_ranks(1, "tests.test_ppo_savings:update", kind="llama", lag=1, kl_samples=16)
-    reference = naive_logprobs(make_reference("llama"), EXCHANGES, TEMPERATURE).sum().item()
-    sampling = sum(engine_logprobs(row).sum() for row in range(16))
-    assert metrics["objective/kl"] == pytest.approx((sampling - reference) / 16, abs=1e-4)
+def test_with_lag_the_kl_estimate_is_unbiased_for_the_current_policy():
+    """Two tokens, sampled in the proportion 3 : 1 by older weights, and then once each by the current ones."""
+    policy = torch.tensor([0.5, 0.5]).log()
+    reference = torch.tensor([0.2, 0.8]).log()
+    tokens = torch.tensor([0, 0, 0, 1, 0, 1])[:, None]
+    batch = RolloutBatch([], torch.ones(6, 1, dtype=torch.bool), policy[tokens], reference[tokens], None, None, None)
+    batch.lags = torch.tensor([1, 1, 2, 1, 0, 0])[:, None]
+    batch.engine_logprobs = torch.tensor([0.75, 0.25]).log()[tokens]  # ignored for fresh tokens
+    exact = 0.5 * math.log(0.5 / 0.2) + 0.5 * math.log(0.5 / 0.8)
+    assert batch.sampled_kl("k1").mean().item() == pytest.approx(exact, abs=1e-6)
+    assert batch.sampled_kl("k3").mean().item() == pytest.approx(exact, abs=1e-6)
+
+
+@pytest.mark.parametrize(("rope_type", "is_reused"), [("default", True), ("dynamic", False)])
+def test_a_cache_is_not_exact_where_rope_depends_on_the_length(rope_type, is_reused):
+    config = small_config("llama")
+    config.rope_parameters = {"rope_type": rope_type, "rope_theta": 1e4} | ({} if is_reused else {"factor": 2.0})
+    policy = SimpleNamespace(module=AutoModelForCausalLM.from_config(config))
+    models = SimpleNamespace(config=config_of(), engine_name="own", dtype=torch.float32, policy=policy)
+    assert reuses_logprobs(models) == is_reused
 
 
 @pytest.mark.parametrize("average", ["responses", "length"])

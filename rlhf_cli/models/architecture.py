@@ -106,3 +106,13 @@ def tower_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """The parameters that text never reaches, by their names in the plain model. Empty for a text-only model."""
     used = {id(p) for module in text_modules(model).values() for p in module.parameters(recurse=False)}
     return {name: p for name, p in plain_model(model).named_parameters() if id(p) not in used}
+
+
+def has_varying_rope(model: nn.Module) -> bool:
+    """Whether RoPE's frequencies depend on the sequence length, so that a KV cache differs from a full forward pass."""
+    for module in model.modules():
+        found = getattr(module, "rope_type", "default")
+        kinds = found.values() if isinstance(found, dict) else [found]  # by layer type, or one for all
+        if any(kind in ("dynamic", "longrope") for kind in kinds):
+            return True
+    return False

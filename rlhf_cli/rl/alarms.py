@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from rlhf_cli.ops.kl import kl_estimate, negative_kl_test
+from rlhf_cli.ops.kl import negative_kl_test
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.schema import AlarmConfig
 
@@ -86,8 +86,8 @@ def find_ppo_alarms(batch: RolloutBatch, watched: Sequence[Mapping[str, float]],
     """Alarm -> what is wrong in an iteration of ppo, beside find_alarms: KL is negative beyond chance, values were
     worse than one number for all in each of the newest iterations, or vLLM wrote with other weights (gap)."""
     alarms = {}
-    logprobs, ref_logprobs, keep_mask = batch.kl_sample()
-    found = negative_kl_test(kl_estimate(logprobs, ref_logprobs, "k1"), keep_mask)
+    *_, keep_mask = batch.kl_sample()
+    found = negative_kl_test(batch.sampled_kl("k1"), keep_mask)
     is_sample = len(keep_mask) < len(batch.keep_mask)
     if found.alarm and (not is_sample or found.mean + three_sigma(len(keep_mask)) * found.stderr < 0):
         alarms["negative_kl"] = (

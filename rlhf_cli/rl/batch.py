@@ -6,8 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import numpy as np
+import torch
 from torch import Tensor
 
+from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.rollout.sample import Sample
 
 
@@ -49,17 +51,30 @@ class RolloutBatch:
         self.has_logprobs[rows] = True
 
     def kl_sample(self) -> tuple[Tensor, Tensor, Tensor]:
-        """sampling_logprobs, ref_logprobs and keep_mask of the responses that the reference has scored."""
-        rows = slice(None) if self.has_reference is None else self.has_reference
+        """logprobs, ref_logprobs and keep_mask of the responses that the reference has scored."""
+        rows = self._kl_rows
         assert self.has_logprobs is None or self.has_logprobs[rows].all()
-        return self.sampling_logprobs[rows], self.ref_logprobs[rows], self.keep_mask[rows]
+        return self.logprobs[rows], self.ref_logprobs[rows], self.keep_mask[rows]
+
+    def sampled_kl(self, kind: str) -> Tensor:
+        """Each token's estimate of the KL from the reference, for the responses of `kl_sample`."""
+        logprobs, ref_logprobs, _ = self.kl_sample()
+        return kl_estimate(logprobs, ref_logprobs, kind) * self.staleness_weights[self._kl_rows]
 
     @property
-    def sampling_logprobs(self) -> Tensor:
-        """(R, T) under the weights that sampled each token. KL and entropy estimated with other weights are biased."""
+    def _kl_rows(self) -> Tensor | slice:
+        return slice(None) if self.has_reference is None else self.has_reference
+
+    @property
+    def staleness_weights(self) -> Tensor:
+        """(R, T) importance weights that turn a mean over tokens from older weights into one under the policy.
+
+        They are not truncated, which would bias a KL estimate toward negative values.
+        """
         if self.lags is None or self.engine_logprobs is None:
-            return self.logprobs
-        return self.engine_logprobs.where(self.lags > 0, self.logprobs)
+            return torch.ones_like(self.logprobs)
+        is_stale = self.measured_mask & (self.lags > 0)
+        return (self.logprobs - self.engine_logprobs).where(is_stale, 0.0).exp()
 
     @property
     def measured_mask(self) -> Tensor:

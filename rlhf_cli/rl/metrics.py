@@ -13,7 +13,6 @@ from torch import Tensor
 
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.ops.diversity import SEPARATORS, distinct_n, expectation_adjusted_distinct, repetition
-from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_mean, masked_sum
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.micro_batches import count_tokens
@@ -69,14 +68,11 @@ def objective_metrics(
     rlhf_reward what is maximised. Without a penalty, KL and ref_perplexity are estimated from a sample of kl_samples
     responses, and so is entropy unless all responses have log-probabilities.
     """
-    logprobs, reference, keep = batch.kl_sample()
-    kl = {
-        kind: masked_sum(kl_estimate(logprobs, reference, kind), keep, dim=-1).double() for kind in ("k1", "k2", "k3")
-    }
-    if batch.has_logprobs is None or batch.has_logprobs.all():
-        entropy = -masked_sum(batch.sampling_logprobs, batch.keep_mask, dim=-1).double()
-    else:  # the responses that were skipped are not a random choice
-        entropy = -masked_sum(logprobs, keep, dim=-1).double()
+    _, reference, keep = batch.kl_sample()
+    kl = {kind: masked_sum(batch.sampled_kl(kind), keep, dim=-1).double() for kind in ("k1", "k2", "k3")}
+    entropy = -masked_sum(batch.logprobs * batch.staleness_weights, batch.keep_mask, dim=-1).double()
+    if batch.has_logprobs is not None and not batch.has_logprobs.all():
+        entropy = entropy[batch.has_reference]  # the responses that were skipped are not a random choice
     total = masked_sum(rewards, batch.keep_mask, dim=-1).double()
     scores = batch.scores.double()
     metrics = {

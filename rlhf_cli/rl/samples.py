@@ -58,7 +58,8 @@ def write_samples(
 ) -> None:
     """samples/iteration_N.jsonl, a table and TensorBoard text. Rank 0 only. iteration: how many the policy had learnt
     from when it wrote them."""
-    kl = masked_sum(kl_estimate(batch.sampling_logprobs, batch.ref_logprobs, "k1"), batch.keep_mask, dim=-1)
+    per_token = kl_estimate(batch.logprobs, batch.ref_logprobs, "k1") * batch.staleness_weights
+    kl = masked_sum(per_token, batch.keep_mask, dim=-1)
     if batch.has_reference is not None:
         kl = kl.masked_fill(~batch.has_reference, math.nan)
     rows = [

@@ -20,6 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.models.architecture import has_varying_rope, plain_model
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import token_values
 from rlhf_cli.rl.metrics import Work
@@ -69,7 +70,9 @@ def reuses_logprobs(models: Models) -> bool:
     config = models.config
     assert isinstance(config, PpoConfig)
     is_exact = models.engine_name == "own" and models.dtype == torch.float32 and config.model.quantization == "none"
-    return is_exact and not config.ppo.lag and not config.ppo.kl_coef
+    if config.ppo.lag or config.ppo.kl_coef or not is_exact:
+        return False
+    return not has_varying_rope(plain_model(models.policy.module))
 
 
 def _per_token(values: Sequence[Any], keep_mask: Tensor) -> Tensor:
