@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest import mock
 
 import pytest
 
@@ -11,8 +12,11 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rl.plan.dry_run import dry_run
+from rlhf_cli.rollout.vllm_process import VllmProcess
+from tests import rl_cases
 from tests.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.stage_cases import write_rows
+from tests.stand_in_vllm import write_python
 from tests.test_vllm import python as python
 from tests.tool_cases import write_calling_policy, write_tools
 
@@ -137,9 +141,10 @@ def tools(root):
 def test_episodes_prefill_each_token_once(ppo, tools, tmp_path):
     ppo.run(tmp_path / "run", *tools, "ppo.num_iterations=1", "ppo.rollout_batch_size=16")
     (line,) = lines(tmp_path / "run")
-    assert line["tools/turns"] > 2
+    assert line["tools/max_turns_rate"] > 0, "some have eight turns"
     assert line["rollout/prefilled_again_tokens"] == 0
-    assert line["tools/result_tokens"] < line["rollout/prefilled_tokens"] / 16 < line["tools/result_tokens"] + 50
+    prompt_length = 50  # at most
+    assert 0 < line["rollout/prefilled_tokens"] / 16 - line["tools/result_tokens"] < prompt_length
 
 
 @pytest.mark.slow
@@ -175,7 +180,31 @@ def test_each_prompt_is_trained_once_across_a_kill_with_vllm_and_other_ranks(ppo
     found = lines(tmp_path / "run")
     assert [line["rollout/weight_loads"] for line in found] == [1, 1, 1, 1]
     assert any(line["rollout/lag"] for line in found)
-    assert max(line.get("rollout/logprob_gap", 0) for line in found) < 1e-4
+    assert max(line["rollout/logprob_gap"] for line in found if "rollout/logprob_gap" in line) < 1e-4
+
+
+def run_with_sleeping_vllm(ranks, run_dir, words):
+    """As on a GPU, where vLLM reads its weights whenever it wakes."""
+    call = VllmProcess.call
+
+    def sleeping(process, method, **arguments):
+        call(process, method, **arguments | ({"enable_sleep_mode": True} if method == "start" else {}))
+
+    with mock.patch.object(VllmProcess, "call", sleeping):
+        rl_cases.run(ranks, "ppo", run_dir, words)
+
+
+@pytest.mark.slow
+def test_vllm_wakes_once_for_all_turns_discards_and_rounds(ppo, tools, run_on_ranks, tmp_path):
+    words = [*tools, "environment.max_turns=2", "ppo.num_iterations=2", "ppo.lag=1", "ppo.drop_equal_groups=1"]
+    words += ["reward.sources=[{type: environment}]"]
+    words += ["ppo.samples_per_prompt=2", "reward.rules=[{min_tokens: 1, action: discard}]"]
+    words += ["generation.engine=vllm", f"generation.vllm.python={write_python(tmp_path / 'python')}"]
+    run_on_ranks(1, f"{__name__}:run_with_sleeping_vllm", run_dir=str(tmp_path / "run"), words=ppo.words(*words))
+    found = lines(tmp_path / "run")
+    assert any(line["rollout/equal_groups"] for line in found)
+    assert any(line["rules/under_1_tokens_redrawn"] for line in found)
+    assert [line["rollout/weight_loads"] for line in found] == [1, 1]
 
 
 # --- options

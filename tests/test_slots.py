@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import nullcontext
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -19,6 +20,8 @@ from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.jobs import Job, Responses
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.rows import STEPS_PER_LOOK
+from rlhf_cli.runtime import board
+from rlhf_cli.runtime.distributed import barrier
 from rlhf_cli.schema import RolloutConfig
 from tests.test_rollout import OTHERS, SEED, TOKENIZER, VOCAB, ids, model_of, one_by_one, requests, run
 from tests.tiny_models import ARCHS, noisy
@@ -26,9 +29,9 @@ from tests.tiny_models import ARCHS, noisy
 KINDS = [*ARCHS, *OTHERS]
 
 
-def opened(model, asked, stop=(), has_turns=False, version=None, **sampling):
+def opened(model, asked, stop=(), max_episodes=0, version=None, **sampling):
     settings = RolloutConfig(**{"batch_size": 4} | sampling)
-    return sampler.open_slots(model, TOKENIZER, settings, stop, SEED, Demand(list(asked), has_turns, version))
+    return sampler.open_slots(model, TOKENIZER, settings, stop, SEED, Demand(list(asked), max_episodes, version))
 
 
 def in_pieces(models, asked, rounds, **options):
@@ -87,7 +90,7 @@ def converse(model, num_turns, **sampling):
     current = dict(enumerate(first))
     turns = dict.fromkeys(current, 0)
     found = []
-    with opened(model, first, stop=tuple("aeiot "), has_turns=True, **sampling) as slots:
+    with opened(model, first, stop=tuple("aeiot "), max_episodes=6, **sampling) as slots:
         slots.submit(current)
         while slots.is_busy:
             for key, response in slots.collect():
@@ -124,11 +127,16 @@ def test_a_turn_reads_only_its_new_tokens_and_samples_as_without_a_cache(kind, m
 def test_kept_turns_take_no_more_room_than_the_cache():
     model = model_of("llama")
     first = [Request(np.arange(3, 23, dtype=np.int32) + key, key, 10) for key in range(6)]
-    with opened(model, first, stop=tuple("aeiot "), has_turns=True, batch_size=2) as slots:
+    with opened(model, first, stop=tuple("aeiot "), max_episodes=6, batch_size=2) as slots:
         slots.submit(dict(enumerate(first)))
         while slots.is_busy:
             slots.collect()
         assert len(slots.kept) == 2  # of at least 20 tokens each, in 2 x 29 columns
+
+
+def test_there_are_no_more_slots_than_episodes_in_progress():
+    with opened(model_of("llama"), requests(8), max_episodes=3, batch_size=8) as slots:
+        assert slots.max_rows == 3
 
 
 def test_slots_go_to_the_lowest_priority_value():
@@ -155,3 +163,32 @@ def pause_after(ranks, slow_rank):
 @pytest.mark.parametrize("slow_rank", [0, 1])
 def test_every_rank_pauses_after_the_steps_that_the_longest_response_needs(run_on_ranks, slow_rank):
     assert run_on_ranks(2, f"{__name__}:pause_after", slow_rank=slow_rank) == [([0], 12), ([0], 12)]
+
+
+def wait_for_rank_1(ranks, is_alive):
+    """Rank 1 works for three times the timeout, and says so only if it `is_alive`."""
+    with mock.patch.object(board, "launch_timeout", return_value=0.5):
+        progress = board.Board()
+    error = None
+    if ranks.is_main:
+        progress.report("finished", 0)
+        try:
+            while not progress.is_finished:
+                progress.sleep()
+                progress.update(0)
+        except RuntimeError as raised:
+            error = str(raised)
+    else:
+        for position in range(150):
+            time.sleep(0.01)
+            if is_alive:
+                progress.update(position)
+        progress.report("finished", 150)
+    barrier()
+    return error, progress.furthest
+
+
+@pytest.mark.distributed
+def test_a_rank_waits_for_as_long_as_another_shows_life(run_on_ranks):
+    assert run_on_ranks(2, f"{__name__}:wait_for_rank_1", is_alive=True)[0] == (None, 150)
+    assert "timed out after 0.5 s" in run_on_ranks(2, f"{__name__}:wait_for_rank_1", is_alive=False)[0][0]

@@ -204,6 +204,10 @@ class ScriptedEngine:
     def is_busy(self):
         return bool(self.requests)
 
+    @property
+    def is_idle(self):
+        return not self.requests
+
     def submit(self, requests):
         self.requests |= requests
 

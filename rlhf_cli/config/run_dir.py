@@ -177,7 +177,9 @@ def _differences(
     notes = {}
     for key in sorted(before.keys() | after.keys()):
         was, now = before.get(key), after.get(key)
-        if was == now or key.startswith(MAY_DIFFER) or (not was and not now and {} in (was, now)):
+        # vLLM's arguments can change the responses, and these stages would keep the old ones.
+        is_bound = key.startswith("generation.vllm.arguments") and new["stage"] in MADE_OF_INPUTS
+        if was == now or (key.startswith(MAY_DIFFER) and not is_bound) or (not was and not now and {} in (was, now)):
             continue
         name = spelled(key)
         if key in MAY_GROW and isinstance(was, int | float) and isinstance(now, int | float) and now > was:

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 
 # The built-in engine takes a tool's result at the first multiple of JOIN_STEPS decode steps that is at least as many
 # after the call, or as soon as it has nothing else to do. It then waits until PATIENCE_SECONDS after the call. So with
-# faster tools nothing depends on timing. A slower tool's episode continues whenever the result is there.
+# faster tools nothing depends on timing. After a slower call it stops waiting, and takes results as they arrive.
 JOIN_STEPS = 32
 PATIENCE_SECONDS = 2.0
 POLL_SECONDS = 0.1
@@ -87,20 +87,20 @@ class Episodes:
     calls. If a result differs from the one that the policy saw, the episode starts again.
     """
 
-    has_turns = True
     generation: Generation
     jobs: Mapping[int, Job]
 
     def __init__(self, runner: EpisodeRunner):
         self.runner = runner
-        self.max_concurrent = runner.toolbox.config.max_concurrent
-        self.pool = ThreadPoolExecutor(self.max_concurrent)
+        self.max_episodes = runner.toolbox.config.max_concurrent
+        self.pool = ThreadPoolExecutor(self.max_episodes)
         self.server: ToolServer | None = None
         self.queued: list[int] = []
         self.active: dict[int, RunningEpisode] = {}
         self.replays: dict[int, Progress] = {}
         self.waiting: dict[int, Waiting] = {}
         self.ready: list[int] = []
+        self.is_patient = True
 
     @property
     def has_work(self) -> bool:
@@ -109,6 +109,7 @@ class Episodes:
     def begin(self, generation: Generation, jobs: Mapping[int, Job]) -> dict[int, Sample]:
         self.generation = generation
         self.jobs = jobs
+        self.is_patient = True
 
         def urgency(key: int) -> tuple[bool, int, int]:
             return jobs[key].progress is None, jobs[key].request.priority, key
@@ -160,17 +161,18 @@ class Episodes:
 
     def _has_answered(self, step: Waiting) -> bool:
         generation = self.generation
-        if not generation.is_repeatable:
+        if not (generation.is_repeatable and self.is_patient):
             return step.future.done()
-        if generation.is_busy and generation.counts.decode_steps < step.due_step:
+        if not generation.is_idle and generation.counts.decode_steps < step.due_step:
             return False
-        return bool(wait([step.future], max(0.0, step.deadline - time.monotonic())).done)
+        self.is_patient = bool(wait([step.future], max(0.0, step.deadline - time.monotonic())).done)
+        return self.is_patient
 
     def _next_request(self, key: int) -> Request:
         return replace(self.active[key].next_request(), priority=self.jobs[key].request.priority)
 
     def _admit(self) -> None:
-        while self.queued and len(self.active) < self.max_concurrent:
+        while self.queued and len(self.active) < self.max_episodes:
             key = self.queued.pop(0)
             if (progress := self.jobs[key].progress) is not None:
                 self.replays[key] = progress

@@ -75,6 +75,8 @@ def responses_folder(
     place = input_digest(run, model.path) or model.path
     drawn = {name: value for name, value in schema.to_dict(sampling).items() if name not in ("engine", "vllm")}
     options = [schema.to_dict(model) | {"path": place}, drawn | {"batch_size": None}]
+    if sampling.vllm.arguments:
+        options.append(sampling.vllm.arguments)
     environment = run.config.environment
     if environment.is_enabled:
         files = [path for path in (environment.path, *(tool.path for tool in environment.tools)) if path]

@@ -56,23 +56,18 @@ def run_jobs(
         JobFailed: On all ranks.
         RunFailed: The engine died, hangs or ran out of memory.
     """
-    demand = Demand([job.request for job in jobs.values()], workload.has_turns, version)
+    requests = [job.continued() for job in jobs.values()]
+    missing = set(jobs if needed is None else needed)
     board = Board()
     failure: Exception | None = None
-    try:
-        with engine.open(sampling, stop, demand) as generation:
-            driver = Driver(
-                generation, workload, board, set(jobs if needed is None else needed), on_sample, should_stop
-            )
-            try:
-                driver.run(jobs)
-            except (JobFailed, StopRequested) as error:
-                failure = error
-                board.report("cancelled", generation.num_rounds)
-            unfinished = driver.pause()
-    except BaseException:
-        board.report("failed", 0)
-        raise
+    with engine.open(sampling, stop, Demand(requests, workload.max_episodes, version)) as generation:
+        driver = Driver(generation, workload, board, missing, on_sample, should_stop)
+        try:
+            driver.run(jobs)
+        except (JobFailed, StopRequested) as error:
+            failure = error
+            board.report("cancelled", generation.num_rounds)
+        unfinished = driver.pause()
     failures = gather_objects(failure) if dist.is_initialized() else [failure]  # `rlhf chat` has no ranks
     for kind in (JobFailed, StopRequested):
         for found in failures:

@@ -14,12 +14,13 @@ class Demand(NamedTuple):
 
     Attributes:
         requests: The first request of everything that will be generated. Later turns stay within their limits.
-        has_turns: A response may be followed by a request with the same key, whose prompt continues it.
+        max_episodes: With tools, how many episodes are in progress at most; otherwise 0. In an episode, a response may
+            be followed by a request with the same key, whose prompt continues it.
         version: Of the policy's weights. If it is given, responses carry it and a log-probability for each token.
     """
 
     requests: list[Request]
-    has_turns: bool = False
+    max_episodes: int = 0
     version: int | None = None
 
 
@@ -77,6 +78,10 @@ class Generation(Protocol):
     @property
     def is_busy(self) -> bool:
         """Whether a request is waiting or running."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has nothing to do, or is between two batches that nothing can join once they have started."""
 
     def submit(self, requests: Mapping[int, Request]) -> None:
         """Queue requests. Those with the lowest priority value get the free slots first."""

@@ -38,11 +38,15 @@ class Job(NamedTuple):
     request: Request
     progress: Progress | None = None
 
+    def continued(self) -> Request:
+        """The request with the tokens that its response has so far."""
+        return self.request if self.progress is None else replace(self.request, begun=self.progress.begun)
+
 
 class Workload(Protocol):
     """One rank's jobs, by key. `begin`, `advance` and `pause` may be repeated with one generation after the other."""
 
-    has_turns: bool
+    max_episodes: int  # see `Demand`
 
     @property
     def has_work(self) -> bool:
@@ -64,7 +68,7 @@ class Workload(Protocol):
 class Responses:
     """The workload without tools: a job is one request."""
 
-    has_turns = False
+    max_episodes = 0
     generation: Generation
     jobs: Mapping[int, Job]
 
@@ -75,9 +79,7 @@ class Responses:
     def begin(self, generation: Generation, jobs: Mapping[int, Job]) -> dict[int, Sample]:
         self.generation = generation
         self.jobs = jobs
-        generation.submit(
-            {key: replace(job.request, begun=(job.progress or Progress()).begun) for key, job in jobs.items()}
-        )
+        generation.submit({key: job.continued() for key, job in jobs.items()})
         return {}
 
     def advance(self) -> dict[int, Sample]:

@@ -4,8 +4,8 @@ What a response says depends on the model, its prompt, `seed` and its `sample` n
 batch it is in, its order, or the number of ranks (up to rounding of the logits).
 
 Another engine comes in at one of two places:
-- One that computes the same logits in another way is a Decoder: prefill, step, keep. `open_decoder` chooses it.
-- One that samples by itself has its own `Generation`, whose responses end where `generate` says: see vllm.py.
+- One that computes the same logits in another way is a Decoder: see decoder.py. `open_decoder` chooses it.
+- One that samples by itself has its own `Generation`, whose responses end as in `generate`: see vllm_generation.py.
 """
 
 from __future__ import annotations
@@ -97,17 +97,15 @@ def open_slots(
     base = plain_model(model)
     context_length = num_positions(base.config)
     requests = [fit_request(request, context_length) for request in demand.requests]
-    num_columns = max((len(request.prompt) - 1 + request.max_new_tokens for request in requests), default=0)
+    num_columns = _num_columns(requests)
     refill = isinstance(sampling, RolloutConfig) and sampling.refill
+    has_turns = demand.max_episodes > 0
     batch_size = sampling.batch_size
     if batch_size == "auto":
-        # A later turn or a paused response is prefilled with what it has sampled.
-        grows = demand.has_turns or any(request.priority for request in requests)
-        lengths = [len(request.prompt) + grows * request.max_new_tokens for request in requests]
-        batch_size = rows_at_once(base, lengths, num_columns, refill, sampling.top_p, demand.has_turns)
-    max_rows = min(batch_size, len(requests))
-    refill = refill and (max_rows < len(requests) or demand.has_turns)
-    max_kept_tokens = max_rows * num_columns if demand.has_turns else 0
+        batch_size = rows_at_once(base, requests, demand.max_episodes, refill, sampling.top_p)
+    max_rows = min(batch_size, len(requests), demand.max_episodes or batch_size)
+    refill = refill and (max_rows < len(requests) or has_turns)
+    max_kept_tokens = max_rows * num_columns if has_turns else 0
     shape = max_rows, max((request.max_new_tokens for request in requests), default=0)
     stops = find_stops(base, tokenizer, (*stop, *sampling.stop))
     if refill:
@@ -123,31 +121,38 @@ def open_slots(
             yield slots
 
 
-def rows_at_once(
-    model: Any, lengths: Sequence[int], num_columns: int, refill: bool, top_p: float, has_turns: bool
-) -> int:
+def rows_at_once(model: Any, requests: Sequence[Request], max_episodes: int, refill: bool, top_p: float) -> int:
     """What generation.batch_size=auto stands for, the same on every rank; all of them call it, on a GPU.
 
-    lengths: of the contexts that this rank prefills, may be none; num_columns: longest prompt with its response.
+    requests: of this rank, may be none; max_episodes: see `Demand`.
     """
     device = next(model.parameters()).device
     if device.type != "cuda":
         return CPU_ROWS
     room = memory.RowRoom(0, sys.maxsize, sys.maxsize)
-    if lengths:
+    if requests:
         torch.cuda.empty_cache()  # what torch holds unused counts as free, but for pieces that fit nothing else
         free, total = torch.cuda.mem_get_info(device)
         free -= int(memory.SPARE * total)
-        longest = max(lengths)
+        num_columns = _num_columns(requests)
+        longest = num_columns if max_episodes else max(len(request.context) for request in requests)
         if open_decoder(model, 1, num_columns).can_refill:
             reading = prefill_bytes(model, model.dtype, longest)
-            if has_turns:
+            if max_episodes:
                 num_columns = memory.turn_columns(num_columns, refill)
                 refill = False
         else:
             refill, reading = False, (memory.block_bytes(model, model.dtype, 1, longest), None)
-        room = memory.row_room(model.config, model.dtype, free, len(lengths), num_columns, refill, top_p, *reading)
+            # Every row is padded to the longest context, and then grows.
+            num_columns = longest - 1 + max(request.max_new_tokens for request in requests)
+        count = min(len(requests), max_episodes or len(requests))
+        room = memory.row_room(model.config, model.dtype, free, count, num_columns, refill, top_p, *reading)
     return memory.rows_at_once(gather_objects(room) if dist.is_initialized() else [room])
+
+
+def _num_columns(requests: Sequence[Request]) -> int:
+    """Of the cache for the longest of these. The last token of a response is never read."""
+    return max((len(request.prompt) - 1 + request.max_new_tokens for request in requests), default=0)
 
 
 def prefill_bytes(model: Any, dtype: torch.dtype, longest: int) -> tuple[int, int | None]:

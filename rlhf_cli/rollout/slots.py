@@ -50,6 +50,10 @@ class Slots:
     def is_busy(self) -> bool:
         return bool(self.waiting or self.rows)
 
+    @property
+    def is_idle(self) -> bool:
+        return not (self.is_busy if self.refills else self.rows)
+
     def submit(self, requests: Mapping[int, Request]) -> None:
         fitted = {key: fit_request(request, self.context_length) for key, request in requests.items()}
         self.waiting += [Row(key, fitted[key]) for key in starting_order(fitted)]

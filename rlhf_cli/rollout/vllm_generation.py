@@ -35,6 +35,10 @@ class VllmGeneration:
     def is_busy(self) -> bool:
         return bool(self.requests)
 
+    @property
+    def is_idle(self) -> bool:
+        return not self.requests
+
     def submit(self, requests: Mapping[int, Request]) -> None:
         fitted = {key: fit_request(request, self.context_length) for key, request in requests.items()}
         self.requests |= fitted

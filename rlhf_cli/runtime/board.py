@@ -19,7 +19,7 @@ from rlhf_cli.runtime.distributed import launch_timeout
 PERIOD_FRACTION = 0.03
 PERIOD_SECONDS = (0.002, 2.0)
 
-State = Literal["working", "finished", "cancelled", "failed"]
+State = Literal["working", "finished", "cancelled"]
 
 
 class Entry(NamedTuple):
@@ -70,7 +70,7 @@ class Board:
         """Read the other ranks' entries if it is time to. A working rank also reports, if another one waits for it.
 
         Raises:
-            RuntimeError: Another rank has failed, or this one waits and none has moved for `launch.timeout`.
+            RuntimeError: This rank waits, and no other has moved for `launch.timeout`.
         """
         now = time.monotonic()
         if self._store is None or now < self._last_visit + self._period:
@@ -86,8 +86,6 @@ class Board:
         for rank, entry in enumerate(before):
             if rank != self._rank and (entry.visit or self._store.check([str(rank)])):
                 self.entries[rank] = Entry(*json.loads(self._store.get(str(rank))))
-        if failed := [rank for rank, entry in enumerate(self.entries) if entry.state == "failed"]:
-            raise RuntimeError(f"rank {failed[0]} failed")
         if is_working or self.entries != before or self.is_finished:
             self._last_change = now
         elif now - self._last_change > self._timeout:

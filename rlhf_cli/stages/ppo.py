@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.models.block_sizes import recurrent_state
 from rlhf_cli.models.reward_head import ScoreScale
 from rlhf_cli.ops import advantages as estimators
 from rlhf_cli.ops.kl import next_kl_coef
@@ -81,6 +82,11 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         models.value_scale = ScoreScale(*state.value_scale)
     if config.optim.lr == 0:
         config = with_learning_rates(config, models, state, run)
+    if config.ppo.lag and models.engine_name == "own" and recurrent_state(plain_model(models.policy.module).config):
+        run.say(
+            "warning: a model with recurrent layers starts responses only when all slots are free, so ppo.lag gains"
+            " little; use generation.engine=vllm"
+        )
     updater = Updater(models.policy, models.critic, config, models.pad_id, ptx, batching=loop.passes.batching)
     if models.average is not None:
         updater.after_step = models.average.update

@@ -357,7 +357,9 @@ class Estimate:
 
     @property
     def _num_in_flight(self) -> int:
-        return self._num_responses * (1 + self._lag)
+        count = self._num_responses * (1 + self._lag)
+        environment = self.config.environment
+        return min(count, environment.max_concurrent) if environment.is_enabled else count
 
     @property
     def _lag(self) -> int:

@@ -28,7 +28,7 @@ FORMAT = 1
 BYTES_PER_TOKEN = 48  # in that file: the ID, the log-probability, the version and the text
 
 
-class Draw(NamedTuple):
+class ResponseId(NamedTuple):
     """A response of the run. `attempt` counts the earlier ones in its place that a rule has discarded."""
 
     number: int
@@ -48,12 +48,12 @@ class Flight:
         self.config = config
         self.ranks = generator.run.ranks
         self.workload = generator.new_workload()
-        self.responses: dict[Draw, Sample | Progress] = {}
-        self._committed: dict[Draw, Sample | Progress] = {}
+        self.responses: dict[ResponseId, Sample | Progress] = {}
+        self._committed: dict[ResponseId, Sample | Progress] = {}
 
     def take(
         self,
-        wanted: Mapping[int, Draw],
+        wanted: Mapping[int, ResponseId],
         cursor: int,
         iteration: int,
         on_sample: Callable[[int, Sample], object],
@@ -70,9 +70,9 @@ class Flight:
         first = cursor * settings.group_size
         num_batches = min(settings.lag, settings.num_iterations - iteration - 1)
         priorities = dict.fromkeys(wanted.values(), 0)
-        priorities |= {Draw(first + offset): 1 + offset // size for offset in range(num_batches * size)}
-        draws = {self._key(draw): draw for draw in priorities}
-        indices = {self._key(draw): index for index, draw in wanted.items()}
+        priorities |= {ResponseId(first + offset): 1 + offset // size for offset in range(num_batches * size)}
+        ids = {self._key(response_id): response_id for response_id in priorities}
+        indices = {self._key(response_id): index for index, response_id in wanted.items()}
 
         def on_finished(key: int, sample: Sample) -> None:
             if key in indices:
@@ -80,17 +80,17 @@ class Flight:
 
         jobs = {}
         for key, job in self._own_jobs(priorities).items():
-            found = self.responses.get(draws[key])
+            found = self.responses.get(ids[key])
             if isinstance(found, Sample):
                 on_finished(key, found)
             else:
                 jobs[key] = job._replace(progress=found)
-        prompts = {key: self._prompt(draw) for key, draw in draws.items()}
+        prompts = {key: self._prompt(response_id) for key, response_id in ids.items()}
         results = self.generator.run_jobs(
             self.workload, jobs, prompts, self.config.generation, on_finished, on_poll, jobs.keys() & indices, iteration
         )
-        self.responses |= {draws[key]: found for key, found in results.items()}
-        samples = {index: cast(Sample, self.responses.pop(draw)) for index, draw in wanted.items()}
+        self.responses |= {ids[key]: found for key, found in results.items()}
+        samples = {index: cast(Sample, self.responses.pop(response_id)) for index, response_id in wanted.items()}
         self.generator.check_tasks(samples.values())
         return samples
 
@@ -106,32 +106,35 @@ class Flight:
         num_tokens = settings.lag * settings.rollout_batch_size * self.config.generation.max_new_tokens
         return CheckpointPart(self._write, self._read, num_tokens * BYTES_PER_TOKEN)
 
-    def _key(self, draw: Draw) -> int:
+    def _key(self, response_id: ResponseId) -> int:
         """As without lag, so that the lag alone does not change a response's noise."""
-        batch, index = divmod(draw.number, self.config.ppo.rollout_batch_size)
-        return sample_number(batch, draw.attempt, index)
+        batch, index = divmod(response_id.number, self.config.ppo.rollout_batch_size)
+        return sample_number(batch, response_id.attempt, index)
 
-    def _prompt(self, draw: Draw) -> Prompt:
-        return self.generator.take(draw.number // self.config.ppo.group_size, 1)[0]
+    def _prompt(self, response_id: ResponseId) -> Prompt:
+        return self.generator.take(response_id.number // self.config.ppo.group_size, 1)[0]
 
-    def _own_jobs(self, priorities: Mapping[Draw, int]) -> dict[int, Job]:
+    def _own_jobs(self, priorities: Mapping[ResponseId, int]) -> dict[int, Job]:
         """This rank's jobs among these responses, by key. Whole batches are dealt out, so no job changes its rank."""
         config = self.config
         size = config.ppo.rollout_batch_size
         jobs = {}
-        for batch, attempt in sorted({(draw.number // size, draw.attempt) for draw in priorities}):
+        for batch, attempt in sorted({(response_id.number // size, response_id.attempt) for response_id in priorities}):
             limits = response_limits(config.generation, size, (config.train.seed, batch, attempt))
-            draws = [Draw(batch * size + index, attempt) for index in range(size)]
-            prompts = [self._prompt(draw) for draw in draws]
-            requests = {i: Request(prompts[i].token_ids, self._key(draws[i]), int(limits[i])) for i in range(size)}
+            ids = [ResponseId(batch * size + index, attempt) for index in range(size)]
+            prompts = [self._prompt(response_id) for response_id in ids]
+            requests = {i: Request(prompts[i].token_ids, self._key(ids[i]), int(limits[i])) for i in range(size)}
             for i in deal_requests(requests, self.ranks.world_size)[self.ranks.rank]:
-                if draws[i] in priorities:
-                    jobs[requests[i].sample] = Job(prompts[i], replace(requests[i], priority=priorities[draws[i]]))
+                if ids[i] in priorities:
+                    jobs[requests[i].sample] = Job(prompts[i], replace(requests[i], priority=priorities[ids[i]]))
         return jobs
 
     def _write(self, directory: Path) -> None:
         if self.ranks.is_main:
-            rows = [draw._asdict() | storage.flight_row(found) for draw, found in sorted(self._committed.items())]
+            rows = [
+                response_id._asdict() | storage.flight_row(found)
+                for response_id, found in sorted(self._committed.items())
+            ]
             (directory / FILE).write_text(json.dumps({"format": FORMAT, "responses": rows}), encoding="utf-8")
 
     def _read(self, directory: Path) -> None:
@@ -142,6 +145,6 @@ class Flight:
                 " finish the run with the version that started it"
             )
         for row in stored["responses"]:
-            draw = Draw(row["number"], row["attempt"])
-            self.responses[draw] = storage.from_flight_row(self._prompt(draw), row)
+            response_id = ResponseId(row["number"], row["attempt"])
+            self.responses[response_id] = storage.from_flight_row(self._prompt(response_id), row)
         self.commit()

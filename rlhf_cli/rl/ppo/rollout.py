@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -18,7 +18,7 @@ from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.metrics import engine_metrics
-from rlhf_cli.rl.ppo.flight import Draw, Flight, sample_number
+from rlhf_cli.rl.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.rl.ppo.measure import reuses_logprobs
 from rlhf_cli.rl.scoring import CollectingFailed, ScoredResponses, rule_hits
 from rlhf_cli.rollout.generation import Counts
@@ -27,6 +27,7 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
 
 ATTEMPTS = 8  # to get a response that no rule discards
+MAY_USE_GPU = ("model", "classifier", "function")  # reward sources, for which vLLM has to release its memory
 
 
 class Rollout(NamedTuple):
@@ -49,9 +50,8 @@ def produce_rollout(loop: IterationLoop, config: PpoConfig, flight: Flight | Non
     models = loop.models
     loop.generator.counts = Counts()
     with ExitStack() as stack:
-        if config.ppo.drop_equal_groups and not models.frozen_rewards:  # no model runs between the rounds
-            models.rollout_engine.sync_weights()
-            stack.enter_context(models.rollout_engine.awake())
+        if config.ppo.drop_equal_groups and not any(source.type in MAY_USE_GPU for source in config.reward.sources):
+            stack.enter_context(_awake(loop))
         samples, scored, cursor, redrawn = scored_batch(loop, config, flight, loop.state.cursor)
         metrics: dict[str, float] = {}
         if config.ppo.advantage in ("rloo", "grpo"):
@@ -73,27 +73,33 @@ def scored_batch(
         The samples, their scores, how many prompts are taken by then, and how many responses each rule has discarded.
     """
     group_size = config.ppo.group_size
-    draws = [Draw(cursor * group_size + i) for i in range(size or config.ppo.rollout_batch_size)]
+    ids = [ResponseId(cursor * group_size + i) for i in range(size or config.ppo.rollout_batch_size)]
 
     def prompt_of(index: int) -> Prompt:
-        return loop.generator.take(draws[index].number // group_size, 1)[0]
+        return loop.generator.take(ids[index].number // group_size, 1)[0]
 
     with closing(EarlyRewards(loop.models, loop.scorer.format, group_size, prompt_of)) as early:
-        samples, cursor, redrawn = generate_batch(loop, config, flight, draws, number, early)
+        with _awake(loop):
+            samples, cursor, redrawn = generate_batch(loop, config, flight, ids, number, early)
         loop.clock.lap("generate")
         loop.run.phase("scoring")
         return samples, loop.scorer.score(samples, early), cursor, redrawn
 
 
 def generate_batch(
-    loop: IterationLoop, config: PpoConfig, flight: Flight | None, draws: list[Draw], number: int, early: EarlyRewards
+    loop: IterationLoop,
+    config: PpoConfig,
+    flight: Flight | None,
+    ids: list[ResponseId],
+    number: int,
+    early: EarlyRewards,
 ) -> tuple[list[Sample], int, dict[str, int]]:
-    """Generate these responses. Those that a rule discards are replaced, also in `draws`. See `scored_batch`."""
+    """Generate these responses. Those that a rule discards are replaced, also in `ids`. See `scored_batch`."""
     rules = config.reward.rules
-    size = len(draws)
+    size = len(ids)
     group_size = config.ppo.group_size
     iteration = loop.state.iteration
-    cursor = draws[-1].number // group_size + 1
+    cursor = ids[-1].number // group_size + 1
     version = iteration if reuses_logprobs(loop.models) else None
 
     def on_sample(index: int, sample: Sample) -> None:
@@ -112,7 +118,7 @@ def generate_batch(
             }
             newest = loop.generator.generate(prompts, requests, config.generation, on_sample, early.poll, version)
         else:
-            newest = flight.take({i: draws[i] for i in missing}, cursor, iteration, on_sample, early.poll)
+            newest = flight.take({i: ids[i] for i in missing}, cursor, iteration, on_sample, early.poll)
         hits = rule_hits(config.reward.rules, list(newest.values()))
         samples |= newest
         for name in redrawn:
@@ -122,10 +128,10 @@ def generate_batch(
             return [replace(samples[i], group=i // group_size) for i in range(size)], cursor, redrawn
         for i in missing:
             if group_size == 1:  # another prompt may be easier to answer
-                draws[i] = Draw(cursor)
+                ids[i] = ResponseId(cursor)
                 cursor += 1
             else:
-                draws[i] = draws[i]._replace(attempt=draws[i].attempt + 1)
+                ids[i] = ids[i]._replace(attempt=ids[i].attempt + 1)
     raise CollectingFailed(
         f"after {ATTEMPTS} attempts {len(missing)} of {size} responses still hit a rule with action: discard"
         f" ({', '.join(f'{n} {c} times' for n, c in redrawn.items())}); the last one is"
@@ -174,6 +180,12 @@ def num_replacements(missing: int, useful_rate: float, limit: int) -> int:
     if useful_rate == 0:
         return limit
     return min(limit, math.ceil((missing + math.sqrt(missing * (1 - useful_rate))) / useful_rate))
+
+
+def _awake(loop: IterationLoop) -> AbstractContextManager[object]:
+    engine = loop.models.rollout_engine
+    engine.sync_weights()
+    return engine.awake()
 
 
 def _has_equal_rewards(samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:
