@@ -15,6 +15,7 @@ from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import DTYPES, load_policy
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.models.memory import steps_in_place
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.frozen import FrozenModel
@@ -227,6 +228,7 @@ def test_settings_that_deepspeed_refuses(json: dict[str, Any], message: str) -> 
     [
         # One rank in fp32 divides no gradients; the bucket is no larger than the 6 elements of a Linear(2, 2).
         (1, "fp32", {"stage": 2, "overlap_comm": True}, {"stage": 1, "overlap_comm": False, "reduce_bucket_size": 6}),
+        (1, "fp32", {"stage": 2, "cpu_offload": True}, {"stage": 2}),
         (1, "bf16", {"stage": 2}, {"stage": 2, "reduce_bucket_size": 6}),
         (1, "fp32", {"stage": 2, "offload_optimizer": {"device": "cpu"}}, {"stage": 2}),
         (1, "fp32", {"stage": 3, "reduce_bucket_size": 4}, {"stage": 3, "reduce_bucket_size": 4}),
@@ -236,7 +238,8 @@ def test_settings_that_deepspeed_refuses(json: dict[str, Any], message: str) -> 
 def test_cheaper_settings_for_the_same_numbers(
     world_size: int, dtype: str, zero: dict[str, Any], expected: dict[str, Any]
 ) -> None:
-    engines._tune_zero(zero, engines.param_groups(nn.Linear(2, 2), 0.0), DTYPES[dtype], world_size)
+    is_in_place = steps_in_place(DeepspeedConfig(json={"zero_optimization": zero}), DTYPES[dtype], world_size)
+    engines._tune_zero(zero, engines.param_groups(nn.Linear(2, 2), 0.0), is_in_place)
     assert zero.items() >= expected.items()
 
 

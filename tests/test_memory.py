@@ -53,6 +53,15 @@ def test_llama_7b_by_hand() -> None:
     assert found.device["head"] - last.device["head"] == 4 * EDGE
 
 
+@pytest.mark.parametrize(
+    ("stage", "world_size", "optimizer", "buckets"), [(2, 1, 8, 0), (2, 2, 8 / 2, 4), (3, 1, 12, 4)]
+)
+def test_fp32_has_no_second_copies(stage: int, world_size: int, optimizer: float, buckets: int) -> None:
+    found = estimate(zero={"stage": stage}, dtype=torch.float32, world_size=world_size)
+    assert found.device["optimizer"] == optimizer * PARAMS
+    assert found.device["buckets"] == buckets * 500_000_000
+
+
 def test_the_documented_table_by_zero_stage() -> None:
     """docs/multi-gpu.md: GiB of a GPU, and of the host where it is used."""
     page = (ROOT / "docs" / "multi-gpu.md").read_text(encoding="utf-8")

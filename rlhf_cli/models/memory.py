@@ -5,8 +5,8 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     weights     w·P, a share of 1/N under ZeRO-3
     gathered    ZeRO-3: w·(the larger of embeddings and head + the blocks that DeepSpeed keeps for reuse)
     gradients   4·T (summed in fp32), 1/N from ZeRO-2 on; ZeRO-1 in bf16 has two more copies of 2·T while it steps
-    optimizer   12·T/N: fp32 master weights and Adam's two moments (DeepSpeed keeps masters in fp32 training too)
-    buckets     w·min(T, reduce_bucket_size), gradients on their way
+    optimizer   12·T/N: fp32 master weights and Adam's two moments; 8·T/N where `shares_master_weights`
+    buckets     w·min(T, reduce_bucket_size), gradients on their way; none where `steps_in_place`
     activations see models/block_sizes.py; dropout before adapters adds an input and a mask for each adapted layer,
                 where otherwise neighbors share one input. Within about 20% of what autograd saves. With gradient
                 checkpointing, h per position and block, plus as much of one block's activations as exceeds the head.
@@ -100,12 +100,14 @@ def estimate_memory(
         "weights": share(weights) if stage == 3 else weights,
         "gathered": w * largest_live(shell, deepspeed) if stage == 3 and world_size > 1 else 0,
         "gradients": share(4 * trained) if stage >= 2 else (8 if dtype == torch.bfloat16 else 4) * trained,
-        "optimizer": share(12 * trained),
+        "optimizer": share((8 if shares_master_weights(deepspeed, dtype) else 12) * trained),
         "buckets": w * min(trained, int(bucket) if isinstance(bucket, int | float) else DEFAULT_BUCKET),
         "activations": activations,
         "head": head,
         "libraries": LIBRARIES if on_cpu else 0,
     }
+    if steps_in_place(deepspeed, dtype, world_size):
+        sizes["buckets"] = 0
     host = 0
     if deepspeed.offloads("optimizer"):
         host += sizes["optimizer"] + sizes["gradients"]
@@ -114,6 +116,17 @@ def estimate_memory(
         host += sizes["weights"]
         sizes["weights"] = 0
     return MemoryEstimate(total, trained, sizes, host)
+
+
+def shares_master_weights(deepspeed: DeepspeedConfig, dtype: torch.dtype) -> bool:
+    """Whether the optimizer updates the model's weights themselves instead of a copy (runtime/in_place.py)."""
+    offloads = deepspeed.offloads("optimizer") or deepspeed.zero.get("cpu_offload")  # DeepSpeed's older name
+    return dtype == torch.float32 and deepspeed.zero_stage < 3 and not offloads
+
+
+def steps_in_place(deepspeed: DeepspeedConfig, dtype: torch.dtype, world_size: int) -> bool:
+    """Whether it also uses the gradients where autograd left them: a single rank has nobody to exchange them with."""
+    return world_size == 1 and shares_master_weights(deepspeed, dtype)
 
 
 def largest_live(shell: PreTrainedModel, deepspeed: DeepspeedConfig) -> int:

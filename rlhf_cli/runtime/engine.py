@@ -1,7 +1,7 @@
 """Models under training with DeepSpeed ZeRO.
 
-Only this file and zero_state.py import deepspeed. When an upgrade breaks what they assume about its private parts,
-tests/test_engine.py and tests/test_zero_state.py fail.
+Only this file, in_place.py and zero_state.py know DeepSpeed. When an upgrade breaks what they assume about its private
+parts, tests/test_engine.py and tests/test_zero_state.py fail.
 """
 
 from __future__ import annotations
@@ -26,8 +26,9 @@ from torch import nn
 
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.lora import shared_copy
-from rlhf_cli.models.memory import SPARE
+from rlhf_cli.models.memory import SPARE, shares_master_weights, steps_in_place
 from rlhf_cli.models.token_rows import ROWS
+from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.runtime.host_memory import release_freed_memory
 from rlhf_cli.schema import DeepspeedConfig, OptimConfig
@@ -43,10 +44,12 @@ class Engine:
     Every rank must call forward, backward and step equally often, or all of them wait for each other.
     """
 
-    def __init__(self, inner: Any, unhooked: nn.Module, ranks: Ranks):
+    def __init__(self, inner: Any, unhooked: nn.Module, ranks: Ranks, shares_masters: bool, is_in_place: bool):
         self.inner = inner
         self.unhooked = unhooked  # the same parameters in modules without DeepSpeed's hooks
         self.ranks = ranks
+        self.shares_masters = shares_masters  # the weights are their own master weights
+        self.is_in_place = is_in_place  # a step copies no gradients
         self._has_gradients = False
         self.skipped = False  # whether the last step left the weights alone, because its gradient was not finite
 
@@ -102,7 +105,7 @@ class Engine:
 
     def _release_cpu_memory(self) -> None:
         """A step's model-sized buffers and the activations rarely fit into each other's freed memory."""
-        if self.ranks.device.type == "cpu":
+        if self.ranks.device.type == "cpu" and not self.is_in_place:
             trained = sum(full_shape(p).numel() for p in self.module.parameters() if p.requires_grad)
             if trained >= LARGE_ON_CPU:
                 release_freed_memory()
@@ -152,7 +155,8 @@ def make_engine(
     # By default ZeRO-3 gathers some MoE blocks as a whole, which fails in the backward pass if their input needs no
     # gradient. Stacked experts do not need it: every rank calls the same modules.
     config["zero_optimization"].setdefault("leaf_module", {"classes": []})
-    _tune_zero(config["zero_optimization"], groups, dtype, ranks.world_size)
+    is_in_place = steps_in_place(deepspeed, dtype, ranks.world_size)
+    _tune_zero(config["zero_optimization"], groups, is_in_place)
     if any(hasattr(p, "ds_id") for p in model.parameters()):
         # DeepSpeed takes a model with one sharded parameter for a finished one: it would neither cast the parameters
         # that were added after loading (adapters, heads) nor move buffers.
@@ -166,7 +170,13 @@ def make_engine(
     )
     inner, *_ = ds.initialize(model=model, optimizer=optimizer, config=config)
     move_buffers(unhooked, ranks.device)  # its parameters are the model's, its buffers are not
-    return Engine(inner, unhooked, ranks)
+    shares_masters = shares_master_weights(deepspeed, dtype)
+    if shares_masters:
+        in_place.share_master_weights(inner.optimizer)
+    if is_in_place:
+        in_place.step_in_place(inner)
+        release_freed_memory()  # DeepSpeed's start leaves three times the weights, more than a step ever reuses
+    return Engine(inner, unhooked, ranks, shares_masters, is_in_place)
 
 
 def param_groups(model: nn.Module, weight_decay: float, steps: Mapping[str, int] | None = None) -> list[dict[str, Any]]:
@@ -284,6 +294,9 @@ def offloaded(engine: Engine) -> Iterator[None]:
     if engine.zero_stage == 3:
         # They are only 1/N of the model, and DeepSpeed's layout for them assumes one group that has all parameters.
         states.remove(OffloadStateTypeEnum.lp_params)
+    if engine.shares_masters:  # DeepSpeed would move them apart from the weights, as a second copy
+        states.remove(OffloadStateTypeEnum.hp_params)
+        in_place.unshare_master_weights(engine.inner.optimizer)
     # ZeRO-3 accepts only its own Adam, although it relies on nothing but the names of the moments.
     fused_adam = ds.ops.adam.fused_adam
     own_class = fused_adam.FusedAdam
@@ -296,6 +309,8 @@ def offloaded(engine: Engine) -> Iterator[None]:
         yield
     finally:
         engine.inner.reload_states()
+        if engine.shares_masters:
+            in_place.share_master_weights(engine.inner.optimizer)
 
 
 def move_buffers(model: nn.Module, device: torch.device) -> None:
@@ -348,13 +363,10 @@ def ds_config(deepspeed: DeepspeedConfig, dtype: torch.dtype, max_grad_norm: flo
     return config
 
 
-def _tune_zero(zero: dict[str, Any], groups: list[dict[str, Any]], dtype: torch.dtype, world_size: int) -> None:
+def _tune_zero(zero: dict[str, Any], groups: list[dict[str, Any]], is_in_place: bool) -> None:
     """Change ZeRO settings where others give the same numbers for less."""
-    # One rank has nobody to divide gradients with, and stage 1 adds them up in place, where stage 2 copies them out of
-    # each micro-batch: measured in fp32, 14 % less time in PPO's updates for the same memory. In low precision stage 1
-    # takes 4 more bytes per parameter, and offloading wants stage 2.
-    if world_size == 1 and zero["stage"] == 2 and dtype == torch.float32 and not zero.get("offload_optimizer"):
-        zero |= {"stage": 1, "overlap_comm": False}  # nothing to overlap with; stage 1 has no such thing
+    if is_in_place:  # with these settings DeepSpeed leaves the gradients to autograd, and allocates no bucket
+        zero |= {"stage": 1, "overlap_comm": False, "contiguous_gradients": False}
     # DeepSpeed allocates the whole bucket at once, by default a gigabyte in bf16, for an adapter of some megabytes too.
     num_trained = sum(full_shape(p).numel() for group in groups for p in group["params"])
     zero["reduce_bucket_size"] = min(DeepSpeedZeroConfig(**zero).reduce_bucket_size, num_trained)

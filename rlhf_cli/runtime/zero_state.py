@@ -30,9 +30,10 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
 from rlhf_cli.runtime.distributed import any_rank, gather_objects
 from rlhf_cli.runtime.engine import Engine, full_shape
+from rlhf_cli.runtime.in_place import MOMENTS as MOMENTS
+from rlhf_cli.runtime.in_place import adam_state
 
 MASTER = "master"
-MOMENTS = ("exp_avg", "exp_avg_sq")
 AVERAGE = "average"
 INDEX = "index.json"
 FILE_BYTES = 2**30  # ranks write their files whenever they hold this much on average
@@ -65,16 +66,12 @@ def fragments(engine: Engine) -> dict[str, Fragment]:
     adam = optimizer.optimizer
     found = {}
     for vector, group in zip(vectors, groups, strict=True):
-        adam_state = adam.state[vector]
-        if not adam_state:  # before the first step: the zeros that AdamW would start from
-            device = vector.device if adam.defaults["fused"] else "cpu"
-            adam_state["step"] = torch.zeros((), dtype=torch.float32, device=device)
-            adam_state |= {name: torch.zeros_like(vector) for name in MOMENTS}
-        flat = {MASTER: vector.detach(), **{name: adam_state[name] for name in MOMENTS}}
+        of_adam = adam_state(adam, vector)
+        flat = {MASTER: vector.detach(), **{name: of_adam[name] for name in MOMENTS}}
         for parameter in group:
             start, end, offset = _place(engine, parameter)
             state = {name: values[offset : offset + end - start] for name, values in flat.items()}
-            found[id(parameter)] = Fragment(parameter, start, end, state, adam_state["step"])
+            found[id(parameter)] = Fragment(parameter, start, end, state, of_adam["step"])
     return {name: found[id(p)] for name, p in engine.module.named_parameters() if p.requires_grad}
 
 
