@@ -180,7 +180,9 @@ class _Logprobs(torch.autograd.Function):
             log_p = torch.log_softmax(logits, -1, dtype=wide)
             picked[chunk] = log_p.gather(-1, index).squeeze(-1)
             normaliser[chunk] = logits.gather(-1, index).squeeze(-1).to(wide) - picked[chunk]
+            del logits  # so that two tensors (C, V) exist at a time, not three
             entropy[chunk] = entropy_of(log_p)
+            del log_p
         ctx.save_for_backward(hidden, weight, bias, values, ids, targets, normaliser)
         ctx.rows, ctx.transform = rows, transform
         ctx.mark_non_differentiable(entropy)
@@ -195,7 +197,8 @@ class _Logprobs(torch.autograd.Function):
             chunk = slice(start, start + ctx.rows)
             logits = _logits(hidden[chunk], weight, bias, replaced, ctx.transform)
             # d log p[target] / d logits = onehot − p
-            grad = (logits.to(normaliser.dtype) - normaliser[chunk, None]).exp_().neg_()
+            grad = logits.to(normaliser.dtype, copy=ctx.transform.softcap is not None)  # a softcap reads them again
+            grad.sub_(normaliser[chunk, None]).exp_().neg_()
             index = targets[chunk, None]
             grad.scatter_add_(-1, index, grad.new_ones(index.shape)).mul_(upstream[0][chunk, None])
             grads.add(_transform_backward(grad, logits, ctx.transform), start, hidden, weight, replaced)
