@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import PreTrainedModel
 
+from rlhf_cli.models import lm_head
 from rlhf_cli.models.lm_head import IGNORED, enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, new_model
 from rlhf_cli.models.lora.adapter import add_lora, plain_model
@@ -204,3 +205,16 @@ def test_under_zero_3(ranks: Ranks, name: str) -> None:
     largest = max(g.norm() for g in gradient.values())
     assert all((10 * moments[n].view_as(g) - g).norm() < 1e-6 * largest for n, g in gradient.items())
     engine.destroy()
+
+
+@pytest.mark.parametrize("kind", ["llama", "phi"])
+@torch.no_grad()
+def test_a_decode_step_gives_the_models_own_logits(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The last block of the vocabulary is shorter than the others. Phi's head has a bias."""
+    monkeypatch.setattr(lm_head, "CPU_HEAD_BLOCK", 7)
+    model = make(kind, tie=False)
+    assert model.config.vocab_size % 7
+    tokens = torch.tensor([[3], [5]])
+    expected = model(input_ids=tokens).logits
+    enable_loss(model)
+    torch.testing.assert_close(model(input_ids=tokens).logits, expected)

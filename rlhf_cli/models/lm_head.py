@@ -56,6 +56,8 @@ PACKING_MODELS = (
 
 # They do not hand their positions to the flash kernel, by which it tells documents apart.
 WITHOUT_POSITIONS = ("gpt_neo", "gptj", "gpt_bigcode")
+# Rows of the head's weight in one product. MKL on an AMD EPYC took a fifth less time than with all 49,152 at once.
+CPU_HEAD_BLOCK = 2048
 
 
 class LogprobOutput(NamedTuple):
@@ -172,9 +174,18 @@ def _linear_forward(
     With targets (N,) the summed loss of hidden (N, H), or log-probabilities and entropies, (N,) each.
     """
     if targets is None:
-        return head_logits(self, hidden)
+        return _logits(self, hidden)
     compute = linear_logprobs if logprobs else linear_cross_entropy
     return compute(hidden, self.weight, self.bias, targets, transform=transform, replaced=rows_of(self))
+
+
+def _logits(head: nn.Linear, hidden: Tensor) -> Tensor:
+    """As `head_logits`. A decode step on a CPU takes the vocabulary in blocks, which is faster there."""
+    is_decoding = hidden.shape[-2:-1] == (1,) and not torch.is_grad_enabled()
+    is_plain = head.bias is None and rows_of(head) is None
+    if is_decoding and is_plain and hidden.device.type == "cpu" and hidden.dtype == torch.float32:
+        return torch.cat([F.linear(hidden, block) for block in head.weight.split(CPU_HEAD_BLOCK)], -1)
+    return head_logits(head, hidden)
 
 
 def _through_module(
