@@ -12,6 +12,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
+from statistics import mean, median
 from typing import Any
 from unittest import mock
 
@@ -87,14 +88,31 @@ def test_ppo(benchmark: Any) -> None:
     assert 0 < float(ours["length"]) < 12
 
 
-def test_grpo(benchmark: Any, tmp_path: Path) -> None:
+def write_grpo_inputs(tmp_path: Path) -> tuple[str, ...]:
+    """A chat model and questions. Returns the options that name them."""
     write_chat_model(tmp_path / "chat", chat_bpe())
     questions = [{"question": f"{number} " * 120, "answer": "1"} for number in range(2)]
     (tmp_path / "gsm8k.jsonl").write_text("".join(json.dumps(row) + "\n" for row in questions))
-    words = ("--model", "chat", "--data", "gsm8k.jsonl", "--response", "4", "--full-length", "--steps", "2")
+    return "--model", "chat", "--data", "gsm8k.jsonl"
+
+
+def test_grpo(benchmark: Any, tmp_path: Path) -> None:
+    words = (*write_grpo_inputs(tmp_path), "--response", "4", "--full-length", "--steps", "2")
     with subprocess.Popen(["true"]):  # a zombie until the end of the block
         (ours,) = benchmark("grpo", *words, "--variants", "ours")
     assert float(ours["response tokens"]) == 4
+
+
+def test_grpo_with_heavy_tailed_lengths(benchmark: Any, tmp_path: Path) -> None:
+    from _grpo_lengths import forced_lengths
+
+    lengths = forced_lengths(0, 16, 64)
+    assert max(lengths) == 64 >= 6 * median(lengths)
+    (ours,) = benchmark("grpo", *write_grpo_inputs(tmp_path), "--heavy-tail", "--variants", "ours")
+    assert ours["response tokens"] == f"{mean(lengths):.1f}"
+    generated, _, steps, _ = ours["generated tokens"].split()
+    assert float(generated) == pytest.approx(mean(lengths), rel=0.05), "the timed iterations generate their share"
+    assert float(steps) < 64 / 2
 
 
 def test_merge(benchmark: Any) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import tempfile
+from itertools import count
 from typing import Any
 
 import peft
 import torch
 import transformers
 import trl
+from _grpo_lengths import force_ends, forced_lengths
 from _grpo_reward import score
 from _probe import Probe, high_water_mib, job_from_argv
 from datasets import load_dataset
@@ -32,6 +34,24 @@ class Watch(transformers.TrainerCallback):
 
 def reward(prompts: list[Any], completions: list[list[dict[str, str]]], **_: Any) -> list[float]:
     return score(prompts, [completion[0]["content"] for completion in completions])
+
+
+def force_lengths(trainer: trl.GRPOTrainer, longest: int) -> None:
+    """Make each call of the model's `generate` sample the forced lengths of the next batch."""
+    generate = trainer.model.generate
+    batches = count()
+
+    def forced(input_ids: torch.Tensor, **options: Any) -> Any:
+        ends = input_ids.shape[1] + torch.tensor(forced_lengths(next(batches), len(input_ids), longest))
+
+        def process(tokens: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
+            is_end = torch.zeros(logits.shape[1], dtype=torch.bool)
+            is_end[trainer.eos_token_ids] = True
+            return force_ends(logits, is_end, tokens.shape[1] + 1 == ends)
+
+        return generate(input_ids=input_ids, logits_processor=transformers.LogitsProcessorList([process]), **options)
+
+    trainer.model.generate = forced
 
 
 def settings(job: dict[str, Any], scratch: str) -> trl.GRPOConfig:
@@ -71,6 +91,8 @@ def main(job: dict[str, Any]) -> None:
             peft_config=peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear") if job["lora"] else None,
             callbacks=[Watch(probe, job["mini_batches"])],
         )
+        if job["heavy_tail"]:
+            force_lengths(trainer, job["response"])
         trainer.train()
     probe.write(job["result"])
 

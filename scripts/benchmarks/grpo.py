@@ -4,10 +4,19 @@
     python scripts/benchmarks/grpo.py --data gsm8k/train.jsonl --trl-env ~/trl-env
     python scripts/benchmarks/grpo.py --data gsm8k/train.jsonl --trl-env ~/trl-env --lora
     python scripts/benchmarks/grpo.py --data gsm8k/train.jsonl --trl-env ~/trl-env --mini-batches 4
+    python scripts/benchmarks/grpo.py --data gsm8k/train.jsonl --trl-env ~/trl-env --heavy-tail
 
 Both programs sample 8 responses per prompt at temperature 1 and train on them once, in fp32, without a KL penalty or
 gradient checkpointing. The reward differs within every group, so no response can be skipped. Time is CPU seconds of a
 whole iteration, the first left out; memory is the peak resident size of the training process, imports included.
+
+--heavy-tail forces log-normal response lengths on both programs, the longest (--response) over 6 times the median, by
+forbidding the end token before a response's length and all others at it. Both generate as many responses at a time as
+an iteration has. Its defaults are --lag 2 --response 64 --steps 4.
+
+With --lag, the first iteration generates ahead and the last ones have nothing left to start. So ours runs that many
+more iterations, which are not timed. Time a multiple of lag + 1 iterations: the work comes in waves of that period.
+The columns "response tokens" and "generated tokens" show whether the timed iterations generated their share.
 """
 
 from __future__ import annotations
@@ -15,6 +24,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from itertools import chain
 from pathlib import Path
 from statistics import mean, median
 from typing import Any
@@ -42,6 +52,7 @@ VARIANTS: Variants = {
 }
 GROUP_SIZE = 8
 NUMBERS = {"prompts": 2, "response": 48, "micro-batch": 8, "mini-batches": 1, "steps": 3, "skip": 1, "runs": 1}
+HEAVY_TAIL = {"lag": 2, "response": 64, "steps": 4}
 # Characters of a question. Nearly equal lengths make the programs' different orders of prompts irrelevant.
 QUESTION_LENGTHS = range(235, 251)
 NUM_QUESTIONS = 16
@@ -56,6 +67,9 @@ def main() -> int:
         job["group_size"] = GROUP_SIZE
         env = environment(options.threads, work)
         probes = compare(options, "grpo", VARIANTS, settings_of(job), job, env, work, tag="objective/kl")
+        for probe in chain.from_iterable(probes.values()):
+            probe.times = probe.times[: options.steps]
+            probe.metrics = probe.metrics[: options.steps]
         print(table(probes, options.skip))
         finish(options, {"comparison": probes})
     return 0
@@ -68,11 +82,16 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--lora", action="store_true", help="adapters of rank 16 on all linear layers")
     parser.add_argument("--shots", type=int, default=0, help="solved examples in front of each question")
     parser.add_argument("--full-length", action="store_true", help="forbid EOS, so that all responses are equally long")
-    add_numbers(parser, NUMBERS | {"threads": 1})
+    parser.add_argument("--heavy-tail", action="store_true", help="force log-normal response lengths")
+    add_numbers(parser, NUMBERS | {"lag": 0, "threads": 1})
     add_common(parser, VARIANTS, "ours,trl", "trl[peft]")
     parser.set_defaults(cpu_time=True)
+    if parser.parse_args().heavy_tail:
+        parser.set_defaults(**HEAVY_TAIL)
     options = parser.parse_args()
     check(parser, options, VARIANTS)
+    if options.heavy_tail and options.full_length:
+        parser.error("--heavy-tail and --full-length both set the lengths; choose one")
     responses = options.prompts * GROUP_SIZE
     options.micro_batch = max(1, min(options.micro_batch, responses // options.mini_batches))
     if responses % (options.micro_batch * options.mini_batches):
@@ -92,6 +111,8 @@ def write_prompts(options: argparse.Namespace, path: Path) -> None:
 
 def settings_of(job: dict[str, Any]) -> dict[str, Any]:
     """Of `rlhf grpo`; everything else is the program's default."""
+    num_responses = job["prompts"] * GROUP_SIZE
+    reward = HERE / ("_grpo_heavy_tail.py" if job["heavy_tail"] else "_grpo_reward.py")
     return {
         "run_dir": "run",
         "resume": "never",
@@ -101,13 +122,15 @@ def settings_of(job: dict[str, Any]) -> dict[str, Any]:
         "data.path": job["data"],
         "data.validation_split_percentage": 0,
         "data.max_prompt_length": 384 * (1 + job["shots"]),
-        "reward.sources": f"[{{type: function, path: {HERE / '_grpo_reward.py'}, function: score}}]",
+        "reward.sources": f"[{{type: function, path: {reward}, function: score}}]",
         "generation.max_new_tokens": job["response"],
         "generation.min_new_tokens": job["response"] if job["full_length"] else None,
         "generation.temperature": 1,
         "generation.engine": "own",
-        "ppo.num_iterations": job["steps"],
-        "ppo.rollout_batch_size": job["prompts"] * GROUP_SIZE,
+        "generation.batch_size": num_responses,
+        "ppo.lag": job["lag"],
+        "ppo.num_iterations": job["steps"] + job["lag"],
+        "ppo.rollout_batch_size": num_responses,
         "ppo.num_mini_batches": job["mini_batches"],
         "train.micro_batch_size": job["micro_batch"],
         "optim.lr": 1e-6,
@@ -130,10 +153,19 @@ def table(probes: dict[str, list[Probe]], skip: int) -> str:
                 "peak GiB": f"{peaks[name]:.2f}",
                 f"memory ÷ {base}": f"{peaks[name] / peaks[base]:.2f}",
                 "response tokens": f"{mean(line['text/length'] for line in runs[0].metrics[skip:]):.1f}",
+                "generated tokens": generated(runs[0].metrics[skip:]),
                 "generate/score/train/other": phases(runs[0].metrics[skip:]),
             }
         )
     return markdown(rows)
+
+
+def generated(lines: list[dict[str, float]]) -> str:
+    """Tokens that an iteration generates per slot, and in how many steps, for programs that log it."""
+    if "rollout/decode_steps" not in lines[0]:
+        return ""
+    tokens = mean(line["rollout/decode_steps"] * line["rollout/slot_use"] for line in lines)
+    return f"{tokens:.1f} in {mean(line['rollout/decode_steps'] for line in lines):.1f} steps"
 
 
 def phases(lines: list[dict[str, float]]) -> str:
