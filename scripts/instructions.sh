@@ -30,7 +30,7 @@ fi
 
 run python data/instructions/prepare.py tasks "$RUNS"
 run rlhf generate model.path="$MODEL" data.path="$RUNS/tasks.jsonl" generate.samples_per_prompt=2 \
-    generation.temperature=0.6 generation.top_k=20 generation.max_new_tokens=112 run_dir="$RUNS/drafts"
+    generation.temperature=0.7 generation.top_k=20 generation.max_new_tokens=104 run_dir="$RUNS/drafts"
 run python data/instructions/prepare.py rows "$RUNS" "$RUNS/drafts/responses.jsonl"
 run rlhf sft conf=instructions model.path="$MODEL" data.path="$RUNS/train.jsonl" run_dir="$RUNS/sft" "${@:2}"
 # A finished run is never repeated, even if its model has been trained again.

@@ -7,6 +7,7 @@ import json
 import os
 import random
 import sys
+from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -83,16 +84,45 @@ def test_marks_in_a_repeated_request_do_not_count(example):
 
 def test_drafts_lose_their_markup_and_unfinished_sentence(example):
     split = example.responses.split_sentences
-    assert split(DRAFTS[1]) == ["Wings: They beat very quickly.\n", "Drones never sting anybody.\n"]
+    assert split(DRAFTS[1]) == ["Wings: They beat very quickly.", "Drones never sting anybody."]
     assert split("I'm sorry, but I am not able to help you with this talk. Ask a teacher.") == []
+
+
+def test_sentences_that_repeat_earlier_ones_are_dropped(example):
+    sentences = [
+        "Bees gather sweet nectar daily.",
+        "Bees gather pollen.",
+        "They gather sweet nectar daily.",
+        "Ants dig.",
+    ]
+    assert example.responses.without_repeats(sentences) == [sentences[0], sentences[3]]
+
+
+def test_a_response_with_several_constraints(example):
+    sentences = ["The queen lays eggs, all day.", "Workers dance.", "Drones wait."]
+    draft = example.responses.Draft("Tell me about bees.", "honey bees", sentences, ["Wax melts."])
+    by_kind = {
+        "title": {"left": "<<", "right": ">>"},
+        "bullets": {"n": 2, "marker": "-"},
+        "highlights": {"n": 2},
+        "postscript": {"marker": "P.S."},
+        "no_commas": {},
+    }
+    response = example.responses.finish_response(example.responses.write_body(draft, by_kind), draft, by_kind)
+    assert response == "<<Honey Bees>>\n\n- The *queen* lays eggs all day.\n- *Workers* dance.\n\nP.S. Wax melts."
+
+
+def test_too_few_drafts_are_an_error(example):
+    with pytest.raises(SystemExit, match="0 usable drafts"):
+        next(example.prepare.training_rows([], random.Random(0)))
 
 
 def test_training_rows_cover_every_kind_and_pass_their_checkers(example, tmp_path):
     drafts = ({"prompt": "Tell me about bees.", "subject": "bees", "response": draft} for draft in DRAFTS)
     write_rows(tmp_path / "responses.jsonl", drafts)
     usable = example.prepare.read_drafts(tmp_path / "responses.jsonl")
-    rows = example.prepare.training_rows(usable, 300, random.Random(0))
-    assert rows == example.prepare.training_rows(usable, 300, random.Random(0))
+    rows, again = (list(islice(example.prepare.training_rows(usable, random.Random(0)), 300)) for _ in range(2))
+    assert rows == again
     checked = [(row, constraint) for row in rows for constraint in json.loads(row["constraints"])]
     assert {constraint["kind"] for _, constraint in checked} == {case[0]["kind"] for case in VERDICTS}
     for row, constraint in checked:

@@ -19,6 +19,11 @@ def words_of(text: str) -> list[str]:
     return re.findall(r"\w+(?:['’-]\w+)*", text)
 
 
+def trigrams_of(text: str) -> list[tuple[str, ...]]:
+    words = words_of(text.lower())
+    return list(zip(words, words[1:], words[2:], strict=False))
+
+
 def count_sentences(text: str) -> int:
     return sum(bool(words_of(part)) for part in re.split(r"(?<=[.!?])[\"*]*\s+", text))
 
@@ -71,10 +76,9 @@ def satisfies(response: str, constraint: Constraint) -> bool:
 
 def is_degenerate(response: str) -> bool:
     """Whether a response is nearly empty or repeats itself. Such text satisfies many constraints."""
-    words = words_of(response.lower())
-    if len(words) < MIN_WORDS:
+    if len(words_of(response.lower())) < MIN_WORDS:
         return True
-    trigrams = list(zip(words, words[1:], words[2:], strict=False))
+    trigrams = trigrams_of(response)
     return 1 - len(set(trigrams)) / len(trigrams) > MAX_REPEATED
 
 

@@ -2,6 +2,8 @@
 # (a|b) is a random choice, REPLY is a word such as "response", and {name} is an argument of the constraint, or
 # {colon} or {newline}.
 keywords:
+  - (Try|Be sure) to (fit|bring|slip) in the {noun} {words}.
+  - It (should|has to) (feature|mention) the {noun} {words}.
   - (Use|Mention|Work in) the {noun} {words}.
   - Your REPLY (must|should|has to) (contain|include|use) {words}.
   - (Include|Add) (these|the following|the) (terms|words|keywords)(| somewhere){colon} {words}.
@@ -14,6 +16,8 @@ keywords:
   - The {noun} {words} must be present.
   - Find room for {words} in your REPLY.
 forbidden:
+  - (Please avoid|Skip|Omit) the {noun} {words}(| altogether).
+  - (See to it|Take care) that you (never|do not) (write|include) {words}.
   - (Never|Do not|Don't) (use|write|mention|say) the {noun} {words}.
   - (Avoid|Leave out|Exclude|Stay away from) {words}.
   - Your REPLY (must|may|should) not (contain|include) {words}.
@@ -25,6 +29,8 @@ forbidden:
   - I do not want to read {words} in the REPLY.
   - Steer clear of the {noun} {words}.
 max_words:
+  - (Answer|Reply|Sum it up) in (under|fewer than|less than) {n} words.
+  - The (total|overall) length (must|should) be less than {n} words.
   - (Keep|Hold) (it|the REPLY|your REPLY) (under|below) {n} words.
   - (Use|Write) (fewer|less) than {n} words.
   - Your REPLY (must|should) be (shorter than|no longer than|at most) {n} words.
@@ -35,6 +41,7 @@ max_words:
   - Stay below {n} words.
   - Even {n} words would be too many.
 min_words:
+  - (Answer|Reply) in {n} or more words.
   - (Use|Write) (at least|more than|no fewer than) {n} words.
   - Your REPLY (must|should) (be longer than|run to at least|have a minimum of) {n} words.
   - (Give|Go into) detail{colon} {n} words or more.
@@ -43,6 +50,7 @@ min_words:
   - Anything up to {n} words is too short.
   - Go beyond {n} words.
 max_sentences:
+  - (Answer|Reply) with (fewer|less) than {n} sentences(| in total).
   - (Use|Write) (fewer|less) than {n} sentences.
   - (Keep|Hold) (it|the REPLY|your REPLY) (under|below) {n} sentences.
   - The REPLY (needs|is to have) (fewer|less) than {n} sentences.
@@ -59,6 +67,8 @@ min_sentences:
   - Fewer than {n} sentences will not do.
   - Let it run to {n} sentences or beyond.
 paragraphs:
+  - (Make|Keep) it (exactly|just|precisely) {n} (paragraphs|sections) long(|,) and (put|insert|use) a (divider|markdown divider|rule), {divider}, between them.
+  - Paragraphs are (separated|set off) by {divider}, and (I expect|you need|there are) {n} of them.
   - (Write|Use) {n} paragraphs(|,) (separated|divided) by {divider}.
   - (Split|Divide|Break) (it|the REPLY|your REPLY) into (|exactly ){n} (paragraphs|parts) with {divider} between them.
   - I (want|need) (|exactly ){n} paragraphs. (Put|Place) {divider} between (them|each two).
@@ -70,6 +80,8 @@ paragraphs:
   - Arrange the text in {n} paragraphs, and let {divider} stand between them.
   - Give me precisely {n} paragraphs. The separator is {divider}.
 bullets:
+  - Your REPLY (needs|is to contain|has to include) (exactly|just) {n} bullet points(|, marked with {marker}).
+  - (Organize|Structure|Summarize) it (as|in) {n} bullet points. (Use|Follow) this (markdown|layout){colon}{newline}{marker} Point A{newline}{marker} Point B
   - (Use|Write|Give me) (|exactly ){n} bullet points(|, each starting with "{marker}").
   - (Format|Present|Lay out) (it|the REPLY|your REPLY) as (|markdown )bullets, (|exactly ){n} of them.
   - The REPLY (must|should) (be|consist of|hold) (precisely|exactly) {n} (bullets|bullet points), like so{colon}{newline}{marker} first item{newline}{marker} second item
@@ -80,25 +92,31 @@ bullets:
   - Boil it down to {n} bullet points marked with {marker}.
   - Your list needs {n} bullets ({marker}) in all.
 highlights:
+  - (Please |Also |)highlight some (keywords|sections|terms) (by|with) (asterisks|markdown stars)(|, like *so*). Do (this|it) at least {n} times.
+  - (Include|Have) {n} or more (italic|highlighted|starred) (sections|passages)(|, for instance *a highlighted bit*).
+  - (Make sure|Remember) to (highlight|italicize) {n} or more of the (words|sections|points)(| in markdown|, for example *this part*).
   - (Highlight|Emphasize|Italicize) (at least|no fewer than) {n} (phrases|parts|words|passages) (with|using) (asterisks|markdown).
   - (Mark|Highlight) {n} or more (key|important) (phrases|parts|sections) (like|as in) *this*.
-  - (Put|Wrap) (at least |){n} (phrases|pieces of text) (between|in) asterisks, (e.g.|for example|such as) *(an important part|key phrase|like so)*.
-  - Use markdown (emphasis|italics|highlighting) (at least |){n} times(|, i.e. *some text*).
-  - The REPLY (needs|is to have|ought to show) (at least |){n} (highlighted|italic|emphasized) (parts|sections|spans)(|, written as *text*).
-  - I (want|need) {n} (things|names|ideas) (highlighted|in italics), with a * on each side.
+  - (Put|Wrap) at least {n} (phrases|pieces of text) (between|in) asterisks, (e.g.|for example|such as) *(an important part|key phrase|like so)*.
+  - Use markdown (emphasis|italics|highlighting) at least {n} times(|, i.e. *some text*).
+  - The REPLY (needs|is to have|ought to show) at least {n} (highlighted|italic|emphasized) (parts|sections|spans)(|, written as *text*).
+  - I (want|need) {n} or more (things|names|ideas) (highlighted|in italics), with a * on each side.
   - (Bold or italicize|Stress) a minimum of {n} (sections|terms) in markdown(|{colon} *one*, *two*).
   - Make {n} or more phrases stand out by writing them *in asterisks*.
   - Add emphasis with stars to at least {n} parts.
 placeholders:
+  - (Please |Also |)(leave|have|include) {n} or more placeholders, (shown|represented|indicated) with square brackets(|, as in {example}).
+  - It (should|must) (contain|have) placeholders (like|such as) {example}, at least {n} of them.
   - (Leave|Include|Use) (at least|no fewer than) {n} placeholders in square brackets(|, like {example}|, e.g. {example}).
   - (Make it|Write it as) a template with {n} or more (blanks|fields|placeholders) (such as|like) {example}.
   - The REPLY (needs|is to have|ought to hold) (a minimum of|at least) {n} bracketed placeholders(|, for example {example}).
-  - (Add|Put in) {n} (slots|placeholders) for me to fill in(|, written like {example}|, marked by square brackets).
+  - (Add|Put in) at least {n} (slots|placeholders) for me to fill in(|, written like {example}|, marked by square brackets).
   - I will fill in the details later, so (give me|leave) {n} or more placeholders (like|such as) {example}.
-  - Use square brackets for (at least |){n} placeholders.
+  - Use square brackets for at least {n} placeholders.
   - Details that I must supply go in brackets, as in {example}. Have {n} of them or more.
-  - I need {n} fill-in placeholders, each within square brackets.
+  - I need {n} or more fill-in placeholders, each within square brackets.
 title:
+  - It (should|must|has to) (have|contain|include) a title, (written|placed|set) (between|inside) {brackets}(|, say {left}The Big Idea{right}).
   - (Give it|Add|Include) a title (in|inside|between|enclosed in) {brackets}(|, like {left}this{right}|, e.g. {left}My Title{right}).
   - (Start|Begin|Open) with a (title|heading|headline) written as {left}(title|heading|your title){right}.
   - The REPLY (needs|must carry|should get) a title(|,) (enclosed|set) in {brackets}(|, for example {left}A Fine Day{right}).
@@ -109,6 +127,7 @@ title:
   - Think of a headline and surround it with {brackets}.
   - A title of the form {left}...{right} is required.
 postscript:
+  - (Please |Also |)(add|attach|include) a closing postscript that (starts|begins) with {marker}
   - (Add|Include|Append) a postscript, and (start|begin) it with {marker}
   - (Finish|Close|End) with a (postscript|note|final remark) (marked|introduced by|labelled) {marker}
   - After the REPLY, (write|add) a {marker} (line|note).
@@ -119,6 +138,7 @@ postscript:
   - I would like a short {marker} underneath.
   - Below the main text comes a postscript, whose first word is {marker}
 ending:
+  - (Please end|Also finish|You must end) with (this|the following) (exact |)(phrase|sentence|text){colon} {phrase}{newline}(Add nothing after it.|That is the last line.)
   - (End|Finish|Close|Conclude) (it |the REPLY |your REPLY |)with the (words|sentence|line) "{phrase}"
   - The (last|final) (words|sentence|line) (must|should) be(| exactly){colon} {phrase}
   - (Sign off|Wrap up) with (exactly|precisely) this(| phrase){colon} "{phrase}" (Write nothing after it.|Nothing may follow.|)
@@ -130,6 +150,9 @@ ending:
   - Let "{phrase}" be your closing words.
   - Round it off with the exact sentence "{phrase}" and add nothing more.
 quotation:
+  - (Please |Also |)(wrap|put|place) (the|your) (full|complete) REPLY (in|within|between) (double quotes|quotation marks).
+  - (Make sure|Remember) to (wrap|surround|enclose) (it all|everything you write) (in|with) double quotation marks.
+  - (It|The REPLY) (has to|needs to) (be inside|sit between|come in) double quotes.
   - (Put|Enclose|Wrap) (everything|the whole REPLY|all of your REPLY) (in|inside) double (quotes|quotation marks).
   - (Start|Begin) and (end|finish) (the|your) REPLY with a double (quote|quotation mark).
   - The (whole|entire|complete) REPLY (must|should) be (enclosed|wrapped|surrounded) (in|by) (|double )quotation marks.
@@ -140,6 +163,7 @@ quotation:
   - Its first and last characters must be double quotation marks.
   - Quote your whole REPLY, using " on either side.
 json:
+  - (Please |)(wrap|put|write) (all of it|the whole thing) in JSON format(|. Backticks are optional).
   - (Answer|Respond|Reply) (in|with) (|valid )JSON(| only| format).
   - The (whole|entire) REPLY (must|should) be (a JSON object|valid JSON|in JSON format).
   - (Format|Return|Wrap) (everything|it|your REPLY) (as|in) JSON(|, and nothing else|. A markdown code block is fine).
@@ -149,6 +173,7 @@ json:
   - My script can only parse JSON, so use that.
   - Encode all that you say as JSON.
 two_versions:
+  - (Think of|Come up with|Suggest) (exactly |)two (different |)(responses|answers). (Separate|Divide) them (by|with) {symbols}{colon} {divider}
   - (Give|Write|Offer) (me |)two (different |)(versions|answers|responses), (separated|divided) by {divider}.
   - I (want|need|would like) (two|2) (alternatives|different replies|options). (Put|Place) {divider} between them.
   - (Answer|Do this) twice, in different ways, with {symbols} between the two{colon} {divider}
@@ -158,6 +183,7 @@ two_versions:
   - Let me choose from a pair of answers, with the separator {divider} in the middle.
   - Try it two ways, and mark the boundary with {divider}.
 repeat_request:
+  - (Please|You should) (first |)repeat my (entire|exact|full) (request|question) (without edits|as written), and (answer|respond) (next|only afterwards). (Do not add anything ahead of it.|This sentence is not part of it.|)
   - (First|To begin,|Before anything else,) (repeat|copy|restate) (my|the) (request|question|task) (exactly|verbatim|unchanged), (then|and then) (answer it|respond).
   - (Start|Begin|Open) by (repeating|copying|echoing) the (request|text|prompt) above(| in full| as it is). (Your REPLY comes after that.|Then reply.|Leave out this instruction.)
   - Before (you answer|answering|you respond), (repeat|write out) what I asked(|, without any changes). (Say nothing before it.|Do not copy this line.|)
@@ -168,6 +194,8 @@ repeat_request:
   - Type my request out again, letter for letter, and only then deal with it.
   - Lead with my own words, repeated exactly, and follow with your REPLY.
 uppercase:
+  - (Make sure|Remember) to (write|use) (all caps|capital letters only|only uppercase).
+  - (Please |)(capitalize|uppercase) (every letter|all of your words|the whole REPLY).
   - (Write|Answer|Respond) (entirely|only) in (capital letters|uppercase|ALL CAPS).
   - (Use|I want) (only|nothing but) (capital|uppercase) letters(|, in English).
   - The (whole|entire) REPLY (must|should) be (in capitals|capitalized|in upper case)(|, with no lowercase letters| and in English).
@@ -178,6 +206,9 @@ uppercase:
   - Pretend that your caps lock is stuck, and use capitals throughout.
   - Put all of the text into upper case.
 lowercase:
+  - (Make sure|Remember) to (stick to|use) (lowercase|all lowercase letters|lowercase English).
+  - (No|Zero) (capitals|capital letters|capitalization)(| at all|, please|{colon} lowercase only).
+  - Your REPLY (should|must) (contain|have) (only lowercase letters|no capital letters).
   - (Write|Answer|Respond) (entirely|only) in (lowercase|lower case|small letters).
   - (Use|I want) (only|nothing but) (lowercase|lower-case) letters(|, in English).
   - The (whole|entire) REPLY (has to|is to) be (in lowercase|lowercased)(|, with no capital letters| and in English).
@@ -188,6 +219,10 @@ lowercase:
   - Pretend that your shift key is broken, and use lowercase throughout.
   - Put all of the text into lower case.
 no_commas:
+  - (Please |Also |)(avoid|refrain from|keep from) using (any |)commas(| anywhere| here).
+  - (Make sure|Remember|Take care) (not to use|to use no|to leave out) commas.
+  - No commas(|, please| anywhere| allowed).
+  - Your (whole |)REPLY (should|must) (contain no|have zero|be without) commas.
   - (Use|Write) no commas(| at all).
   - (Do not|Don't|Never) (use|write|put in|include) (commas|a single comma|any comma).
   - (Avoid|Leave out|Skip|Refrain from) (all |)commas(| in the REPLY| throughout).
@@ -198,3 +233,13 @@ no_commas:
   - There (must|should) be no commas (anywhere|in it).
   - My comma key is broken, so do without it.
   - Keep your REPLY free of commas.
+aside:
+  - (Keep|Make) the tone (friendly|light|serious|professional|warm).
+  - (Be|Try to be) (clear|creative|accurate|specific|helpful).
+  - (Thanks|Thank you) (a lot|in advance|for your help)!
+  - The (readers|audience) (are|will be) (beginners|adults|my classmates|our customers).
+  - (Use|Stick to) (simple|plain|everyday) (language|English).
+  - It (should|must) be (easy|pleasant|fun) to read.
+  - This is (important|urgent), so (think carefully|do your best).
+  - I am counting on you.
+  - Aim for a natural style.

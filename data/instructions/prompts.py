@@ -11,11 +11,12 @@ import yaml
 from checkers import Constraint, has_word, words_of
 
 DEVELOPMENT_PHRASINGS = 2  # the last ones of each kind
+ASIDES = 0.2  # fraction of the prompts with a remark that asks for no form
 # Relative frequencies. Kinds that need counting or copying take more examples.
 WEIGHTS = {
     "keywords": 5, "forbidden": 3, "max_words": 2, "min_words": 2, "max_sentences": 2, "min_sentences": 2,
-    "paragraphs": 5, "bullets": 6, "highlights": 5, "placeholders": 4, "title": 4, "postscript": 4, "ending": 5,
-    "quotation": 5, "json": 3, "two_versions": 4, "repeat_request": 6, "uppercase": 4, "lowercase": 4, "no_commas": 6,
+    "paragraphs": 6, "bullets": 6, "highlights": 6, "placeholders": 4, "title": 4, "postscript": 4, "ending": 5,
+    "quotation": 7, "json": 3, "two_versions": 4, "repeat_request": 6, "uppercase": 4, "lowercase": 6, "no_commas": 9,
 }  # fmt: skip
 # A prompt has at most one kind of each set.
 EXCLUSIVE = [
@@ -26,7 +27,7 @@ EXCLUSIVE = [
     {"json", "no_commas"},
     {"json", "title"},
     {"json", "highlights"},
-    {"placeholders", "json", "bullets", "max_words", "max_sentences"},
+    {"placeholders", "json", "max_words", "max_sentences"},
     {"repeat_request", "no_commas"},
     {"repeat_request", "max_words", "max_sentences"},
 ]
@@ -72,7 +73,7 @@ def content_words(text: str) -> list[str]:
 def choose_kinds(rng: random.Random) -> list[str]:
     """Return one to three kinds that one response can satisfy together."""
     kinds: list[str] = []
-    for _ in range(rng.choice([1, 1, 2, 2, 2, 3])):
+    for _ in range(rng.choice([1, 2, 3])):
         excluded = set(kinds).union(*(group for group in EXCLUSIVE if group.intersection(kinds)))
         allowed = [kind for kind in WEIGHTS if kind not in excluded]
         kinds += rng.choices(allowed, [WEIGHTS[kind] for kind in allowed])
@@ -83,14 +84,14 @@ def choose_constraint(kind: str, rng: random.Random) -> Constraint:
     """Return a constraint of this kind, without the arguments that depend on the text: `words` and `request`."""
     left, right = rng.choices(list(BRACKETS), [4, 1, 1])[0]
     arguments = {
-        "max_words": {"n": rng.choice([25, 30, 40, 50, 60, 75, 100, 150])},
-        "min_words": {"n": rng.choice([50, 60, 70, 80])},
-        "max_sentences": {"n": rng.randint(2, 10)},
-        "min_sentences": {"n": rng.randint(3, 6)},
+        "max_words": {"n": rng.choice([20, 25, 30, 40, 50, 60, 75, 100, 150, 250])},
+        "min_words": {"n": rng.choice([50, 60, 80, 100])},
+        "max_sentences": {"n": rng.choice([2, 3, 4, 5, 6, 8, 10, 15])},
+        "min_sentences": {"n": rng.randint(3, 8)},
         "paragraphs": {"n": rng.choice([2, 2, 3, 3, 4, 5]), "divider": rng.choice(["***", "***", "---", "==="])},
-        "bullets": {"n": rng.choice([2, 2, 3, 3, 4, 4, 5, 6]), "marker": rng.choice("**-")},
-        "highlights": {"n": rng.choice([2, 2, 3, 3, 4, 5])},
-        "placeholders": {"n": rng.choice([2, 2, 3, 3, 4, 5, 6, 8])},
+        "bullets": {"n": rng.choice([1, 2, 2, 3, 3, 4, 4, 5, 6]), "marker": rng.choice("**-")},
+        "highlights": {"n": rng.choice([1, 2, 2, 3, 3, 4, 5])},
+        "placeholders": {"n": rng.choice([1, 2, 2, 3, 3, 4, 4, 5, 7, 10])},
         "title": {"left": left, "right": right},
         "postscript": {"marker": rng.choice(["P.S.", "P.S.", "P.P.S", "P.P.S.", "PS:", "N.B."])},
         "ending": {"phrase": expand(rng.choice(CLOSINGS), rng)},
@@ -125,13 +126,16 @@ def describe(constraint: Constraint, development: bool, rng: random.Random) -> s
     if "divider" in constraint:
         fields["symbols"] = f"{len(constraint['divider'])} {SYMBOLS[constraint['divider'][0]]}"
     reply = rng.choice(["response", "response", "answer", "reply", "output", "text"])
-    return expand(rng.choice(patterns), rng).replace("REPLY", reply).format(**fields)
+    text = expand(rng.choice(patterns), rng).replace("REPLY", reply).format(**fields)
+    return text[0].upper() + text[1:]
 
 
 def write_prompt(task: str, constraints: list[Constraint], development: bool, rng: random.Random) -> str:
     """Join a task and its constraints. `repeat_request` comes last, and gets the text before it as its `request`."""
     repeats = [constraint for constraint in constraints if constraint["kind"] == "repeat_request"]
     parts = [describe(constraint, development, rng) for constraint in constraints if constraint not in repeats]
+    if rng.random() < ASIDES:
+        parts.insert(rng.randint(0, len(parts)), describe({"kind": "aside"}, development, rng))
     constraint_leads = rng.random() < 0.15
     parts.insert(1 if constraint_leads else 0, task)
     prompt = parts[0]

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import yaml
 
-REQUESTS_PER_SUBJECT = 4
+REQUESTS_PER_SUBJECT = 3
 DEVELOPMENT_EVERY = 8  # every eighth subject of a group
 
 
