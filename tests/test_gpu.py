@@ -271,8 +271,9 @@ def held_while_writing(gigabytes: int) -> tuple[int, int, int, int, int]:
     size *= 10  # enough, whatever of the first ones is not collected yet
     others.append(memory.RowRoom(responses=9, together=8, refilled=7))
     write(requests[:9])
+    beside = rows[-1]
     write([])
-    return weights, peak, alone, rows[-1], len(told)
+    return weights, peak, alone, beside, len(told)
 
 
 def test_responses_take_the_memory_that_is_left_and_no_more() -> None:
