@@ -23,6 +23,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer, Gene
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ModelError, RunFailed
+from rlhf_cli.export import merge as merging
 from rlhf_cli.files import digest_tree, write_json
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import auto_class, grow_embeddings, load_policy, new_model, read_config
@@ -457,6 +458,25 @@ def test_a_merge_that_went_wrong_is_not_published(
     run(merged, lora)
     assert read_manifest(merged)["status"] == "complete"
     assert {path.name for path in merged.iterdir()} == {"manifest.json", "model"}
+
+
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_fp32_decides_where_rounded_activations_exceed_the_limit(is_wrong, tmp_path, monkeypatch):
+    base = save_base(tmp_path / "base", dtype=torch.bfloat16)
+    save_peft(tmp_path / "adapter", read(base))
+    exact = merging.logits
+
+    def rounded(model, ids):
+        found = exact(model, ids)
+        is_merged = not isinstance(model, PeftModel)
+        return found + found.abs().max() * (is_merged and (is_wrong or model.dtype == torch.bfloat16))
+
+    monkeypatch.setattr(merging, "logits", rounded)
+    if is_wrong:
+        with pytest.raises(RunFailed, match="rounding does not explain"):
+            merge(tmp_path)
+    else:
+        assert {tensor.dtype for tensor in weights(merge(tmp_path)).values()} == {torch.bfloat16}
 
 
 def test_a_base_from_the_hubs_cache(tmp_path: Path, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -87,7 +87,13 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
         trusts = settings.trust_remote_code
         loader = auto_class(read_config(directory, trust_remote_code=trusts))
         loaded = loader.from_pretrained(str(directory), dtype="auto", trust_remote_code=trusts, use_kernels=False)
-        differences = compare(expected, logits(loaded, ids), precision)
+        wanted = expected
+        found = logits(loaded, ids)
+        if precision != torch.float32 and not is_within_rounding(wanted, found, precision):
+            # Rounded activations alone can exceed the limit. fp32 decides, but takes more time and disk space.
+            wanted = logits(in_fp32(load_base_with_adapter(inputs, settings), run_dir), ids)
+            found = logits(in_fp32(loaded, run_dir), ids)
+        differences = compare(wanted, found, precision)
         metrics.update(differences)
         verification.update(differences, inputs=len(ids), seconds=round(time.monotonic() - began, 3))
 
@@ -290,6 +296,15 @@ def on_disk(tensor: Tensor, dtype: torch.dtype, directory: Path) -> Tensor:
     return mapped.view(tensor.shape).copy_(tensor)
 
 
+def in_fp32(model: nn.Module, scratch: Path) -> nn.Module:
+    """Convert a model for a check. The new weights are mapped from files in `scratch`."""
+    tensors = [t for t in (*model.parameters(), *model.buffers()) if t.is_floating_point() and t.dtype != torch.float32]
+    check_space(scratch, 4 * sum(tensor.numel() for tensor in tensors), "the source model in fp32, for the check")
+    for tensor in tensors:
+        tensor.data = on_disk(tensor.data, torch.float32, scratch)
+    return model.eval()
+
+
 # --- the result
 
 
@@ -310,11 +325,16 @@ def logits(model: nn.Module, ids: Tensor) -> Tensor:
     return plain(input_ids=ids, use_cache=False).logits[0, 1:].float()
 
 
+def is_within_rounding(expected: Tensor, found: Tensor, precision: torch.dtype) -> bool:
+    """False also for NaN."""
+    return bool((expected - found).abs().max() <= ROUNDING[precision] * expected.abs().max())
+
+
 def compare(expected: Tensor, found: Tensor, precision: torch.dtype) -> dict[str, float]:
     """How far the merged model's logits are from those of base + adapter. Raises RunFailed where rounding to
     `precision`, the coarser one of the two models, does not explain it."""
     difference, largest = float((expected - found).abs().max()), float(expected.abs().max())
-    if not difference <= ROUNDING[precision] * largest:  # also for NaN
+    if not is_within_rounding(expected, found, precision):
         raise RunFailed(
             f"the merged model differs from base + adapter by {difference:.3g}, where the largest logit is"
             f" {largest:.3g}: rounding does not explain that, so it was discarded. Merge with PEFT (merge_and_unload),"

@@ -18,7 +18,7 @@ from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import Encoder, encode_prompt, make_encoder, response_end
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.export.merge import MergeInputs, find_inputs, load_base_with_adapter, on_disk, write_merged_model
+from rlhf_cli.export.merge import MergeInputs, find_inputs, in_fp32, load_base_with_adapter, write_merged_model
 from rlhf_cli.export.probes import CONVERSATIONS
 from rlhf_cli.files import CARD, check_space
 from rlhf_cli.models.classes import is_classifier
@@ -195,8 +195,4 @@ def load_reference(source: Source, scratch: Path) -> nn.Module:
     else:
         dtype = source.config.dtype or torch.float32
         model = load_policy(source.settings, source.found.path, dtype, dequantize=True)
-    tensors = [t for t in (*model.parameters(), *model.buffers()) if t.is_floating_point() and t.dtype != torch.float32]
-    check_space(scratch, 4 * sum(tensor.numel() for tensor in tensors), "the source model in fp32, for the check")
-    for tensor in tensors:
-        tensor.data = on_disk(tensor.data, torch.float32, scratch)
-    return model.eval()
+    return in_fp32(model, scratch)
