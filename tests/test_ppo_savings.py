@@ -172,7 +172,7 @@ def assert_same_gradients(results, expected):
 @pytest.mark.parametrize("kind", ["llama", "lora"])
 @pytest.mark.parametrize(("world", "stage"), [(1, 2), (1, 3), (2, 2), (2, 3)])
 def test_one_step_has_the_gradient_of_the_plain_computation(run_on_ranks, world, stage, kind):
-    options = {"kind": kind, "stage": stage, "checkpointing": stage == 3, "kl_samples": 4}
+    options = {"kind": kind, "stage": stage, "checkpointing": stage == 3}
     results = run_on_ranks(world, "tests.test_ppo_savings:update", **options)
     expected, kl = plain_update(**options)
     assert_same_gradients(results, expected)
@@ -209,8 +209,8 @@ def test_exact_log_probabilities_of_the_engine_save_the_old_policy_its_pass(run_
     expected, kl = plain_update("llama", num_mini_batches=4)
     assert_same_gradients(results, expected)
     assert responses_in(results, "old") == 0
-    assert responses_in(results, "reference") == 2
-    assert results[0][1]["objective/kl"] == pytest.approx(kl[[0, 4]].mean().item(), abs=1e-5)
+    assert responses_in(results, "reference") == 4
+    assert results[0][1]["objective/kl"] == pytest.approx(kl[::4].mean().item(), abs=1e-5)
 
 
 def test_with_lag_the_kl_estimate_is_unbiased_for_the_current_policy():
@@ -243,9 +243,7 @@ def test_skipped_responses_still_count_in_the_average(run_on_ranks, average):
 
 
 def test_another_reference_is_measured_in_the_first_iteration(run_on_ranks):
-    ((_, metrics, _),) = run_on_ranks(
-        1, "tests.test_ppo_savings:update", kind="llama", iteration=0, ref="other", kl_samples=4
-    )
+    ((_, metrics, _),) = run_on_ranks(1, "tests.test_ppo_savings:update", kind="llama", iteration=0, ref="other")
     kl = plain_update("llama")[1][::4].mean().item()
     assert abs(kl) > 1e-3
     assert metrics["objective/kl"] == pytest.approx(kl, abs=1e-5)
@@ -277,7 +275,7 @@ def test_a_resumed_grpo_run_repeats_the_uninterrupted_one_bit_for_bit(run_on_ran
     assert "prompts are computed once" in said(tmp_path / "whole")
     first, *_, last = lines(tmp_path / "whole")
     assert first["objective/kl"] == 0 != last["objective/kl"]
-    assert last["objective/kl_samples"] == 2
+    assert last["objective/kl_samples"] == 4
 
 
 def requests_for(num_prompts, prompt_length, max_new_tokens):

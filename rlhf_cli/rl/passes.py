@@ -63,6 +63,5 @@ def num_kl_samples(config: RlConfig, num_responses: int) -> int:
     if wanted is None:
         # Filters and discarding rules can make the estimate negative, and the alarm for that needs more responses.
         is_filtered = config.generation.filters or config.reward.discarding
-        fewest = max(2, min(MIN_KL_SAMPLES, num_responses // 8))  # a small batch must not spend its time on a metric
-        wanted = max(MIN_RESPONSES if is_filtered else fewest, num_responses // RESPONSES_PER_KL_SAMPLE)
+        wanted = max(MIN_RESPONSES if is_filtered else MIN_KL_SAMPLES, num_responses // RESPONSES_PER_KL_SAMPLE)
     return min(wanted, num_responses)

@@ -90,7 +90,7 @@ class RlMethodConfig:
     kl_samples: int | Literal["legacy"] | None = opt(
         None,
         "with kl_coef=0: responses per iteration on which the KL to the reference is estimated; null = 1 in 16, at"
-        " least 4 (2 or 3 of fewer than 32); legacy = only for resumed runs of earlier releases",
+        " least 4; legacy = only for resumed runs of earlier releases",
         before="legacy",
         ge=2,
     )
