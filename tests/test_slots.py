@@ -18,7 +18,7 @@ from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.jobs import Job, Responses
-from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.rows import STEPS_PER_LOOK
 from rlhf_cli.runtime import board
 from rlhf_cli.runtime.distributed import barrier
@@ -53,6 +53,7 @@ def in_pieces(models, asked, rounds, **options):
 def test_a_pause_changes_no_response(kind):
     model = model_of(kind)
     asked = requests(8)
+    asked += [replace(request, sample=key) for key, request in enumerate(asked[-3:])]  # groups
     responses = in_pieces([model], asked, rounds=3)
     assert ids(responses) == [one_by_one(model, request) for request in asked]
     assert max(len(set(response.versions)) for response in responses) > 2
@@ -71,6 +72,16 @@ def test_each_token_keeps_the_log_probability_of_the_weights_that_sampled_it(ste
             logits = torch.cat([model(input_ids=tokens).logits[:, len(request.prompt) - 1 : -1] for model in models])
         sampled = (np.minimum(response.versions, 1), range(len(response.versions)), response.token_ids)
         np.testing.assert_allclose(response.logprobs, (logits / 0.7).log_softmax(-1).numpy()[sampled], atol=1e-4)
+
+
+def test_paused_responses_to_one_prompt_read_it_once():
+    model = model_of("llama")
+    prompt = np.arange(3, 13, dtype=np.int32)
+    asked = [Request(prompt, key, 9, NOTHING.extended([20 + key] * (2 + key), [0] * (2 + key), 0)) for key in range(3)]
+    with opened(model, asked) as slots:
+        slots.submit(dict(enumerate(asked)))
+        slots.collect()
+    assert slots.counts.prefilled == slots.counts.prefilled_again == 9 + 2 + 3 + 4
 
 
 def test_a_stop_string_may_span_a_pause():

@@ -71,8 +71,8 @@ class RunningRows:
         begun = [row.request.begun.token_ids for row in rows]
         last = [int(row.request.context[-1]) for row in rows]
         states = [state_after(self.stops, token_ids)[0] for token_ids in begun]
-        self.tokens = torch.cat([self.tokens, self.tokens.new_tensor(last)])
-        self.states = torch.cat([self.states, self.states.new_tensor(states)])
+        self.tokens = torch.cat([self.tokens, torch.tensor(last, device=self.tokens.device)])
+        self.states = torch.cat([self.states, torch.tensor(states, device=self.states.device)])
         self.lengths = np.concatenate([self.lengths, np.array([len(token_ids) for token_ids in begun], np.int64)])
         self.rows += rows
 

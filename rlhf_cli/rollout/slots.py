@@ -96,11 +96,31 @@ class Slots:
         del self.waiting[:free]
         contexts = [row.request.context for row in starting]
         prefixes = [self._take_prefix(row.key, context) for row, context in zip(starting, contexts, strict=True)]
+        shared = self._read_shared_prompts([row for row, prefix in zip(starting, prefixes, strict=True) if not prefix])
+        prefixes = [prefix or shared.get(row.key) for row, prefix in zip(starting, prefixes, strict=True)]
         prefill = self.decoder.prefill(contexts, prefixes)
         self.counts.prefill_passes += prefill.num_passes
         for row, context, num_cached in zip(starting, contexts, prefill.num_cached, strict=True):
             self.counts.add_prefill(row.request, len(context) - 1, num_cached)
         self.rows.add(starting)
+
+    def _read_shared_prompts(self, starting: list[Row]) -> dict[int, Prefix | None]:
+        """Read a prompt once for the paused responses to it, whose contexts differ. Returns its cache for each key."""
+        by_prompt: dict[bytes, list[Row]] = {}
+        for row in starting:
+            if len(row.request.begun.token_ids) and len(row.request.prompt) > 1:
+                by_prompt.setdefault(row.request.prompt.tobytes(), []).append(row)
+        groups = [rows for rows in by_prompt.values() if len(rows) > 1]
+        if not (groups and self.decoder.can_refill):
+            return {}
+        prompts = [rows[0].request.prompt for rows in groups]
+        self.counts.prefill_passes += self.decoder.prefill(prompts).num_passes
+        prefixes: dict[int, Prefix | None] = {}
+        for number, (rows, prompt) in enumerate(zip(groups, prompts, strict=True), len(self.rows)):
+            self.counts.add_prefill(rows[0].request, len(prompt) - 1, 0)
+            prefixes |= dict.fromkeys((row.key for row in rows), self.decoder.copy_prefix(number, len(prompt) - 1))
+        self.decoder.keep(np.arange(len(self.rows)))
+        return prefixes
 
     def _take_prefix(self, key: int, context: np.ndarray) -> Prefix | None:
         kept = self.kept.pop(key, None)
