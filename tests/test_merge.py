@@ -460,23 +460,26 @@ def test_a_merge_that_went_wrong_is_not_published(
     assert {path.name for path in merged.iterdir()} == {"manifest.json", "model"}
 
 
-@pytest.mark.parametrize("is_wrong", [False, True])
-def test_fp32_decides_where_rounded_activations_exceed_the_limit(is_wrong, tmp_path, monkeypatch):
+@pytest.mark.parametrize(("in_bf16", "in_fp32"), [(1.0, 0.0), (1.0, 1.0), (float("inf"), 0.0)])
+def test_fp32_decides_where_rounded_activations_exceed_the_limit(in_bf16, in_fp32, tmp_path, monkeypatch):
+    """The merged model's logits are off by these fractions of the largest. An overflow is no rounding."""
     base = save_base(tmp_path / "base", dtype=torch.bfloat16)
     save_peft(tmp_path / "adapter", read(base))
     exact = merging.logits
 
     def rounded(model, ids):
         found = exact(model, ids)
-        is_merged = not isinstance(model, PeftModel)
-        return found + found.abs().max() * (is_merged and (is_wrong or model.dtype == torch.bfloat16))
+        if isinstance(model, PeftModel):
+            return found
+        return found + found.abs().max() * (in_bf16 if model.dtype == torch.bfloat16 else in_fp32)
 
     monkeypatch.setattr(merging, "logits", rounded)
-    if is_wrong:
+    if (in_bf16, in_fp32) == (1.0, 0.0):
+        assert {tensor.dtype for tensor in weights(merge(tmp_path)).values()} == {torch.bfloat16}
+        assert read_manifest(tmp_path / "merged")["verification"]["activations"] == "fp32"
+    else:
         with pytest.raises(RunFailed, match="rounding does not explain"):
             merge(tmp_path)
-    else:
-        assert {tensor.dtype for tensor in weights(merge(tmp_path)).values()} == {torch.bfloat16}
 
 
 def test_a_base_from_the_hubs_cache(tmp_path: Path, base: Path, monkeypatch: pytest.MonkeyPatch) -> None:

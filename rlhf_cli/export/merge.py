@@ -89,10 +89,11 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
         loaded = loader.from_pretrained(str(directory), dtype="auto", trust_remote_code=trusts, use_kernels=False)
         wanted = expected
         found = logits(loaded, ids)
-        if precision != torch.float32 and not is_within_rounding(wanted, found, precision):
+        if precision != torch.float32 and found.isfinite().all() and not is_within_rounding(wanted, found, precision):
             # Rounded activations alone can exceed the limit. fp32 decides, but takes more time and disk space.
             wanted = logits(in_fp32(load_base_with_adapter(inputs, settings), run_dir), ids)
             found = logits(in_fp32(loaded, run_dir), ids)
+            verification["activations"] = "fp32"
         differences = compare(wanted, found, precision)
         metrics.update(differences)
         verification.update(differences, inputs=len(ids), seconds=round(time.monotonic() - began, 3))
