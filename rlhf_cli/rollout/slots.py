@@ -15,6 +15,8 @@ from rlhf_cli.rollout.stops import finished_response
 
 # With refilling, new rows begin once this share of the batch is free: reading one prompt at a time wastes passes.
 REFILL_SHARE = 0.125
+# Of the prompts whose cache is copied for their paused responses. The copies must fit in a GPU's spare memory.
+MAX_SHARED_TOKENS = 8192
 
 
 class KeptTurn(NamedTuple):
@@ -111,6 +113,8 @@ class Slots:
             if len(row.request.begun.token_ids) and len(row.request.prompt) > 1:
                 by_prompt.setdefault(row.request.prompt.tobytes(), []).append(row)
         groups = [rows for rows in by_prompt.values() if len(rows) > 1]
+        while sum(len(rows[0].request.prompt) for rows in groups) > MAX_SHARED_TOKENS:
+            groups.pop()
         if not (groups and self.decoder.can_refill):
             return {}
         prompts = [rows[0].request.prompt for rows in groups]

@@ -19,7 +19,7 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.models import architecture, memory
+from rlhf_cli.models import architecture, block_sizes, memory
 from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.models.save import copy_processor_files
 from rlhf_cli.rollout import sampler
@@ -35,6 +35,7 @@ from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RolloutConfig, WritingConfig
 
 GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
+CPU_BLOCK_TOKENS = 32  # the prefix cache holds only full blocks, which by default have 128 tokens on a CPU
 CPU_CACHE_BYTES = 4 * 2**30  # the most for a KV cache on a CPU, where vLLM allocates all of it at once
 
 
@@ -93,6 +94,8 @@ class VllmClient:
         if on_cpu:
             sequence = memory.cache_bytes(self.base.config, dtype, 1, length)
             cache = max(sequence, min(rows * sequence, CPU_CACHE_BYTES))
+            if not block_sizes.recurrent_state(self.base.config):  # vLLM derives a hybrid's from its state
+                arguments["block_size"] = CPU_BLOCK_TOKENS
             settings = {"VLLM_CPU_KVCACHE_SPACE": str(cache // 2**30 + 1), "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         else:
             arguments |= gpu_arguments(config.vllm, self.base.config, dtype, length, rows * group_size, ranks)

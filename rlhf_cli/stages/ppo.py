@@ -84,8 +84,8 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         config = with_learning_rates(config, models, state, run)
     if config.ppo.lag and models.engine_name == "own" and recurrent_state(plain_model(models.policy.module).config):
         run.say(
-            "warning: a model with recurrent layers starts responses only when all slots are free, so ppo.lag gains"
-            " little; use generation.engine=vllm"
+            "warning: a model with recurrent layers starts responses only when all slots are free, so ppo.lag needs"
+            " more slots than a batch has responses; raise generation.batch_size, or use generation.engine=vllm"
         )
     updater = Updater(models.policy, models.critic, config, models.pad_id, ptx, batching=loop.passes.batching)
     if models.average is not None:
