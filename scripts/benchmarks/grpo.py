@@ -16,7 +16,7 @@ an iteration has. Its defaults are --lag 2 --response 64 --steps 4.
 
 With --lag, the first iteration generates ahead and the last ones have nothing left to start. So ours runs that many
 more iterations, which are not timed. Time a multiple of lag + 1 iterations: the work comes in waves of that period.
-The columns "response tokens" and "generated tokens" show whether the timed iterations generated their share.
+The columns "response tokens" and "generated tokens" show whether those generated as much as they trained.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from _probe import Probe
 VARIANTS: Variants = {
     "ours": ("ours", {}),
     "ours-apart": ("ours", {"train.share_prompts": "never"}),
+    "ours-no-lag": ("ours", {"ppo.lag": 0}),
     "trl": ("grpo_trl", {}),
 }
 GROUP_SIZE = 8
@@ -165,7 +166,9 @@ def generated(lines: list[dict[str, float]]) -> str:
     if "rollout/decode_steps" not in lines[0]:
         return ""
     tokens = mean(line["rollout/decode_steps"] * line["rollout/slot_use"] for line in lines)
-    return f"{tokens:.1f} in {mean(line['rollout/decode_steps'] for line in lines):.1f} steps"
+    steps = mean(line["rollout/decode_steps"] for line in lines)
+    passes = mean(line["rollout/prefill_passes"] for line in lines)
+    return f"{tokens:.1f} in {steps:.1f} steps and {passes:.1f} prefill passes"
 
 
 def phases(lines: list[dict[str, float]]) -> str:
