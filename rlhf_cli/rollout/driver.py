@@ -46,7 +46,7 @@ def run_jobs(
 
     Args:
         stop: The chat template's stop strings, in addition to `sampling.stop`.
-        on_sample: Called with a key and its sample as soon as that is complete.
+        on_sample: Called with a key and its sample as soon as that is complete. It may raise StopRequested.
         should_stop: Polled during generation.
         needed: The keys of the jobs that must finish; None = all.
         version: See `Demand`.
@@ -68,6 +68,8 @@ def run_jobs(
             failure = error
             board.report("cancelled", generation.num_rounds)
         unfinished = driver.pause()
+    if failure is None and driver.is_stopping:
+        failure = StopRequested()
     failures = gather_objects(failure) if dist.is_initialized() else [failure]  # `rlhf chat` has no ranks
     for kind in (JobFailed, StopRequested):
         for found in failures:
@@ -95,6 +97,7 @@ class Driver:
         self.on_sample = on_sample
         self.should_stop = should_stop
         self.samples: dict[int, Sample] = {}
+        self.is_stopping = False
         self._num_polls = 0
 
     def run(self, jobs: Mapping[int, Job]) -> None:
@@ -128,7 +131,7 @@ class Driver:
         return generation.num_rounds > before or not self.board.is_finished
 
     def _may_continue(self) -> bool:
-        if self._num_polls % sampler.LOOKS_PER_POLL == 0 and self.should_stop():
+        if self.is_stopping or (self._num_polls % sampler.LOOKS_PER_POLL == 0 and self.should_stop()):
             raise StopRequested
         self._num_polls += 1
         self.board.update(self.generation.num_rounds)
@@ -138,4 +141,7 @@ class Driver:
         for key, sample in samples.items():
             self.samples[key] = sample
             self.missing.discard(key)
-            self.on_sample(key, sample)
+            try:
+                self.on_sample(key, sample)
+            except StopRequested:  # raised later, so that no sample is lost and the ranks stop together
+                self.is_stopping = True
