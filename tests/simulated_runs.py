@@ -25,6 +25,7 @@ from rlhf_cli.rl.plan.memory import Estimate
 from rlhf_cli.rl.ppo.update import Updater
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout import vllm, vllm_memory, vllm_weights
+from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import dpo, ppo
@@ -173,6 +174,7 @@ def without_values():
         stack.enter_context(mock.patch.object(vllm_weights, "checkpoint_weights", convert_nothing))
         stack.enter_context(mock.patch.object(dpo.PreferenceObjective, "loss", loss_without_values))
         stack.enter_context(mock.patch.object(SampleScorer, "score", score_by_position))
+        stack.enter_context(mock.patch.object(Board, "is_finished", True))  # the other ranks never report
         stack.enter_context(mock.patch.object(trainer.Loop, "_step", step_without_stopping))
         yield
 

@@ -110,8 +110,8 @@ def test_grpo_with_heavy_tailed_lengths(benchmark: Any, tmp_path: Path) -> None:
     assert max(lengths) == 64 >= 6 * median(lengths)
     (ours,) = benchmark("grpo", *write_grpo_inputs(tmp_path), "--heavy-tail", "--variants", "ours")
     assert ours["response tokens"] == f"{mean(lengths):.1f}"
-    generated, _, steps, _ = ours["generated tokens"].split()
-    assert float(generated) == pytest.approx(mean(lengths), rel=0.05), "the timed iterations generate their share"
+    generated, _, steps, *_ = ours["generated tokens"].split()
+    assert float(generated) == pytest.approx(mean(lengths), rel=0.05), "as many as are trained"
     assert float(steps) < 64 / 2
 
 

@@ -111,7 +111,7 @@ FACTORS = {
         "dated": Choice(value=inputs.DATED),
     },
     "reward": {
-        "no_reward": Choice(only={"stage": (*SUPERVISED, "raft")}, rejected_as="reward.sources"),
+        "no_reward": Choice(only={"stage": (*SUPERVISED, "raft"), "lag": ("on_policy",)}, rejected_as="reward.sources"),
         "function": reward(FUNCTION, "reward/function"),
         "model": reward("{type: model, path: $root/reward_model}", "reward/model"),
         "math": reward("{type: math}, " + FUNCTION, "reward/math"),  # alone, it may tie a whole batch
