@@ -22,6 +22,7 @@ from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.models import load, memory
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.plan.memory import Estimate
+from rlhf_cli.rl.ppo import rollout as ppo_rollout
 from rlhf_cli.rl.ppo.update import Updater
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout import vllm, vllm_memory, vllm_weights
@@ -150,9 +151,9 @@ def loss_without_values(objective, engine, batch):
     return {"loss": objective._logprobs(engine, objective.rows, batch)[0].sum()}
 
 
-def score_by_position(scorer, samples, score=SampleScorer.score):
+def score_by_position(scorer, samples, early=None, score=SampleScorer.score):
     """Rewards that differ within every group, so that no response is left out of the update."""
-    return score(scorer, samples)._replace(reward=torch.arange(len(samples), dtype=torch.float64))
+    return score(scorer, samples, early)._replace(reward=torch.arange(len(samples), dtype=torch.float64))
 
 
 def step_without_stopping(loop, step=trainer.Loop._step):
@@ -250,7 +251,7 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
         for_all_ranks(SampleGenerator, "generate"),
         for_all_ranks(dpo.PreferenceObjective, "measure"),
         mock.patch.object(fit, "check_fit", note_plan),
-        peaks.around(SampleGenerator, "generate", "generate", "score"),
+        peaks.around(ppo_rollout, "scored_batch", "generate", "score"),  # the reward function needs no GPU
         peaks.around(Updater, "update", "train", "score", last_call=2),
         peaks.around(dpo, "reference_logprobs", "reference", "load"),
         # ZeRO-3 prefetches only once it has traced a step; the probe's forward passes delay that.

@@ -66,7 +66,12 @@ ITERATIONS = ("train.save_every=1", "generation.max_new_tokens=8", "data.max_pro
 PPO = (*ITERATIONS, "ppo.num_iterations=3", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=2", "ppo.ppo_epochs=1")
 RAFT = (*ITERATIONS, "raft.num_iterations=3", "raft.batch_size=4", "raft.top_fraction=0.5", "raft.epochs=3")
 LAG = ("ppo.lag=2", "generation.batch_size=5", "generation.length_sampler=[2,8]")
-EPISODES = ("environment.max_turns=2", "generation.max_new_tokens=48", "generation.length_sampler=null")
+EPISODES = (
+    "environment.max_turns=2",
+    "environment.max_concurrent=5",
+    "generation.max_new_tokens=48",
+    "generation.length_sampler=null",
+)
 FUNCTION = "{type: function, path: $root/code.py, function: checksum}"
 TOOLS = ("environment.tools=[{path: $root/code.py, function: add}]", *EPISODES)
 ENVIRONMENT = ("environment.path=$root/code.py", "environment.factory=$environment", *EPISODES)

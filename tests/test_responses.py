@@ -29,6 +29,7 @@ from rlhf_cli.report.page import write_report
 from rlhf_cli.reward import open_reward
 from rlhf_cli.rl import responses
 from rlhf_cli.rl.responses import Questions
+from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.tables import comparison
 from rlhf_cli.schema import SourceConfig
@@ -79,7 +80,8 @@ def run(
         advance(self, count)
 
     counted = mock.patch.object(responses, "response_line", counting)
-    with counted, mock.patch.object(responses.Progress, "advance", stopping):
+    on_its_own = mock.patch.object(Board, "is_cancelled", False)  # or the first rank to stop would stop the others
+    with counted, on_its_own, mock.patch.object(responses.Progress, "advance", stopping):
         run_stage(stage, ranks, run_dir, overrides, terminal=terminal)
     evaluation = Path(run_dir, "evaluation.json")
     found = json.loads(evaluation.read_text()) if evaluation.exists() else {}

@@ -154,8 +154,9 @@ def test_an_adapter_writes_the_same_file_with_either_engine_and_with_both(
         return [found["written"] for found in run_on_ranks(ranks, "tests.test_responses:run", **case, **how)]
 
     assert written("own", 1, own) == [10]
-    assert written("both", 2, vllm, stop_after=3) == [3, 3]
-    assert written("both", 1, own) == [4]
+    before_the_stop = written("both", 2, [*vllm, "generation.batch_size=1"], stop_after=3)
+    assert max(before_the_stop) >= 3  # and those that had ended meanwhile
+    assert written("both", 1, own) == [10 - sum(before_the_stop)]
     assert (tmp_path / "both" / "responses.jsonl").read_text() == (tmp_path / "own" / "responses.jsonl").read_text()
 
 
