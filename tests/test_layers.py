@@ -39,7 +39,7 @@ def test_imports_go_down_only() -> None:
         allowed = {*below, "__version__", mine if mine != "stages" else ""}
         for package, _, name in (name.partition(".") for name in imported(path)):
             upward = package == "rlhf_cli" and name.partition(".")[0] not in allowed
-            if upward or (package == "deepspeed" and path.name not in ("engine.py", "zero_state.py")):
+            if upward or (package == "deepspeed" and mine != "runtime"):
                 wrong.append(f"{path.relative_to(PACKAGE)} imports {package}.{name}")
     assert not wrong
 

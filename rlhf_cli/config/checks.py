@@ -108,6 +108,14 @@ def _check_batches(
     problems: Problems, config: schema.SupervisedConfig | schema.PpoConfig | schema.RaftConfig, world_size: int
 ) -> None:
     """Whether all ranks together make an optimizer step in a whole number of forward passes."""
+    group_ranks = config.train.sequence_parallel
+    if world_size % group_ranks:
+        allowed = ", ".join(str(size) for size in range(1, world_size + 1) if world_size % size == 0)
+        wrong = f"{group_ranks} does not divide the number of ranks, {world_size}"
+        problems.add("train.sequence_parallel", f"{wrong}; allowed: {allowed}, or change launch.num_processes")
+        return
+    data_size = config.train.data_size(world_size)
+    ranks = "number of ranks" if group_ranks == 1 else "number of sequence-parallel groups"
     if isinstance(config, schema.RlConfig) and config.train.micro_batch_tokens is not None:
         return  # any number of responses can be divided by a token budget
     if isinstance(config, schema.PpoConfig):
@@ -124,15 +132,15 @@ def _check_batches(
         return  # a derived batch is spread over any number of ranks, as the last batch of an epoch is
     follows = isinstance(config.train.micro_batch_size, Unset)
     micro = 1 if follows else config.train.micro_batch_size
-    per_forward = micro * world_size
+    per_forward = micro * data_size
     unit = math.lcm(per_forward * steps, group_size)
     whole, rest = divmod(size, unit)
     if rest:
         fits = " or ".join(str(number * unit) for number in (whole, whole + 1) if number)
-        product = f"train.micro_batch_size x number of ranks = {micro} x {world_size} = {per_forward}"
+        product = f"train.micro_batch_size x {ranks} = {micro} x {data_size} = {per_forward}"
         if follows:
-            product = f"the number of ranks, {world_size}"
-        per_rank, is_uneven = divmod(size // steps, world_size)
+            product = f"the {ranks}, {data_size}"
+        per_rank, is_uneven = divmod(size // steps, data_size)
         smaller = "" if is_uneven else f", or set train.micro_batch_size={math.gcd(per_rank, micro)}"
         problems.add(key, f"{rows} is not a multiple of {product}; allowed: {fits}{smaller}")
 

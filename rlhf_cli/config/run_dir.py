@@ -45,7 +45,7 @@ MAY_DIFFER = (
     "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.", "ppo.importance_cap",
     "ppo.frozen", "raft.frozen", "raft.keep_models", "ppo.ptx.data.cache_dir", "annotate.host", "annotate.port",
     "environment.timeout", "environment.max_concurrent", "export.llama_cpp", "export.python",
-    "export.verify", "export.max_kl",
+    "export.verify", "export.max_kl", "train.sequence_parallel",
 )  # fmt: skip
 MAY_GROW = ("train.max_steps", "train.epochs", "ppo.num_iterations", "raft.num_iterations")
 # Of evaluations and judgements by people, which keep what is done and do what is new.

@@ -69,6 +69,7 @@ def estimate_memory(
     micro_batch_size: int,
     length: int,
     on_cpu: bool,
+    sequence_parallel: int = 1,
 ) -> MemoryEstimate:
     """What one rank needs for micro-batches of (micro_batch_size, length) tokens; formulas at the top of this file."""
     kernel = None if model.attn_implementation == "auto" else model.attn_implementation
@@ -84,7 +85,7 @@ def estimate_memory(
     # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
     dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / w)
     per_block = [size + dropout for size in block_sizes.activations_per_position(shell, dtype, length)]
-    positions = micro_batch_size * length
+    positions = micro_batch_size * -(-length // sequence_parallel)
     head = _head(shell, w, positions, on_cpu, not lora.enabled)
     activations = w * positions * sum(per_block)
     if model.gradient_checkpointing:  # the head has finished before the first block is recomputed
@@ -164,8 +165,11 @@ def block_bytes(model: PreTrainedModel, dtype: torch.dtype, sequences: int, leng
     return sequences * length * dtype.itemsize * per_position
 
 
-def reading_bytes(config: PretrainedConfig, dtype: torch.dtype, sequences: int, length: int, on_cpu: bool) -> int:
+def reading_bytes(
+    config: PretrainedConfig, dtype: torch.dtype, sequences: int, length: int, on_cpu: bool, sequence_parallel: int = 1
+) -> int:
     """A forward pass that keeps nothing: the larger of one block's activations and the head's logits or scores."""
+    length = -(-length // sequence_parallel)
     shell = meta_model(config)
     head = _head(shell, dtype.itemsize, sequences * length, on_cpu, False)
     return max(block_bytes(shell, dtype, sequences, length) // 2, head)  # about half of a block's are alive at a time

@@ -97,23 +97,32 @@ class PrefixLayout:
         return {"attention_mask": torch.ones_like(input_ids), "prefix_layout": self}
 
 
-def why_unsupported(model: nn.Module) -> str | None:
-    """Why a model's architecture rules out shared prefixes. None is necessary but not sufficient: probe it as well."""
+def why_no_layout(model: nn.Module) -> str | None:
+    """Why tokens meet elsewhere than in an attention function that we can wrap; None if the config shows no reason."""
     config = architecture.text_config(model)
     kernel = config._attn_implementation
     if not getattr(architecture.plain_model(model), "_supports_attention_backend", False):
         return "does not use transformers' attention interface"
     if kernel != "sdpa" and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
         return f"uses {kernel} attention"
-    if router.has_router_loss(model):
-        return "has a router loss, which is computed per sequence"
-    for layer in DynamicCache(config=config).layers:
-        if type(layer) not in (DynamicLayer, DynamicSlidingWindowLayer):
-            return "has recurrent, convolutional or sparse attention layers"
-        if layer.is_sliding and layer.sliding_window < architecture.context_length(model):
-            return "uses sliding-window attention"
+    if any(
+        type(layer) not in (DynamicLayer, DynamicSlidingWindowLayer) for layer in DynamicCache(config=config).layers
+    ):
+        return "has recurrent, convolutional or sparse attention layers"
     if getattr(config, "attn_temperature_tuning", False):  # starts too far into the row for a probe to see it
         return "scales queries by their index in the row"
+    return None
+
+
+def why_unsupported(model: nn.Module) -> str | None:
+    """Why a model's architecture rules out shared prefixes. None is necessary but not sufficient: probe it as well."""
+    if (reason := why_no_layout(model)) is not None:
+        return reason
+    if router.has_router_loss(model):
+        return "has a router loss, which is computed per sequence"
+    for layer in DynamicCache(config=architecture.text_config(model)).layers:
+        if layer.is_sliding and layer.sliding_window < architecture.context_length(model):
+            return "uses sliding-window attention"
     return None
 
 

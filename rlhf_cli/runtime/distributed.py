@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -19,6 +19,9 @@ from torch.distributed import distributed_c10d
 
 from rlhf_cli.errors import RunFailed, message
 from rlhf_cli.runtime.process import NUM_GPUS_VARIABLE, STORE_VARIABLE
+
+if TYPE_CHECKING:
+    from rlhf_cli.models.sequence_shard import SequenceGroup
 
 T = TypeVar("T")
 # For ranks on several nodes to import their libraries and connect; a closed port should not take launch.timeout.
@@ -29,12 +32,29 @@ M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, MOST_BYTES = -1, -3, 2**31 - 1  # malloc.h; 
 
 
 class Ranks(NamedTuple):
-    """This process in its group. local_rank: on its node; device: its own."""
+    """This process in its job.
+
+    Attributes:
+        local_rank: On its node.
+        device: Its own.
+        sequence: The ranks that split the same rows with this one; None without train.sequence_parallel.
+    """
 
     rank: int
     world_size: int
     local_rank: int
     device: torch.device
+    sequence: SequenceGroup | None = None
+
+    @property
+    def data_size(self) -> int:
+        """Into how many parts a batch is divided for forward passes: one for each sequence-parallel group."""
+        return self.world_size if self.sequence is None else self.world_size // self.sequence.size
+
+    @property
+    def data_rank(self) -> int:
+        """Which of those parts is this rank's."""
+        return self.rank if self.sequence is None else self.rank // self.sequence.size
 
     @property
     def is_main(self) -> bool:
@@ -138,6 +158,12 @@ def sum_over_ranks(tensor: torch.Tensor) -> torch.Tensor:
     total = tensor.detach().clone()
     dist.all_reduce(total, op=dist.ReduceOp.SUM)
     return total
+
+
+def sum_over_batches(tensor: torch.Tensor, ranks: Ranks) -> torch.Tensor:
+    """As `sum_over_ranks`, for results of micro-batches: those of a sequence-parallel group count once."""
+    is_repeated = ranks.sequence is not None and ranks.sequence.rank > 0
+    return sum_over_ranks(torch.zeros_like(tensor) if is_repeated else tensor)
 
 
 def any_rank(flag: bool) -> bool:

@@ -1,7 +1,7 @@
 """Models under training with DeepSpeed ZeRO.
 
-Only this file, in_place.py and zero_state.py know DeepSpeed. When an upgrade breaks what they assume about its private
-parts, tests/test_engine.py and tests/test_zero_state.py fail.
+Only files in this directory know DeepSpeed. When an upgrade breaks what they assume about its private parts,
+tests/test_engine.py and tests/test_zero_state.py fail.
 """
 
 from __future__ import annotations
@@ -69,6 +69,9 @@ class Engine:
         return bool(self.inner.fp16_enabled())
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
+        """Call the model. The ranks of a sequence-parallel group pass the same inputs, and get the same output."""
+        if self.ranks.sequence is not None:
+            kwargs.setdefault("sequence_group", self.ranks.sequence)
         output = self.inner(*args, **kwargs)
         if self.zero_stage == 3 and not torch.is_grad_enabled():
             # It has begun to gather weights for a backward pass, which does not come: nobody could read or save them.
@@ -150,7 +153,7 @@ def make_engine(
     assert groups, "no parameter is trainable"
     if dtype == torch.float16 and not get_accelerator().is_fp16_supported():
         raise ModelError(f"model.dtype: fp16 does not run on this {ranks.device.type}; use bf16 or fp32")
-    _prepare_deepspeed()
+    prepare_deepspeed()
     config = ds_config(deepspeed, dtype, optim.max_grad_norm)
     # By default ZeRO-3 gathers some MoE blocks as a whole, which fails in the backward pass if their input needs no
     # gradient. Stacked experts do not need it: every rank calls the same modules.
@@ -211,7 +214,7 @@ def sharded_loading(deepspeed: DeepspeedConfig, dtype: torch.dtype) -> Iterator[
     if deepspeed.zero_stage != 3:
         yield
         return
-    _prepare_deepspeed()
+    prepare_deepspeed()
     from transformers.integrations import HfDeepSpeedConfig
     from transformers.integrations.deepspeed import unset_hf_deepspeed_config
 
@@ -372,7 +375,7 @@ def _tune_zero(zero: dict[str, Any], groups: list[dict[str, Any]], is_in_place: 
     zero["reduce_bucket_size"] = min(DeepSpeedZeroConfig(**zero).reduce_bucket_size, num_trained)
 
 
-def _prepare_deepspeed() -> None:
+def prepare_deepspeed() -> None:
     """Keep it quiet, and from compiling an operator."""
     ds.utils.logger.setLevel(logging.WARNING)
     # On CPU it would build a shared-memory all-reduce for inference, which nothing here calls: a minute of compiling,

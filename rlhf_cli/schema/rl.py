@@ -10,7 +10,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import PtxDataConfig
 from rlhf_cli.schema.options import IntOrAuto, UnsetInt, opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig, RuleConfig
-from rlhf_cli.schema.sections import LoggingConfig
+from rlhf_cli.schema.sections import LoggingConfig, ParallelConfig
 
 MISSING_EOS = re.compile(r"none|ignore|(set|subtract):(-?\d+(\.\d*)?(e-?\d+)?)", re.IGNORECASE)
 UNSCORED = ("normalize", "clip", "moments", "batch_size")  # options of reward that nothing reads without sources
@@ -302,7 +302,7 @@ class PpoMethodConfig(RlMethodConfig):
 
 
 @dataclass
-class RlTrainConfig:
+class RlTrainConfig(ParallelConfig):
     """Micro-batches, evaluation and checkpoint intervals of PPO and RAFT."""
 
     micro_batch_size: IntOrAuto = opt(

@@ -50,7 +50,20 @@ class EarlyStoppingConfig:
 
 
 @dataclass
-class TrainConfig:
+class ParallelConfig:
+    sequence_parallel: int = opt(
+        1,
+        "ranks that split each row's tokens (Ulysses) and so share a micro-batch; must divide the number of ranks",
+        ge=1,
+    )
+
+    def data_size(self, world_size: int) -> int:
+        """How many different micro-batches run at the same time on so many ranks."""
+        return max(1, world_size // self.sequence_parallel)
+
+
+@dataclass
+class TrainConfig(ParallelConfig):
     epochs: FloatOrAuto = opt(
         UnsetFloat(1.0), "passes over the training data; auto = enough for 30 steps, from 1 to 8 (rm: to 4)", gt=0
     )

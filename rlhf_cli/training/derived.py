@@ -123,10 +123,11 @@ def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
         assert isinstance(config, SupervisedConfig | RaftConfig)
         batch_size = config.train.global_batch_size
     size = config.train.micro_batch_size
+    data_size = config.train.data_size(world_size)
     if isinstance(size, Unset):
-        size = defaults.micro_batch_size_for(batch_size, world_size)
+        size = defaults.micro_batch_size_for(batch_size, data_size)
     elif isinstance(config, SupervisedConfig):  # a derived batch may have fewer rows for each rank
-        size = min(size, math.ceil(batch_size / world_size))
+        size = min(size, math.ceil(batch_size / data_size))
     train: Any = replace(config.train, micro_batch_size=size)
     return replace(config, train=train)
 
