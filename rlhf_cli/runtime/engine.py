@@ -25,6 +25,7 @@ from pydantic import ValidationError
 from torch import nn
 
 from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.lora import shared_copy
 from rlhf_cli.models.memory import SPARE, shares_master_weights, steps_in_place
 from rlhf_cli.models.token_rows import ROWS
@@ -50,6 +51,7 @@ class Engine:
         self.ranks = ranks
         self.shares_masters = shares_masters  # the weights are their own master weights
         self.is_in_place = is_in_place  # a step copies no gradients
+        self._experts = ExpertWeights(inner.module)
         self._has_gradients = False
         self.skipped = False  # whether the last step left the weights alone, because its gradient was not finite
 
@@ -72,7 +74,8 @@ class Engine:
         """Call the model. The ranks of a sequence-parallel group pass the same inputs, and get the same output."""
         if self.ranks.sequence is not None:
             kwargs.setdefault("sequence_group", self.ranks.sequence)
-        output = self.inner(*args, **kwargs)
+        with self._experts.saving_references():
+            output = self.inner(*args, **kwargs)
         if self.zero_stage == 3 and not torch.is_grad_enabled():
             # It has begun to gather weights for a backward pass, which does not come: nobody could read or save them.
             self.inner.optimizer.parameter_offload.get_param_coordinator()._clean_inflight_param_registry()

@@ -8,6 +8,7 @@ import math
 import warnings
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache, partial
 from pathlib import Path
 from types import MethodType
 from typing import Any, Literal
@@ -47,6 +48,7 @@ from rlhf_cli.schema import LoraConfig
 logger = logging.getLogger(__name__)
 
 ADAPTER_NAME = "default"
+REBUILD = "rebuild"  # attribute of W + delta: a function that computes it again, for models/expert_weights.py
 
 
 class InheritedTensors(dict[str, Tensor]):
@@ -137,11 +139,17 @@ def _forward_with_adapted_parameter(self: Any, *args: Any, **kwargs: Any) -> Any
     if self.disable_adapters or self.merged:
         return ParamWrapper.forward(self, *args, **kwargs)
     attributes = vars(self.get_base_layer())  # these take precedence over a module's parameters
-    attributes[self.parameter_name] = self.get_param() + self.get_delta_weight(ADAPTER_NAME)
+    weight = _adapted_weight(self)
+    setattr(weight, REBUILD, cache(partial(_adapted_weight, self)))  # cached: a loop over experts saves many views
+    attributes[self.parameter_name] = weight
     try:
         return self.base_layer(*args, **kwargs)
     finally:
         del attributes[self.parameter_name]
+
+
+def _adapted_weight(layer: Any) -> Tensor:
+    return layer.get_param() + layer.get_delta_weight(ADAPTER_NAME)
 
 
 def adapted_names(model: nn.Module) -> list[str]:

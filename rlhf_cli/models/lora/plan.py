@@ -77,7 +77,7 @@ def plan_lora(model: PreTrainedModel, lora: LoraConfig) -> LoraPlan:
         linear = lora_targets(model, lora)
         return LoraPlan(tuple(linear), (), {}, _adapter_size(model, linear, [], lora))
     text = text_modules(model)
-    experts = _expert_parameters(text)
+    experts = expert_parameters(text)
     skipped: dict[str, str] = {}
     if _is_all_linear(lora):
         linear = [name for name in linear_modules(model) if name in text]
@@ -153,7 +153,7 @@ def _is_all_linear(lora: LoraConfig) -> bool:
     return isinstance(lora.target_modules, str) and lora.target_modules.lower() == ALL_LINEAR
 
 
-def _expert_parameters(modules: Mapping[str, nn.Module]) -> list[str]:
+def expert_parameters(modules: Mapping[str, nn.Module]) -> list[str]:
     """Stacks of matrices, one for each expert."""
     return [
         f"{name}.{leaf}"
