@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
@@ -21,14 +22,16 @@ from rlhf_cli.models import memory
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import MemoryEstimate, estimate_memory
+from rlhf_cli.models.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.runtime.metrics import Display
 from rlhf_cli.schema import ModelLoadingConfig, SftConfig, SupervisedConfig
-from rlhf_cli.training import fit
+from rlhf_cli.schema.sections import ParallelConfig
+from rlhf_cli.training import fit, overrides
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.build import check_rows, model_config
-from rlhf_cli.training.derived import resolve_options
+from rlhf_cli.training.derived import BATCH, resolve_options
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle, describe_template, load_tokenizer_bundle, prepare_rows
 from rlhf_cli.training.leakage import eval_rows_seen
 from rlhf_cli.training.lengths import resolve_lengths
@@ -51,7 +54,10 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
     labels = data.labels or None if isinstance(data, PreparedComparisons) else None
     architecture = model_config(config, bundle, labels)
     check_rows(architecture, config.data, config.model.attn_implementation)
+    if config.train.sequence_parallel > 1:
+        check_split(attention_shell(architecture, config.model))
     num_rows = int(data.train.repeats.sum())
+    search = override_search(config, data, architecture, world_size)
     config = resolve_options(config, num_rows, hidden_size(architecture), world_size)
     # Several ranks are several GPUs, also when they are planned on a machine without.
     for_gpu = torch.cuda.is_available() or world_size > 1
@@ -63,7 +69,9 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
     if alarm := few_steps(config, num_rows, world_size):
         print(alarm.text)
     if (gpu_bytes := fit.gpu_bytes()) is not None:
-        fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, print)
+        fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, print, search)
+    elif world_size > 1:
+        print(*fit.describe_planned_gpus(search), sep="\n")
 
 
 def check_memory(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> None:
@@ -75,18 +83,60 @@ def check_memory(config: SupervisedConfig, bundle: TokenizerBundle, data: Datase
 
     def check(gpu_bytes: int) -> None:
         labels = data.labels or None if isinstance(data, PreparedComparisons) else None
-        phases = _phases(config, data, model_config(config, bundle, labels), run.ranks.world_size)
-        fit.check_fit(phases, gpu_bytes, config, run.say)
+        architecture = model_config(config, bundle, labels)
+        world_size = run.ranks.world_size
+        search = override_search(overrides.as_requested(config, run.run_dir), data, architecture, world_size)
+        fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, run.say, search)
 
     fit.check_on_all_ranks(check, run.ranks)
 
 
+def override_search(config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int) -> fit.Search:
+    """The search for overrides that make a plan fit, for a config whose derived options are still unset."""
+    memo = fit.Memo()
+    num_rows = int(data.train.repeats.sum())
+
+    def resolved(changed: SupervisedConfig) -> SupervisedConfig:
+        return resolve_options(changed, num_rows, hidden_size(architecture), world_size, lambda line: None)
+
+    def changes() -> list[overrides.Change]:
+        batch_size = resolved(config).train.global_batch_size
+        smallest = resolved(overrides.with_overrides(config, {"train.micro_batch_size": 1}))
+        # A derived batch is at least one micro-batch, and would shrink with it.
+        pinned = {} if smallest.train.global_batch_size == batch_size else {BATCH: batch_size}
+        can_split = memo.call(why_unsplittable, architecture, config.model) is None
+        return [
+            *overrides.smaller_micro_batches(config, batch_size, pinned),
+            *overrides.recomputation(config),
+            *overrides.deepspeed_groups(config, "zero2", "zero3"),
+            *overrides.sequence_splits(config, world_size if can_split else 1),
+            *overrides.deepspeed_groups(config, "zero2_offload", "zero3_offload"),
+        ]
+
+    def search(gpu_bytes: int) -> overrides.Suggestion | None:
+        def plan(changed: SupervisedConfig) -> int | None:
+            arguments = (resolved(changed), data, architecture, world_size)
+            if not fit.fits(_phases(*arguments, memo), gpu_bytes):
+                return None
+            return planned_memory(*arguments, True, memo).host
+
+        return overrides.suggest(config, changes(), world_size, plan)
+
+    return search
+
+
 def planned_memory(
-    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, for_gpu: bool
+    config: SupervisedConfig,
+    data: Dataset,
+    architecture: Any,
+    world_size: int,
+    for_gpu: bool,
+    memo: fit.Memo | None = None,
 ) -> MemoryEstimate:
     """What a rank needs for a micro-batch of the longest rows."""
     sequences = 1 if isinstance(data, PreparedText) else data.sequences_per_row
-    return estimate_memory(
+    return (memo or fit.Memo()).call(
+        estimate_memory,
         architecture,
         config.model,
         config.lora,
@@ -96,29 +146,39 @@ def planned_memory(
         sequences * config.train.micro_batch_size,
         _longest_row(config, data),
         on_cpu=not for_gpu,
+        sequence_parallel=config.train.sequence_parallel,
     )
 
 
 def reference_memory(
-    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, for_gpu: bool
+    config: SupervisedConfig,
+    data: Dataset,
+    architecture: Any,
+    world_size: int,
+    for_gpu: bool,
+    memo: fit.Memo | None = None,
 ) -> dict[str, int]:
     """A rank's bytes by purpose while DPO's reference reads the data, before the policy is loaded."""
     assert isinstance(data, PreparedComparisons)
+    memo = memo or fit.Memo()
     dtype = planned_dtype(config.model, for_gpu)
-    shell = meta_model(architecture)
+    total, live = memo.call(frozen_parameters, architecture)
     width = memory.NF4_BYTES if config.model.quantization == "nf4" else dtype.itemsize
-    sizes = {"weights": round(width * count_parameters(shell).total)}
+    sizes = {"weights": round(width * total)}
     if config.deepspeed.zero_stage == 3 and world_size > 1:
-        sizes = {"weights": sizes["weights"] // world_size, "gathered": dtype.itemsize * memory.frozen_live(shell)}
+        sizes = {"weights": sizes["weights"] // world_size, "gathered": dtype.itemsize * live}
     shape = (data.sequences_per_row * config.train.micro_batch_size, _longest_row(config, data))
-    return sizes | {"activations": memory.reading_bytes(architecture, dtype, *shape, on_cpu=not for_gpu)}
+    split = config.train.sequence_parallel
+    return sizes | {"activations": memo.call(memory.reading_bytes, architecture, dtype, *shape, not for_gpu, split)}
 
 
-def _phases(config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int) -> dict[str, dict[str, int]]:
+def _phases(
+    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, memo: fit.Memo | None = None
+) -> dict[str, dict[str, int]]:
     """The bytes of each phase on a GPU, for `fit.check_fit`."""
-    phases = {"training": planned_memory(config, data, architecture, world_size, for_gpu=True).device}
+    phases = {"training": planned_memory(config, data, architecture, world_size, True, memo).device}
     if config.HAS_REFERENCE:
-        phases["the reference"] = reference_memory(config, data, architecture, world_size, for_gpu=True)
+        phases["the reference"] = reference_memory(config, data, architecture, world_size, True, memo)
     return phases
 
 
@@ -139,16 +199,17 @@ def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, wor
     checkpoint = 12 * needs.trainable_params
     if config.model.trainable.mode == "lisa":
         checkpoint += dtype.itemsize * needs.total_params
-    accumulation = math.ceil(settings.global_batch_size / (settings.micro_batch_size * world_size))
+    data_size = settings.data_size(world_size)
+    accumulation = math.ceil(settings.global_batch_size / (settings.micro_batch_size * data_size))
     per_epoch = batches.steps_per_epoch(rows, settings.global_batch_size)
     what = "sequences" if isinstance(data, PreparedText) else data.kind
     kept = f"{len(data.train)} {what} to train on" + (
         f" ({rows} per epoch with weights)" if rows != len(data.train) else ""
     )
     held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
-    is_exact = accumulation * settings.micro_batch_size * world_size == settings.global_batch_size
+    is_exact = accumulation * settings.micro_batch_size * data_size == settings.global_batch_size
     batch = f"{settings.global_batch_size} rows per step {'=' if is_exact else '<='} {settings.micro_batch_size} {what}"
-    batch += f" x {num_ranks(world_size)}"
+    batch += f" x {describe_data_ranks(settings, world_size)}"
     reference: Rows = []
     if config.HAS_REFERENCE:
         sizes = reference_memory(config, data, architecture, world_size, for_gpu)
@@ -205,6 +266,31 @@ def _on_one_line(text: str) -> str:
 def planned_dtype(model: ModelLoadingConfig, for_gpu: bool) -> torch.dtype:
     """The precision of weights on another machine than this one."""
     return resolve_dtype("bf16" if for_gpu and model.dtype == "auto" else model.dtype, torch.device("cpu"))
+
+
+def attention_shell(architecture: PretrainedConfig, model: ModelLoadingConfig) -> PreTrainedModel:
+    """The model without weights, with the attention implementation that the run would use."""
+    kernel = None if model.attn_implementation == "auto" else model.attn_implementation
+    return meta_model(architecture, attn_implementation=kernel)
+
+
+def why_unsplittable(architecture: PretrainedConfig, model: ModelLoadingConfig) -> str | None:
+    """Why train.sequence_parallel would reject this model, or None."""
+    return why_not_split(attention_shell(architecture, model))
+
+
+def frozen_parameters(architecture: PretrainedConfig) -> tuple[int, int]:
+    """The parameters of a model, and those that are gathered at a time if it is frozen and sharded."""
+    shell = meta_model(architecture)
+    return count_parameters(shell).total, memory.frozen_live(shell)
+
+
+def describe_data_ranks(train: ParallelConfig, world_size: int) -> str:
+    """The ranks, or the groups of ranks, that each take a micro-batch of their own."""
+    if train.sequence_parallel == 1:
+        return num_ranks(world_size)
+    count = train.data_size(world_size)
+    return f"{count} {'group' if count == 1 else 'groups'} of {train.sequence_parallel} ranks"
 
 
 def describe_sizes(sizes: Mapping[str, int]) -> str:
