@@ -11,27 +11,33 @@ import torch
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
+from rlhf_cli.models.sequence_shard import check_split
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.reward.dry_run import training_workload, try_on_prompt
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rl.plan.memory import Estimate, agree_on_training_engine, choose_training_engine, with_engine
+from rlhf_cli.rl.plan.models import find_models
+from rlhf_cli.rl.plan.search import override_search
 from rlhf_cli.runtime.metrics import Display
 from rlhf_cli.schema import PpoConfig, PpoMethodConfig, RaftConfig, RlConfig
+from rlhf_cli.schema.rl import RlTrainConfig
 from rlhf_cli.training import fit
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.commands import command_name
 from rlhf_cli.training.derived import with_micro_batch
-from rlhf_cli.training.estimate import Rows, num_ranks
+from rlhf_cli.training.estimate import Rows, attention_shell, describe_data_ranks, planned_dtype
 from rlhf_cli.training.inputs import TokenizerBundle, pretrained_tokenizer_bundle
 from rlhf_cli.training.lengths import resolve_lengths
+from rlhf_cli.training.overrides import as_requested
 from rlhf_cli.training.session import Run
 
 
 def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
-    config = with_environment_reward(with_micro_batch(resolve_lengths(config), world_size))
+    requested = with_environment_reward(resolve_lengths(config))
+    config = with_micro_batch(requested, world_size)
     bundle = pretrained_tokenizer_bundle(config.model, config.data)
     toolbox = open_toolbox(config.environment)
     prompts = prepare_prompts(
@@ -41,12 +47,17 @@ def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:
     longest = max(len(prompt.token_ids) for prompt in prompts.train)
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
+    models = find_models(config, bundle, planned_dtype(config.model, for_gpu))
+    if config.train.sequence_parallel > 1:
+        for name, architecture in models.split.items():
+            check_split(attention_shell(architecture, config.model), name)
+    search = override_search(requested, bundle, longest, world_size, models)
     engine: Rows = []
     if config.generation.engine == "auto":
-        chosen, why = choose_training_engine(config, bundle, world_size, for_gpu)
+        chosen, why = choose_training_engine(config, bundle, world_size, for_gpu, found=models)
         config = with_engine(config, chosen)
         engine = [("generation.engine=auto", f"{chosen}, since {why}")]
-    found = Estimate(config, bundle, longest, world_size, for_gpu, fit.gpu_bytes())
+    found = Estimate(config, bundle, longest, world_size, for_gpu, fit.gpu_bytes(), models, search)
     others = [source for source in config.reward.sources if source.type not in ("model", "classifier")]
     rewards = open_rewards(replace(config.reward, sources=others), device=None)
     for side in filter(None, (prompts.train, prompts.eval)):
@@ -68,6 +79,8 @@ def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:
     if alarm := few_steps(config, len(prompts.train), world_size):
         print(alarm.text)
     found.check_fit(print)
+    if found.gpu_bytes is None and world_size > 1:
+        print(*fit.describe_planned_gpus(search), sep="\n")
 
 
 def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run) -> None:
@@ -80,7 +93,11 @@ def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPro
     longest = max(len(prompt.token_ids) for prompt in prompts.train)
 
     def check(gpu_bytes: int) -> None:
-        Estimate(planned, bundle, longest, run.ranks.world_size, True, gpu_bytes).check_fit(run.say)
+        assert isinstance(config, PpoConfig | RaftConfig)
+        world_size = run.ranks.world_size
+        models = find_models(planned, bundle, planned_dtype(config.model, for_gpu=True))
+        search = override_search(as_requested(config, run.run_dir), bundle, longest, world_size, models)
+        Estimate(planned, bundle, longest, world_size, True, gpu_bytes, models, search).check_fit(run.say)
 
     fit.check_on_all_ranks(check, run.ranks)
 
@@ -97,7 +114,7 @@ def describe_ppo(config: PpoConfig, world_size: int) -> Rows:
         ),
         *_describe_lag(settings),
         ("steps", f"{each} per iteration, {settings.total_steps} in all, {warm_up} of them warm-up"),
-        _describe_batch(size // settings.num_mini_batches, config.train.micro_batch_size, world_size),
+        _describe_batch(size // settings.num_mini_batches, config.train, world_size),
     ]
 
 
@@ -138,10 +155,14 @@ def describe_raft(config: RaftConfig, num_prompts: int, world_size: int) -> Rows
         ("ranked by", measure),
         ("selected", selected),
         ("steps", f"{each} per iteration, {iterations * each:,} in all, {warm_up}; fewer if responses are discarded"),
-        _describe_batch(config.train.global_batch_size, config.train.micro_batch_size, world_size),
+        _describe_batch(config.train.global_batch_size, config.train, world_size),
     ]
 
 
-def _describe_batch(size: int, micro: int, world_size: int) -> tuple[str, str]:
-    accumulation = math.ceil(size / (micro * world_size))
-    return "batch", f"{size} responses per step = {micro} x {num_ranks(world_size)} x {accumulation} accumulation"
+def _describe_batch(size: int, train: RlTrainConfig, world_size: int) -> tuple[str, str]:
+    ranks = describe_data_ranks(train, world_size)
+    if train.micro_batch_tokens is not None:
+        passes = f"in passes of at most {train.micro_batch_tokens:,} tokens"
+        return "batch", f"{size} responses per step on {ranks}, {passes}"
+    accumulation = math.ceil(size / (train.micro_batch_size * train.data_size(world_size)))
+    return "batch", f"{size} responses per step = {train.micro_batch_size} x {ranks} x {accumulation} accumulation"

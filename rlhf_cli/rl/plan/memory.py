@@ -18,28 +18,17 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import NamedTuple
 
 import torch
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import at_key, choose_label, has_tokenizer, locate
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import memory
-from rlhf_cli.models.architecture import grow_vocab_size
-from rlhf_cli.models.load import is_classifier, meta_model, num_positions, read_config, resolve_dtype
-from rlhf_cli.models.lora import adapter_size
-from rlhf_cli.models.reward_head import load_reward_config, reward_config
-from rlhf_cli.models.router import router_loss_coef
-from rlhf_cli.models.trainable import count_parameters
-from rlhf_cli.reward.model import labels_of
-from rlhf_cli.reward.rewards import source_names
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.rl.plan.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.rl.plan.sources import (
     AT_REST,
-    check_lengths,
-    find_critic,
-    find_paths,
     frozen_placement,
     reference_placement,
 )
@@ -49,11 +38,10 @@ from rlhf_cli.rollout.vllm import GPU_ROWS
 from rlhf_cli.rollout.vllm_memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import LoraConfig, PpoConfig, RaftConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import DeepspeedConfig, PpoConfig, RaftConfig, RlConfig
 from rlhf_cli.training import fit
-from rlhf_cli.training.estimate import Rows, describe_sizes, describe_storage, gib, planned_dtype
+from rlhf_cli.training.estimate import Rows, describe_sizes, describe_storage, frozen_parameters, gib, planned_dtype
 from rlhf_cli.training.inputs import TokenizerBundle
-from rlhf_cli.training.start import describe_adapter, find_start, policy_config
 
 PHASE_NAMES = {"generate": "generation", "score": "scoring", "train": "training"}
 
@@ -74,6 +62,8 @@ class Estimate:
     Args:
         for_gpu: Plan for GPUs, where model.dtype=auto means bf16.
         gpu_bytes: The size of the GPUs, if it is known.
+        found: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
+        search: Finds the overrides that `check_fit` suggests.
 
     Attributes:
         at_rest: Bytes on the device between the phases, by purpose.
@@ -93,8 +83,11 @@ class Estimate:
         world_size: int,
         for_gpu: bool,
         gpu_bytes: int | None = None,
+        found: PlannedModels | None = None,
+        search: fit.Search | None = None,
     ):
         self.config = config
+        self.search = search
         self.world_size = world_size
         self.on_cpu = not for_gpu
         self.gpu_bytes = gpu_bytes
@@ -105,12 +98,18 @@ class Estimate:
         self.models: Rows = []
         self._trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
         self._frozen: list[FrozenEstimate] = []
-        self._add_models(bundle)
+        self.found = found or find_models(config, bundle, self.dtype)
+        for trained in self.found.trained:
+            self._add_trained(trained)
+        self._add_frozen(self.found.reference, reference_placement(config, world_size, for_gpu))
+        for reward in self.found.rewards:
+            self._add_frozen(reward, frozen_placement(config, world_size))
         self.vllm: VllmNeeds | None = None
         if config.generation.engine == "vllm":
             length = config.data.max_prompt_length + config.generation.max_new_tokens
-            self.vllm = plan_vllm(
-                config.generation.vllm, self._trained[0][0], self.dtype, length, world_size, self.length
+            settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
+            self.vllm = self.found.memo.call(
+                plan_vllm, settings, self._trained[0][0], self.dtype, length, world_size, self.length
             )
 
         needs = [needed for _, needed in self._trained]
@@ -146,15 +145,27 @@ class Estimate:
         """Bytes on a rank's device in the phase that needs most."""
         return max(self.total(phase) for phase in self.phases)
 
+    @property
+    def fits(self) -> bool:
+        """Whether `check_fit` has nothing to report on GPUs of the given size."""
+        assert self.gpu_bytes is not None
+        return fit.fits(self._checked_phases, self.gpu_bytes) and self.vllm_problem() is None
+
     def check_fit(self, warn: Callable[[str], None]) -> None:
         """Reject a plan that cannot fit on GPUs of the given size, if there is one; see `fit.check_fit`."""
         if self.gpu_bytes is None:
             return
+        problem = self.vllm_problem()
+        warn = warn if problem is None else lambda warning: None
+        fit.check_fit(self._checked_phases, self.gpu_bytes, self.config, warn, self.search)
+        if problem is not None:
+            messages = [problem.message, fit.advice(self.search, self.gpu_bytes)]
+            raise ConfigError(Problem(problem.key, "; ".join(filter(None, messages))))
+
+    @property
+    def _checked_phases(self) -> dict[str, dict[str, int]]:
         checked = [phase for phase in self.phases if phase != "generate" or self.vllm is None]
-        phases = {PHASE_NAMES[name]: {"at rest": sum(self.at_rest.values())} | self.phases[name] for name in checked}
-        fit.check_fit(phases, self.gpu_bytes, self.config, warn)
-        if problem := self.vllm_problem():
-            raise ConfigError(problem)
+        return {PHASE_NAMES[name]: {"at rest": sum(self.at_rest.values())} | self.phases[name] for name in checked}
 
     def vllm_problem(self) -> Problem | None:
         """Why vLLM does not fit beside the trainer; None if it does, is not used, or the GPUs are unknown."""
@@ -178,7 +189,7 @@ class Estimate:
         free -= sum(self.at_rest.values()) + self._gathered_policy
         has_turns = self.config.environment.is_enabled
         longest = self.length if has_turns or self._lag else self.length - sampling.max_new_tokens
-        reading = prefill_bytes(meta_model(policy), self.dtype, longest)
+        reading = self.found.memo.call(_prefill_bytes, policy, self.dtype, longest)
         columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
         refill = sampling.refill and not has_turns
         room = memory.row_room(policy, self.dtype, free, self._num_in_flight, columns, refill, sampling.top_p, *reading)
@@ -232,50 +243,17 @@ class Estimate:
         """One rank's part of `count`, rounded up."""
         return -(-count // self.world_size)
 
-    def _add_models(self, bundle: TokenizerBundle) -> None:
-        config, trust = self.config, self.config.model.trust_remote_code
-        # Without the tokenizers of reward models, which decide on the critic, an estimate can do with configs alone.
-        needed = [s.path for s in config.reward.sources if isinstance(config, PpoConfig) and s.type == "model"]
-        known = bundle if all(has_tokenizer(Path(locate(str(path), "path").path)) for path in needed) else None
-        path, reference = find_paths(config, known)
-        start = find_start(config.model.path, config.model.revision)
-        policy = policy_config(start, config.model)
-        router_loss_coef(policy, config.model.router_aux_loss_coef)  # rejects what the run would
-        grow_vocab_size(policy, len(bundle.tokenizer))
-        check_lengths(config, policy, num_positions(policy))
-        self._add_trained("policy", str(config.model.path), policy)
-        if config.lora.enabled:
-            self.models.append(("LoRA", describe_adapter(policy, config, start)))
-        if isinstance(config, PpoConfig) and (origin := find_critic(config, known, path)) is not None:
-            if config.ppo.sharing == "hydra":
-                self._add_trained("critic", origin.about, reward_config(policy, None), on_base=True)
-            else:
-                self._add_trained("critic", origin.about, load_reward_config(origin.path, origin.revision, trust))
-
-        if reference is None:
-            self._add_frozen("reference", policy, self.dtype, 0, "keep", on_base=True)
-        else:
-            found = policy
-            if config.algorithm.ref is not None:
-                found = policy_config(find_start(config.algorithm.ref, None), config.model)
-            num_bytes = self.dtype.itemsize * count_parameters(meta_model(found)).total
-            placement = reference_placement(config, self.world_size, not self.on_cpu)
-            name = "reference" if config.algorithm.ref is None else f"reference {config.algorithm.ref}"
-            self._add_frozen(name, found, self.dtype, num_bytes, placement)
-        for number, source in enumerate(config.reward.sources):
-            if source.type in ("model", "classifier"):
-                self._add_reward_model(source, number, policy)
-
-    def _add_trained(self, name: str, about: str, architecture: PretrainedConfig, on_base: bool = False) -> None:
-        """about: what it starts from; on_base: its frozen weights are the policy's."""
+    def _add_trained(self, model: PlannedTrained) -> None:
         config = self.config
         sequences, length = self._micro_batch
         if isinstance(config, PpoConfig) and config.ppo.ptx.coef:
             ptx = (config.train.micro_batch_size, config.ppo.ptx.data.max_length)
             sequences, length = max((sequences, length), ptx, key=math.prod)
-        needs = memory.estimate_memory(
-            architecture,
-            config.model if name == "policy" else replace(config.model, path=None),  # the policy's adapter is its own
+        is_policy = model.name == "policy"
+        needs = self.found.memo.call(
+            memory.estimate_memory,
+            model.config,
+            config.model if is_policy else replace(config.model, path=None),  # the policy's adapter is its own
             config.lora,
             config.deepspeed,
             self.dtype,
@@ -283,42 +261,24 @@ class Estimate:
             sequences,
             length,
             self.on_cpu,
+            sequence_parallel=config.train.sequence_parallel,
         )
         own = self.dtype.itemsize * needs.trainable_params
-        self.at_rest[name] = needs.device["weights"] if not on_base else self._share(own) if self.is_sharded else own
+        own = self._share(own) if self.is_sharded else own
+        self.at_rest[model.name] = own if model.on_base else needs.device["weights"]
         counted = f"{needs.total_params:,} parameters, {needs.trainable_params:,} trained"
-        self.models.append((name, f"{about}; {counted}" + (", on the policy's base" if on_base else "")))
-        self._trained.append((architecture, needs))
+        self.models.append((model.name, f"{model.about}; {counted}" + ", on the policy's base" * model.on_base))
+        if is_policy and self.found.adapter is not None:
+            self.models.append(("LoRA", self.found.adapter))
+        self._trained.append((model.config, needs))
 
-    def _add_reward_model(self, source: RewardSourceConfig, number: int, policy: PretrainedConfig) -> None:
-        config, adapter = self.config, 0
-        name = f"reward {source_names(config.reward.sources)[number]}"
-        found = locate(str(source.path), f"reward.sources[{number}].path")
-        architecture = read_config(*found.weights(source.revision), source.trust_remote_code)
-        if not found.is_local:  # the files of others were looked at before
-            with at_key(f"reward.sources[{number}].label"):
-                choose_label(source, labels_of(architecture, found))
-        if not is_classifier(architecture):
-            architecture = reward_config(architecture, None)
-        if found.base is not None:
-            adapter = adapter_size(meta_model(architecture), LoraConfig(), found.path)
-            if config.algorithm.sharing == "hydra":
-                num_bytes = self.dtype.itemsize * adapter
-                self._add_frozen(name, reward_config(policy, None), self.dtype, num_bytes, "keep", on_base=True)
-                return
-        dtype = self.dtype if source.dtype == "auto" else resolve_dtype(source.dtype, torch.device("cpu"))
-        num_bytes = dtype.itemsize * (count_parameters(meta_model(architecture)).total + adapter)
-        self._add_frozen(name, architecture, dtype, num_bytes, frozen_placement(config, self.world_size))
-
-    def _add_frozen(
-        self, name: str, architecture: PretrainedConfig, dtype: torch.dtype, num_bytes: int, placement: Placement,
-        on_base: bool = False,
-    ) -> None:  # fmt: skip
-        about = f"{gib(num_bytes)}, {AT_REST[placement]}"
-        if on_base:
-            about = "on the policy's base" + (f", {gib(num_bytes)} of its own" if num_bytes else "")
-        self.models.append((name, about))
-        self._frozen.append(FrozenEstimate(architecture, dtype, num_bytes, placement, on_base))
+    def _add_frozen(self, model: PlannedFrozen, placement: Placement) -> None:
+        about = f"{gib(model.num_bytes)}, {AT_REST[placement]}"
+        if model.on_base:
+            placement = "keep"
+            about = "on the policy's base" + (f", {gib(model.num_bytes)} of its own" if model.num_bytes else "")
+        self.models.append((model.name, about))
+        self._frozen.append(FrozenEstimate(model.config, model.dtype, model.num_bytes, placement, model.on_base))
 
     def _generate(self) -> dict[str, int]:
         sampling = self.config.generation
@@ -376,16 +336,18 @@ class Estimate:
     def _score(self) -> dict[str, int]:
         """The largest of the passes that run one after the other."""
         passes = []
+        call = self.found.memo.call
+        split = self.config.train.sequence_parallel
         reward_batch = (min(self.config.reward.batch_size, self._num_responses), self.length)
-        for group, shape in ((self._frozen[:1], self._micro_batch), (self._frozen[1:], reward_batch)):
+        for group, shape, parts in ((self._frozen[:1], self._micro_batch, split), (self._frozen[1:], reward_batch, 1)):
             if group:
-                most = max(memory.reading_bytes(m.config, m.dtype, *shape, self.on_cpu) for m in group)
+                most = max(call(memory.reading_bytes, m.config, m.dtype, *shape, self.on_cpu, parts) for m in group)
                 passes.append({"gathered": sum(map(self._gathered_frozen, group)), "activations": most})
         for architecture, _ in self._trained:
             live = 0
             if self.is_sharded:
-                live = self.dtype.itemsize * memory.largest_live(meta_model(architecture), self.config.deepspeed)
-            needed = memory.reading_bytes(architecture, self.dtype, *self._micro_batch, self.on_cpu)
+                live = self.dtype.itemsize * call(_largest_live, architecture, self.config.deepspeed)
+            needed = call(memory.reading_bytes, architecture, self.dtype, *self._micro_batch, self.on_cpu, split)
             passes.append({"gathered": live, "activations": needed})
         return max(passes, key=lambda needs: sum(needs.values()))
 
@@ -394,8 +356,17 @@ class Estimate:
         moved = self._share(model.num_bytes) if model.placement == "offload" else 0
         is_sharded = self.is_sharded if model.shared else model.placement != "keep" and self.world_size > 1
         if is_sharded or model.placement == "stream":
-            return moved + model.dtype.itemsize * memory.frozen_live(meta_model(model.config))
+            _, live = self.found.memo.call(frozen_parameters, model.config)
+            return moved + model.dtype.itemsize * live
         return moved
+
+
+def _prefill_bytes(policy: PretrainedConfig, dtype: torch.dtype, longest: int) -> tuple[int, int | None]:
+    return prefill_bytes(meta_model(policy), dtype, longest)
+
+
+def _largest_live(architecture: PretrainedConfig, deepspeed: DeepspeedConfig) -> int:
+    return memory.largest_live(meta_model(architecture), deepspeed)
 
 
 def with_engine(config: RlConfig, engine: EngineName) -> PpoConfig | RaftConfig:
@@ -405,12 +376,23 @@ def with_engine(config: RlConfig, engine: EngineName) -> PpoConfig | RaftConfig:
 
 
 def choose_training_engine(
-    config: RlConfig, bundle: TokenizerBundle, world_size: int, for_gpu: bool
+    config: RlConfig,
+    bundle: TokenizerBundle,
+    world_size: int,
+    for_gpu: bool,
+    gpu_bytes: int | None = None,
+    found: PlannedModels | None = None,
 ) -> tuple[EngineName, str]:
-    """As `choose_engine`, but the built-in engine if vLLM does not fit beside the trainer on this node's GPUs."""
+    """As `choose_engine`, but the built-in engine if vLLM does not fit beside the trainer.
+
+    Args:
+        gpu_bytes: The size of the GPUs; by default that of this node's.
+        found: As for `Estimate`.
+    """
     engine, why = choose_engine(config, for_gpu)
-    if engine == "vllm" and (gpu_bytes := fit.gpu_bytes()) is not None:
-        plan = Estimate(with_engine(config, engine), bundle, config.data.max_prompt_length, world_size, True, gpu_bytes)
+    if engine == "vllm" and (gpu_bytes := gpu_bytes or fit.gpu_bytes()) is not None:
+        longest = config.data.max_prompt_length
+        plan = Estimate(with_engine(config, engine), bundle, longest, world_size, True, gpu_bytes, found)
         if problem := plan.vllm_problem():
             return "own", f"vLLM does not fit beside the trainer ({problem})"
     return engine, why
