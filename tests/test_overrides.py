@@ -107,7 +107,7 @@ def suggested(line):
         (f"dpo {PAIRS}", 7, "deepspeed=zero3_offload"),
         (f"grpo {RL} train.micro_batch_tokens=100000", 60, "train.micro_batch_tokens="),
         (f"{VLLM} lora=r16 generation.vllm.memory=0.95 train.micro_batch_size=1", 80, "generation.vllm.memory=auto"),
-        (f"{VLLM} lora=r16 generation.max_new_tokens=500", 11, "generation.vllm.tensor_parallel="),
+        (f"{VLLM} lora=r16 generation.max_new_tokens=100 deepspeed=zero3", 10, "generation.vllm.tensor_parallel="),
         (f"{VLLM} generation.vllm.offload_trainer=true", 10, "generation.vllm.offload_trainer=false"),
         (f"ppo {RL} lora=r16 reward.sources=[{{path:reward}}] reward.normalize=false", 21, "ppo.frozen=shard"),
         (f"raft {RL} lora=r16 generation.batch_size=256 train.micro_batch_size=1", 30, "generation.batch_size=auto"),
