@@ -171,6 +171,12 @@ def test_no_sequence_parallelism_is_offered_for_a_model_that_cannot_use_it(plann
     assert ["train.sequence_parallel" in keys for keys in offered] == [True, False]
 
 
+@pytest.mark.parametrize("command", [SFT, f"grpo {RL}"])
+def test_the_dry_run_for_gpus_names_missing_kernels(planned, command):
+    assert "flash-linear-attention" in planned(f"{command} model.path=hybrid", 10_000)
+    assert "flash-linear-attention" not in planned(f"{command} model.path=hybrid launch.num_processes=1", None)
+
+
 def test_a_starting_run_suggests_the_same(planned, tmp_path, monkeypatch):
     """Its config has a number for the micro-batch size, which sequence parallelism would raise if it is auto."""
     command = f"{SFT} lora=r16 deepspeed=zero3 train.global_batch_size=8"
@@ -186,6 +192,8 @@ def test_a_starting_run_suggests_the_same(planned, tmp_path, monkeypatch):
     data = prepare_rows(request.config.data, bundle, said.append)
     estimate.check_memory(with_micro_batch(request.config, 8), bundle, data, run)
     assert said[-1] == wanted
+    estimate.check_memory(with_micro_batch(composed(f"{command} model.path=hybrid").config, 8), bundle, data, run)
+    assert any("flash-linear-attention" in line for line in said)
 
 
 def test_a_change_that_hurts_is_left_out():

@@ -20,6 +20,7 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import message
 from rlhf_cli.models import memory
 from rlhf_cli.models.architecture import hidden_size
+from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import MemoryEstimate, estimate_memory
 from rlhf_cli.models.sequence_shard import check_split, why_not_split
@@ -68,6 +69,8 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
     display.table("the first row to train on, as the model reads it", first_example(data, bundle.tokenizer.decode))
     if alarm := few_steps(config, num_rows, world_size):
         print(alarm.text)
+    for warning in slow_kernel_warnings(architecture) if for_gpu else []:
+        print(warning)
     if (gpu_bytes := fit.gpu_bytes()) is not None:
         fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, print, search)
     elif world_size > 1:
@@ -75,7 +78,7 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
 
 
 def check_memory(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> None:
-    """Before any weights are loaded, reject a run that cannot fit on the GPUs. All ranks call it.
+    """Before any weights are loaded, name missing GPU kernels and reject a run that cannot fit. All ranks call it.
 
     Raises:
         ConfigError: On all ranks; see `fit.check_fit`.
@@ -84,6 +87,8 @@ def check_memory(config: SupervisedConfig, bundle: TokenizerBundle, data: Datase
     def check(gpu_bytes: int) -> None:
         labels = data.labels or None if isinstance(data, PreparedComparisons) else None
         architecture = model_config(config, bundle, labels)
+        for warning in slow_kernel_warnings(architecture):
+            run.say(warning)
         world_size = run.ranks.world_size
         search = override_search(overrides.as_requested(config, run.run_dir), data, architecture, world_size)
         fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, run.say, search)

@@ -11,6 +11,7 @@ import torch
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
+from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.sequence_shard import check_split
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.ops.schedule import warmup_steps
@@ -78,13 +79,15 @@ def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:
     Display(sys.stdout, "none", command).table(f"rlhf {command} --dry-run: nothing was started", rows)
     if alarm := few_steps(config, len(prompts.train), world_size):
         print(alarm.text)
+    for warning in slow_kernel_warnings(models.trained[0].config) if for_gpu else []:
+        print(warning)
     found.check_fit(print)
     if found.gpu_bytes is None and world_size > 1:
         print(*fit.describe_planned_gpus(search), sep="\n")
 
 
 def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run) -> None:
-    """Before any weights are loaded, reject a run that cannot fit on the GPUs. All ranks call it.
+    """Before any weights are loaded, name missing GPU kernels and reject a run that cannot fit. All ranks call it.
 
     Raises:
         ConfigError: On all ranks; see `Estimate.check_fit`.
@@ -96,6 +99,8 @@ def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPro
         assert isinstance(config, PpoConfig | RaftConfig)
         world_size = run.ranks.world_size
         models = find_models(planned, bundle, planned_dtype(config.model, for_gpu=True))
+        for warning in slow_kernel_warnings(models.trained[0].config):
+            run.say(warning)
         search = override_search(as_requested(config, run.run_dir), bundle, longest, world_size, models)
         Estimate(planned, bundle, longest, world_size, True, gpu_bytes, models, search).check_fit(run.say)
 

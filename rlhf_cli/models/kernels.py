@@ -1,0 +1,50 @@
+"""The optional GPU kernels of hybrid models, without which transformers uses slow PyTorch code."""
+
+from __future__ import annotations
+
+import inspect
+import re
+import shlex
+import sys
+from importlib.util import find_spec
+
+import torch
+from torch import nn
+from transformers import PretrainedConfig
+
+from rlhf_cli.models import architecture
+from rlhf_cli.models.load import meta_model
+
+# By import name; the extras `deltanet` and `mamba` of pyproject.toml have the same.
+REQUIREMENTS = {
+    "fla": "flash-linear-attention>=0.6",
+    "mamba_ssm": "mamba-ssm>=2.3",
+    "causal_conv1d": "causal-conv1d>=1.7",
+}
+# transformers has no list of these packages: the decorator of each PyTorch implementation names its replacement.
+FALLBACK = re.compile(r'@use_kernel_func_from_hub_with_fallback\(\s*"\w+",\s*"(\w+)"')
+
+
+def kernel_packages(model: nn.Module) -> list[str]:
+    """The import names of the packages that speed up a model's recurrent and convolutional layers."""
+    named: set[str] = set()
+    layers = architecture.text_modules(model).values()
+    mixers = {type(layer) for layer in layers if any(isinstance(child, nn.Conv1d) for child in layer.children())}
+    for mixer in mixers:
+        named.update(FALLBACK.findall(inspect.getsource(sys.modules[mixer.__module__])))
+    return [package for package in REQUIREMENTS if package in named]
+
+
+def slow_kernel_warnings(config: PretrainedConfig) -> list[str]:
+    """A line if this model would run on GPUs without its kernels, otherwise none."""
+    packages = kernel_packages(meta_model(config))
+    missing = [package for package in packages if find_spec(package) is None]
+    # transformers has imported them by now, and hides a failure. Without a GPU, a failure proves nothing.
+    broken = sorted({*packages} - {*missing} - sys.modules.keys()) if torch.cuda.is_available() else []
+    causes = [f"`import {package}` fails; install it again for this version of torch" for package in broken]
+    if missing:
+        command = ["pip", "install", "--no-build-isolation", *(REQUIREMENTS[package] for package in missing)]
+        causes.append(f"to add them, run: {shlex.join(command)}")
+    if not causes:
+        return []
+    return [f"warning: {config.model_type} lacks GPU kernels and uses a slow PyTorch fallback; {'; '.join(causes)}"]
