@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
+from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.batches import collate_groups
@@ -63,7 +63,7 @@ def test_the_losses_of_given_log_probabilities() -> None:
     bundle: Any = SimpleNamespace(tokenizer=SimpleNamespace(pad_token_id=0))
     run: Any = SimpleNamespace(ranks=Ranks(0, 0, 1, torch.device("cpu")), say=lambda text: None)
     data = PreparedComparisons(rows, None, [], "", "pairs", (), True)
-    objective: Any = PreferenceObjective(config, data, {"train": theirs}, bundle, run, LlamaConfig())
+    objective: Any = PreferenceObjective(config, data, {"train": theirs}, bundle, run, None)
     objective._logprobs = lambda *_: (logprobs, collate_groups(rows, [1, 0], 0))
     loss = lambda: objective.loss(None, [1, 0])["loss"].item()
     # log π − log π_ref of the pairs: 0 and 2, 1 and -3

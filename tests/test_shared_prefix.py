@@ -1,7 +1,5 @@
 """Computing a prompt once for all of its responses: the same results, or a fallback."""
 
-from functools import partial
-
 import numpy as np
 import pytest
 import torch
@@ -12,10 +10,10 @@ from transformers.masking_utils import flash_attention_mask
 
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, turn_off_dropout
-from rlhf_cli.rl.forward import CPU, collate_shared, predict_tokens, token_values
+from rlhf_cli.rl.forward import CPU, collate_shared, predict_tokens
 from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches
 from rlhf_cli.rl.ppo.update import mini_batches
-from rlhf_cli.rl.sharing import why_not_shared
+from rlhf_cli.training.layout_probes import why_not_shared
 from tests.ppo_models import as_samples
 from tests.test_updates import config_of, grouped_texts, make_critic
 from tests.tiny_models import noisy, small_config
@@ -37,7 +35,7 @@ def policy_of(kind, attention="sdpa", dtype=torch.float32, **options):
 
 
 def obstacle(model):
-    return why_not_shared(model, partial(predict_tokens, model, temperature=1.0), CPU)
+    return why_not_shared(model, model, CPU)
 
 
 def one_by_one(model):
@@ -59,7 +57,15 @@ def shared(model):
 
 @pytest.mark.parametrize(
     ("kind", "checkpointing"),
-    [("llama", False), ("llama", True), ("qwen3", True), ("qwen3_moe", False), ("gpt2", False), ("gpt_neox", False)],
+    [
+        ("llama", False),
+        ("llama", True),
+        ("qwen3", True),
+        ("qwen3_moe", False),
+        ("gpt2", False),
+        ("gpt_neox", False),
+        ("mistral", True),
+    ],
 )
 def test_logprobs_and_gradients_are_those_of_one_response_at_a_time(kind, checkpointing):
     model = policy_of(kind)
@@ -91,7 +97,6 @@ def test_a_kernel_that_aligns_its_causal_mask_as_flash_attention_does():
 @pytest.mark.parametrize(
     ("kind", "options", "reason"),
     [
-        ("mistral", {}, "sliding-window"),
         ("lfm2", {"layer_types": ["conv", "full_attention"]}, "recurrent"),
         ("llama", {"attention": "eager"}, "eager"),
         ("bloom", {"attention": "eager"}, "attention interface"),
@@ -113,9 +118,6 @@ def test_the_probe_finds_what_a_config_does_not_tell(dtype):
     assert obstacle(model) is None
     with model.model.layers[0].mlp.register_forward_hook(mix_neighbors):
         assert "other hidden states" in obstacle(model)
-    model.model.layers[1].self_attn.attention_dropout = 0.1
-    assert "dropout" in obstacle(model)
-    model.model.layers[1].self_attn.attention_dropout = 0.0
     with model.model.rotary_emb.register_forward_pre_hook(ignore_positions, with_kwargs=True):
         assert "other hidden states" in obstacle(model)
 
@@ -123,7 +125,7 @@ def test_the_probe_finds_what_a_config_does_not_tell(dtype):
 def test_a_critic_with_a_zero_head_is_probed_by_its_hidden_states():
     critic = make_critic()
     torch.nn.init.zeros_(critic.score.weight)
-    assert why_not_shared(critic, partial(token_values, critic), CPU) is None
+    assert why_not_shared(critic, critic, CPU) is None
 
 
 @given(st.integers(1, 30), st.integers(1, 5), st.integers(1, 9), st.none() | st.integers(1, 90), st.integers(1, 4))

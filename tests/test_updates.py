@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -28,16 +27,16 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.reward_head import enable_scores, new_reward_model
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.batch import RolloutBatch
-from rlhf_cli.rl.forward import CPU, predict_tokens
+from rlhf_cli.rl.forward import CPU
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.ppo.update import PtxTerm, Updater, check_finite
 from rlhf_cli.rl.raft.state import RaftState
-from rlhf_cli.rl.sharing import why_not_shared
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import LoraConfig, PpoConfig, RaftConfig, build
 from rlhf_cli.stages.raft import tune_on_selected
+from rlhf_cli.training.layout_probes import why_not_shared
 from rlhf_cli.training.session import Run
 from tests.dist_cases import first_moments
 from tests.ppo_models import Named, Pairs, as_samples, ppo_config, random_texts, zero
@@ -198,7 +197,7 @@ def train(ranks: Ranks, kind: str = "llama", tokens: int | None = None, **settin
     ptx = PtxTerm(text_rows(), config.ppo.ptx, config.train.seed) if config.ppo.ptx.coef else None
     counted: list[int] = []
     count = lambda: counted.append(max(int(s["step"]) for s in engines[0].inner.optimizer.optimizer.state.values()))
-    assert why_not_shared(engines[0].module, partial(predict_tokens, engines[0].forward, temperature=1), CPU) is None
+    assert why_not_shared(engines[0].module, engines[0].forward, CPU) is None
     batching = Batching(config.train.micro_batch_size, tokens, share_prompts=True)
     updater = Updater(engines[0], engines[1] if config.ppo.has_critic else None, config, PAD, ptx, count, batching)
     metrics, steps = updater.update(given(config, kind), iteration=1)

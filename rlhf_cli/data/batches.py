@@ -25,7 +25,6 @@ Bin = list[int]
 MicroBatch = list[Bin]
 Span = tuple[int, int]  # items start to end - 1 of a sorted list
 WINDOW_MICRO_BATCHES = 16
-PADDING = -1  # segment of a token that belongs to nothing (models/reward_head.py)
 IGNORED = -100  # torch's default ignore_index
 
 
@@ -264,9 +263,9 @@ def collate(
 class GroupBatch(NamedTuple):
     """N sequences of n groups, to compute their scores, or the log-probabilities of their answers.
 
-    input_ids, position_ids, targets (R, T) int64, right padded, without attention mask as in Batch. A row holds one
-    sequence, or a group whose common start stands in it only once; segments (R, T) then says to which sequence a token
-    belongs (0 = to all, 1 = to the first of its group ..., -1 = padding), else it is None.
+    input_ids, position_ids, targets (R, T) int64, right padded, without attention mask as in Batch. Each sequence has
+    a row, and `shared` is None; or one row holds all groups, each with its common start only once, and `shared` has the
+    length of that start and of each sequence behind it (models/shared_prefix.py).
 
     rows, last (N,) int64: the row of each sequence, and where in it its last token stands, at which its score is read.
     targets are the tokens of answers, behind what is shared; counts (N): how many a sequence has, one after the other.
@@ -280,7 +279,7 @@ class GroupBatch(NamedTuple):
     input_ids: torch.Tensor
     position_ids: torch.Tensor
     targets: torch.Tensor
-    segments: torch.Tensor | None
+    shared: list[tuple[int, list[int]]] | None
     rows: torch.Tensor
     last: torch.Tensor
     counts: list[int]
@@ -296,34 +295,65 @@ def collate_groups(
 ) -> GroupBatch:
     """These groups in their order. starts (G,): of every group in `source`, how many tokens its sequences share, which
     are to stand in the batch once; None = each sequence has a row of its own."""
-    chosen, members = np.array(groups, np.int64), [list(source.sequences(group)) for group in groups]
-    sequences = np.array([sequence for group in members for sequence in group], np.int64)
-    lines = [[sequence] for sequence in sequences.tolist()] if starts is None else members
-    common = [0] * len(lines) if starts is None else starts[chosen].tolist()
-    widths = [int(source.lengths[line].sum()) - (len(line) - 1) * n for n, line in zip(common, lines, strict=True)]
-    shape = max(1, len(lines)), max([1, *widths])
-    input_ids, position_ids = np.full(shape, pad_id, np.int64), np.zeros(shape, np.int64)
-    targets, segments = np.full(shape, IGNORED, np.int64), np.full(shape, PADDING, np.int64)
-    if starts is None:  # on through the padding: a restart at 0 reads as a packed document, which takes a mask
-        position_ids += np.arange(shape[1])
-    places, counts = [], []
-    for row, (first, line) in enumerate(zip(common, lines, strict=True)):
-        end = first
-        for number, sequence in enumerate(line, start=1):
-            ids, offset = source.ids(sequence), int(source.offsets[sequence])
-            trained = source.trained[offset + first + 1 : offset + len(ids)]
-            start, end = end, end + len(ids) - first
-            input_ids[row, :first], input_ids[row, start:end] = ids[:first], ids[first:]
-            position_ids[row, :first], position_ids[row, start:end] = np.arange(first), np.arange(first, len(ids))
-            segments[row, :first], segments[row, start:end] = 0, number
-            targets[row, start : end - 1] = np.where(trained, ids[first + 1 :], IGNORED)
-            places.append((row, end - 1 if end > start else first - 1))
-            counts.append(int(trained.sum()))
+    chosen = np.array(groups, np.int64)
+    sequences = np.array([sequence for group in groups for sequence in source.sequences(group)], np.int64)
+    shared = None
+    if starts is None or not len(groups):
+        lines = [[_piece(source, sequence, 0)] for sequence in sequences.tolist()]
+        places = [(row, len(piece.input_ids) - 1) for row, (piece,) in enumerate(lines)]
+    else:
+        line, shared = _shared_line(source, groups, starts)
+        lines = [line]
+        ends = accumulate(len(piece.input_ids) for piece in line)
+        places = [(0, end - 1) for piece, end in zip(line, ends, strict=True) if not piece.is_common]
+    shape = max(1, len(lines)), max((sum(len(piece.input_ids) for piece in line) for line in lines), default=1)
+    input_ids = np.full(shape, pad_id, np.int64)
+    targets = np.full(shape, IGNORED, np.int64)
+    # Positions run on through the padding: a restart at 0 reads as a packed document, which takes a mask.
+    position_ids = np.tile(np.arange(shape[1]), (shape[0], 1))
+    for row, line in enumerate(lines):
+        for array, name in ((input_ids, "input_ids"), (position_ids, "position_ids"), (targets, "targets")):
+            values = np.concatenate([getattr(piece, name) for piece in line])
+            array[row, : len(values)] = values
+    counts = [int((piece.targets != IGNORED).sum()) for line in lines for piece in line if not piece.is_common]
     rows, last = np.array(places or [(0, 0)], np.int64).T
     prompt_ids = np.repeat(np.arange(len(groups)), source.counts[chosen])
     arrays = source.ranks[sequences], prompt_ids, source.margins[chosen], source.labels[chosen]
     tensor = torch.from_numpy
     return GroupBatch(
-        tensor(input_ids), tensor(position_ids), tensor(targets), None if starts is None else tensor(segments),
+        tensor(input_ids), tensor(position_ids), tensor(targets), shared,
         tensor(rows), tensor(last), counts, sequences, *map(tensor, arrays),
     )  # fmt: skip
+
+
+class _Piece(NamedTuple):
+    """Consecutive tokens of a row: the common start of a group, or a sequence behind that start."""
+
+    input_ids: np.ndarray
+    position_ids: np.ndarray
+    targets: np.ndarray
+    is_common: bool = False
+
+
+def _piece(source: ComparisonRows, sequence: int, first: int) -> _Piece:
+    """A sequence from its token `first` on."""
+    ids = source.ids(sequence)
+    offset = int(source.offsets[sequence])
+    trained = source.trained[offset + first + 1 : offset + len(ids)]
+    targets = np.append(np.where(trained, ids[first + 1 :], IGNORED), IGNORED)
+    return _Piece(ids[first:], np.arange(first, len(ids)), targets)
+
+
+def _shared_line(
+    source: ComparisonRows, groups: Sequence[int], starts: np.ndarray
+) -> tuple[list[_Piece], list[tuple[int, list[int]]]]:
+    """The pieces of one row that holds the common start of each group once, and GroupBatch.shared."""
+    line = []
+    shared = []
+    for group in groups:
+        members = source.sequences(group)
+        first = min(int(starts[group]), int(source.lengths[members].min()) - 1)  # each keeps a token of its own
+        own = [_piece(source, sequence, first) for sequence in members]
+        line += [_Piece(source.ids(members[0])[:first], np.arange(first), np.full(first, IGNORED), True), *own]
+        shared.append((first, [len(piece.input_ids) for piece in own]))
+    return line, shared

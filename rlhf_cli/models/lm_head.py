@@ -7,6 +7,7 @@
 
 Shapes: B sequences, T positions, N positions with a target, H width, V vocabulary. targets (B, T) are shifted already:
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
+With `sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py).
 
 Both are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
 forwards are bound methods of instances: a deep copy of the model gets its own.
@@ -33,6 +34,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
 from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
+from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.token_rows import head_logits, rows_of
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
@@ -134,30 +136,34 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         targets: Tensor | None = None,
         logprobs: bool = False,
         temperature: float = 1.0,
+        sequence_group: SequenceGroup | None = None,
         **kwargs: Any,
     ) -> Any:
         if targets is None:
             return original(self, *args, **kwargs)
         assert temperature > 0, temperature
+        columns = own_columns(sequence_group, kwargs)
+        all_kept = targets != IGNORED
+        targets = columns.cut(targets, IGNORED)
         kept = targets != IGNORED
         transform = how.transform._replace(temperature=temperature)
         base = plain_model(self)
         # use_cache=False is part of the maths: with a cache, packed documents attend to each other.
         router = router_arguments(base)
         if how.path == "logits":
-            output = original(self, *args, **kwargs, **router, use_cache=False)
+            output = original(self, *args, **columns.inputs, **router, use_cache=False)
             head, hidden = nn.Identity(), output.logits[kept]
         else:
-            output = backbone(base)(*args, **kwargs, **router, use_cache=False)
+            output = backbone(base)(*args, **columns.inputs, **router, use_cache=False)
             head, hidden = base.get_output_embeddings(), output.last_hidden_state[kept]
         if router:
-            is_target = F.pad(kept[:, :-1], (1, 0))
-            record_router_loss(base, output, kwargs.get("position_ids"), kept | is_target)
+            is_target = F.pad(all_kept[:, :-1], (1, 0))
+            record_router_loss(base, output, kwargs.get("position_ids"), all_kept | is_target, columns)
         if how.path == "fused":
             out = head(hidden, targets=targets[kept], transform=transform, logprobs=logprobs)
         else:
             out = _through_module(head, hidden, targets[kept], transform, logprobs, vocab_size(base))
-        return LogprobOutput(*out) if logprobs else out
+        return LogprobOutput(*(columns.join_marked(part, all_kept) for part in out)) if logprobs else columns.sum(out)
 
     return forward
 

@@ -8,14 +8,8 @@ After `enable_scores(model)` it is called for scores alone:
 Shapes: N sequences, T positions, H width, C scores of each (1, or one per label). last (N,) is the index of the last
 token, where the score is read. transformers finds it by looking for padding, but a text may contain the pad token.
 
-Answers that share a prompt need its tokens only once (as in tree attention). Then R rows hold several answers each, and
-rows (N,) is the row of each sequence:
-
-    row        prompt  answer 1  answer 2  ...  padding
-    segments     0        1         2             -1        (R, T)
-    positions  0 .. p-1  p ..      p ..
-
-An answer sees the prompt and itself, so its hidden states are those of prompt + answer alone.
+Where a row holds several sequences (models/shared_prefix.py), `rows=` (N,) gives the row of each. With
+`sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py).
 """
 
 from __future__ import annotations
@@ -42,6 +36,7 @@ from rlhf_cli.models.classes import AUTO_CLASSIFIER, classifier_name, remote_cla
 from rlhf_cli.models.lm_head import probe_head
 from rlhf_cli.models.lora import shared_copy, wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
+from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.schema import ReadModelConfig
 
 HEAD = "score"
@@ -52,10 +47,6 @@ PLACEHOLDER = re.compile(r"LABEL_\d+")  # transformers' name of a label without 
 LEFT_OVER = re.compile(
     r"^(lm_head|embed_out|output_projection)\.|attn.*\.(masked_)?bias$|attention\.(masked_)?bias$|inv_freq$"
 )
-
-# Their attention depends on the mask and on position_ids only. Others add biases by distance in the row (Bloom), or
-# attend to a window of it (GPT-Neo, Gemma 3).
-SHARED_PROMPT_MODELS = ("llama", "mistral", "qwen2", "qwen3", "gpt2", "gpt_neox", "opt")
 
 
 # --- config
@@ -272,23 +263,25 @@ def enable_scores(model: nn.Module) -> None:
 
 
 def _scores(
-    self: nn.Module, last: Tensor, rows: Tensor | None = None, segments: Tensor | None = None, **inputs: Any
+    self: nn.Module,
+    last: Tensor,
+    rows: Tensor | None = None,
+    sequence_group: SequenceGroup | None = None,
+    **inputs: Any,
 ) -> Tensor:
     """(N, C) in fp32. inputs: of the backbone."""
     base = plain_model(self)
-    if segments is not None:
-        inputs["attention_mask"] = shared_prompt_mask(segments, base.config, base.dtype)
+    columns = own_columns(sequence_group, inputs)
     router = router_arguments(base)
-    output = base.base_model(**inputs, **router, use_cache=False)
+    output = base.base_model(**columns.inputs, **router, use_cache=False)
     hidden = output.last_hidden_state
     rows = torch.arange(len(last), device=hidden.device) if rows is None else rows
-    picked = hidden[rows, last]
     if router:
-        is_last = torch.zeros(hidden.shape[:2], dtype=torch.bool, device=hidden.device)
+        is_last = torch.zeros_like(inputs["input_ids"], dtype=torch.bool)
         is_last[rows, last] = True
-        record_router_loss(base, output, inputs.get("position_ids"), is_last)
+        record_router_loss(base, output, inputs.get("position_ids"), is_last, columns)
     # By the head module's own call, so that hooks which gather its weights (ZeRO-3) and PEFT's trained copy work.
-    scores: Tensor = base.score(picked)
+    scores = columns.at(base.score, hidden, rows, last)
     scale = score_scale(base.config)
     return scores if scale == ScoreScale() else scores * scale.factor + scale.shift
 
@@ -296,32 +289,6 @@ def _scores(
 def _head_forward(self: nn.Linear, hidden: Tensor) -> Tensor:
     """In fp32, since bf16 would make ties of scores that are close."""
     return F.linear(hidden.float(), self.weight.float())
-
-
-def why_not_shared(config: PretrainedConfig) -> str | None:
-    """Why a model cannot take rows of answers that share a prompt; None when it can."""
-    if getattr(config, "auto_map", None):
-        return "the model uses remote code"
-    if config.model_type not in SHARED_PROMPT_MODELS:
-        return f"{config.model_type} is not known to support a custom attention mask"
-    if config._attn_implementation not in ("sdpa", "eager"):  # flash attention takes no mask of our own
-        return f"{config._attn_implementation} does not accept a custom attention mask"
-    layers = getattr(config, "layer_types", None) or []
-    # Qwen's configs name a window that is not used.
-    window = getattr(config, "sliding_window", None) if getattr(config, "use_sliding_window", True) else None
-    if window or any(kind != "full_attention" for kind in layers):
-        return "the model uses sliding-window attention"
-    return None
-
-
-def shared_prompt_mask(segments: Tensor, config: PretrainedConfig, dtype: torch.dtype) -> Tensor:
-    """segments (N, T) -> attention mask (N, 1, T, T): earlier tokens of the prompt and of the same answer."""
-    earlier = torch.ones(segments.shape[1], segments.shape[1], dtype=torch.bool, device=segments.device).tril()
-    query, key = segments[:, :, None], segments[:, None, :]
-    seen = (earlier & ((key == 0) | (key == query)))[:, None]  # padding sees padding: no row of the mask is empty
-    if config._attn_implementation != "eager":
-        return seen
-    return torch.zeros_like(seen, dtype=dtype).masked_fill(~seen, torch.finfo(dtype).min)
 
 
 def reads_last_token(model: PreTrainedModel) -> bool:

@@ -21,6 +21,7 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model, text_config
+from rlhf_cli.models.sequence_shard import Columns
 
 METRIC = "router_aux_loss"
 REQUESTED = "requests_router_loss"  # holds a config's output_router_logits while the model is in memory
@@ -96,7 +97,9 @@ def router_arguments(model: nn.Module) -> dict[str, bool]:
     return {"output_router_logits": True} if is_needed else {}
 
 
-def record_router_loss(model: nn.Module, output: Any, position_ids: Tensor | None, reached: Tensor) -> None:
+def record_router_loss(
+    model: nn.Module, output: Any, position_ids: Tensor | None, reached: Tensor, columns: Columns
+) -> None:
     """Keep the loss of a forward pass that was called with `router_arguments`.
 
     Args:
@@ -104,26 +107,42 @@ def record_router_loss(model: nn.Module, output: Any, position_ids: Tensor | Non
         output: What its forward or its backbone returned.
         position_ids: (B, T); a sequence starts at each 0. None for one sequence per row.
         reached: (B, T) bool. A sequence ends at its last True; later tokens are padding.
+        columns: Those of the T that the forward pass computed.
     """
     plain = plain_model(model)
     logits = getattr(output, "router_logits", None)
-    if not logits or any(layer.numel() != reached.numel() * layer.shape[-1] for layer in logits):
+    shape = columns.cut(reached).shape
+    if not logits or any(layer.numel() != shape.numel() * layer.shape[-1] for layer in logits):
         raise ModelError(
             f"{type(plain).__name__} does not return router logits for each token; set model.router_aux_loss_coef=0"
         )
     starts = torch.zeros_like(reached) if position_ids is None else (position_ids == 0).expand_as(reached).clone()
     starts[:, 0] = True
     top_k = text_config(plain).num_experts_per_tok
-    total = balancing_loss(logits, top_k, starts.flatten(), reached.flatten())
+    probabilities, chosen = (
+        columns.join(part.unflatten(0, shape)).flatten(0, 1) for part in routing_sums(logits, top_k)
+    )
+    total = balancing_loss(probabilities, chosen, len(logits), starts.flatten(), reached.flatten())
     plain.router_loss = RouterLoss(plain.router_loss_coef, total)
 
 
-def balancing_loss(logits: Sequence[Tensor], top_k: int, starts: Tensor, reached: Tensor) -> Tensor:
+def routing_sums(logits: Sequence[Tensor], top_k: int) -> tuple[Tensor, Tensor]:
+    """For each token and expert, its router probability and whether it is chosen: (N, E) each, summed over layers."""
+    num_experts = logits[0].shape[-1]
+    probabilities = torch.zeros(logits[0].numel() // num_experts, num_experts, device=logits[0].device)
+    chosen = torch.zeros_like(probabilities)
+    for layer in logits:
+        of_layer = layer.reshape(-1, num_experts).float().softmax(-1)
+        probabilities = probabilities + of_layer
+        chosen += torch.zeros_like(chosen).scatter_(1, of_layer.topk(top_k).indices, 1.0)
+    return probabilities, chosen
+
+
+def balancing_loss(probabilities: Tensor, chosen: Tensor, num_layers: int, starts: Tensor, reached: Tensor) -> Tensor:
     """The sum of all sequences' losses, an fp32 scalar.
 
     Args:
-        logits: Router logits (N, E) of each layer.
-        top_k: Experts per token.
+        probabilities, chosen: The `routing_sums` of `num_layers` layers.
         starts: (N,) bool, the first token of each sequence.
         reached: (N,) bool. A sequence ends at its last True, and does not count if it has none.
     """
@@ -132,15 +151,8 @@ def balancing_loss(logits: Sequence[Tensor], top_k: int, starts: Tensor, reached
     ends = torch.full_like(index, -1).scatter_reduce(0, sequence, torch.where(reached, index, -1), "amax")
     is_token = (index <= ends[sequence]).float()[:, None]
 
-    probabilities = torch.zeros(len(index), logits[0].shape[-1], device=index.device)
-    chosen = torch.zeros_like(probabilities)
-    for layer in logits:
-        of_layer = layer.reshape(len(index), -1).float().softmax(-1)
-        probabilities = probabilities + of_layer
-        chosen += torch.zeros_like(chosen).scatter_(1, of_layer.topk(top_k).indices, 1.0)
-
     def by_sequence(values: Tensor) -> Tensor:
         return torch.zeros_like(values).index_add(0, sequence, values * is_token)
 
-    counts = len(logits) * by_sequence(is_token).clamp(min=1)
+    counts = num_layers * by_sequence(is_token).clamp(min=1)
     return probabilities.shape[1] * (by_sequence(chosen) / counts * by_sequence(probabilities) / counts).sum()

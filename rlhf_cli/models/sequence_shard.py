@@ -10,16 +10,16 @@ Shapes: B rows, T columns, t = ceil(T / P) columns of a rank; H query heads, K k
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple, Protocol
+from itertools import pairwise
+from typing import Any, NamedTuple, Protocol
 
+import torch
+import torch.nn.functional as F
 from torch import Tensor, nn
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
-from rlhf_cli.models.shared_prefix import why_no_layout
-
-# Queries (B, H, T, D), keys and values (B, K, T, D) -> (B, T, H, D)
-Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
+from rlhf_cli.models.row_layout import LAYOUT, Attend, RowLayout, why_no_layout
 
 
 class SequenceGroup(Protocol):
@@ -33,6 +33,118 @@ class SequenceGroup(Protocol):
 
     def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         """Attention of this rank's columns over all columns; `attend` gets all columns of some of the heads."""
+
+
+class Columns:
+    """The columns of a micro-batch that this rank computes: here all of them."""
+
+    def __init__(self, inputs: dict[str, Any]):
+        self._inputs = inputs
+
+    @property
+    def inputs(self) -> dict[str, Any]:
+        """The backbone's keyword arguments for these columns."""
+        return self._inputs
+
+    def cut(self, tokens: Tensor, padding: int | None = None) -> Tensor:
+        """(B, T) -> (B, t). Columns behind T get `padding`, or repeat the last one."""
+        return tokens
+
+    def join(self, part: Tensor) -> Tensor:
+        """(B, t, ...) -> (B, T, ...)."""
+        return part
+
+    def join_marked(self, values: Tensor, mask: Tensor) -> Tensor:
+        """Values of this rank's tokens in `mask` (B, T) -> those of all its tokens, row by row."""
+        return values
+
+    def sum(self, part: Tensor) -> Tensor:
+        """A sum over this rank's columns -> that over all."""
+        return part
+
+    def at(self, compute: Callable[[Tensor], Tensor], part: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
+        """`compute` of the tokens (rows, columns), (N,) each, of which `part` (B, t, ...) holds this rank's."""
+        return compute(part[rows, columns])
+
+
+class Shard(Columns, RowLayout):
+    """This rank's 1/P of the columns."""
+
+    harmless_tensors = ("position_ids", "cache_position")
+
+    def __init__(self, group: SequenceGroup, inputs: dict[str, Any]):
+        """inputs: `input_ids` and `position_ids` (B, T), and perhaps those of another layout."""
+        RowLayout.__init__(self)
+        assert LAYOUT in inputs or "attention_mask" not in inputs, "padding stands behind the tokens, without a mask"
+        self.group = group
+        self.length = inputs["input_ids"].shape[1]
+        self.width = -(-self.length // group.size)
+        self.start = group.rank * self.width
+        self.inner: RowLayout = inputs.get(LAYOUT) or Documents(inputs["position_ids"])
+        own = {name: self.cut(inputs[name]) for name in ("input_ids", "position_ids")}
+        Columns.__init__(self, inputs | own)
+
+    @property
+    def inputs(self) -> dict[str, Any]:
+        return self._inputs | self.model_inputs(self._inputs["input_ids"].device)
+
+    def cut(self, tokens: Tensor, padding: int | None = None) -> Tensor:
+        columns = torch.arange(self.start, self.start + self.width, device=tokens.device)
+        part = tokens[:, columns.clamp(max=self.length - 1)]
+        return part if padding is None else part.masked_fill(columns >= self.length, padding)
+
+    def join(self, part: Tensor) -> Tensor:
+        behind = (self.group.size - self.group.rank - 1) * self.width
+        return self.sum(F.pad(part, (0, 0) * (part.dim() - 2) + (self.start, behind)))[:, : self.length]
+
+    def join_marked(self, values: Tensor, mask: Tensor) -> Tensor:
+        own = self.cut(mask, False)
+        return self.join(torch.zeros_like(own, dtype=values.dtype).index_put((own,), values))[mask]
+
+    def sum(self, part: Tensor) -> Tensor:
+        return self.group.sum(part)
+
+    def at(self, compute: Callable[[Tensor], Tensor], part: Tensor, rows: Tensor, columns: Tensor) -> Tensor:
+        is_own = columns // self.width == self.group.rank
+        values = compute(part[rows[is_own], columns[is_own] - self.start])
+        zeros = torch.zeros(len(columns), *values.shape[1:], dtype=values.dtype, device=values.device)
+        return self.sum(zeros.index_put((is_own,), values))
+
+    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        num_padded = self.group.size * self.width - self.length
+
+        def attend_to_rows(*states: Tensor) -> Tensor:
+            if not num_padded:
+                return self.inner.attend(attend, *states)
+            output = self.inner.attend(attend, *(part[:, :, : self.length] for part in states))
+            return F.pad(output, (0, 0, 0, 0, 0, num_padded))
+
+        return self.group.attend(attend_to_rows, query, key, value)
+
+
+class Documents(RowLayout):
+    """Rows in which a document begins wherever a position does not follow the one before it, as in transformers."""
+
+    def __init__(self, position_ids: Tensor):
+        super().__init__()
+        starts: list[list[int]] = [[0] for _ in range(len(position_ids))]
+        for row, column in (position_ids.diff(dim=1) != 1).nonzero().tolist():
+            starts[row].append(column + 1)
+        self.lengths = [[end - start for start, end in pairwise([*row, position_ids.shape[1]])] for row in starts]
+
+    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        if all(len(lengths) == 1 for lengths in self.lengths):
+            return attend(query, key, value)
+        outputs = []
+        for lengths, *row in zip(self.lengths, query.split(1), key.split(1), value.split(1), strict=True):
+            documents = zip(*(states.split(lengths, dim=2) for states in row), strict=True)
+            outputs += [attend(*document) for document in documents]
+        return torch.cat(outputs, dim=1).squeeze(0).unflatten(0, (len(query), -1))
+
+
+def own_columns(group: SequenceGroup | None, inputs: dict[str, Any]) -> Columns:
+    """This rank's part of a forward pass with these inputs."""
+    return Columns(inputs) if group is None else Shard(group, inputs)
 
 
 class ExchangedHeads(NamedTuple):
@@ -58,8 +170,6 @@ def why_not_split(model: nn.Module) -> str | None:
     """Why a model's architecture rules out sequence parallelism. None is not sufficient: probe it as well."""
     if architecture.has_varying_rope(model):
         return "changes its RoPE frequencies with the sequence length"
-    if getattr(architecture.text_config(model), "attention_chunk_size", None):
-        return "uses chunked attention"
     return why_no_layout(model)
 
 

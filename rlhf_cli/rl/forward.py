@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED, Batch
-from rlhf_cli.models.shared_prefix import PrefixGroup, PrefixLayout
+from rlhf_cli.models.shared_prefix import PrefixLayout
 from rlhf_cli.rl.micro_batches import Batching, group_by_prompt, plan_micro_batches
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.runtime.distributed import Ranks, sum_over_ranks
+from rlhf_cli.runtime.distributed import Ranks, sum_over_batches
 
 CPU = torch.device("cpu")
 
@@ -100,10 +100,10 @@ def collate_shared(
             input_ids += [prompt[-1:], response[:-1]]
             position_ids.append(prefix_length + np.arange(len(response)))
             targets.append(_targets(samples, i, keep_mask))
-        layout.append(PrefixGroup(prefix_length, [len(samples[i].response_ids) for i in group], device))
+        layout.append((prefix_length, [len(samples[i].response_ids) for i in group]))
     inputs = _to_device([np.concatenate(parts)[None] for parts in (input_ids, position_ids, targets)], device)
     places = _places(samples, [i for group in groups for i in group], keep_mask)
-    return ResponseBatch._make([*inputs, *places, PrefixLayout(layout)])
+    return ResponseBatch._make([*inputs, *places, PrefixLayout(layout, device)])
 
 
 def _targets(samples: Sequence[Sample], row: int, keep_mask: Tensor | None) -> np.ndarray:
@@ -137,8 +137,8 @@ def response_batches(
 ) -> Iterator[ResponseBatch]:
     """The micro-batches of `rows` (B,) that this rank forwards, on its device; see rl/micro_batches.py."""
     batching = micro_batch_size if isinstance(micro_batch_size, Batching) else Batching(micro_batch_size)
-    plan = plan_micro_batches(samples, rows, batching, ranks.world_size)
-    for batch in plan.by_rank[ranks.rank]:
+    plan = plan_micro_batches(samples, rows, batching, ranks.data_size)
+    for batch in plan.by_rank[ranks.data_rank]:
         if plan.shared and batch:
             yield collate_shared(samples, batch, keep_mask, ranks.device)
         else:
@@ -148,7 +148,7 @@ def response_batches(
 def _model_inputs(batch: ResponseBatch | Batch) -> dict[str, Any]:
     inputs = {"input_ids": batch.input_ids, "position_ids": batch.position_ids}
     if isinstance(batch, ResponseBatch) and batch.layout is not None:
-        return inputs | batch.layout.model_inputs(batch.input_ids)
+        return inputs | batch.layout.model_inputs(batch.input_ids.device)
     return inputs
 
 
@@ -188,5 +188,5 @@ def gather_tokens(results: Iterable[tuple[ResponseBatch, Tensor]], samples: Sequ
     found = torch.zeros(len(samples), max(sample.num_sampled for sample in samples))
     for batch, values in results:
         found[batch.response_rows, batch.response_columns] = values.float().cpu()
-    # Every token is some rank's own and zero on the others, so the sum is exact.
-    return sum_over_ranks(found.to(ranks.device)).cpu()
+    # Every token is in one micro-batch and zero in the others, so the sum is exact.
+    return sum_over_batches(found.to(ranks.device), ranks).cpu()

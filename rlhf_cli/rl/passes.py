@@ -6,6 +6,7 @@ Shapes: R responses, T sampled tokens of the longest.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -13,7 +14,7 @@ from torch import Tensor
 from rlhf_cli.ops.kl import MIN_RESPONSES
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.sharing import choose_batching
+from rlhf_cli.rl.sharing import check_splitting, choose_batching
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import RaftConfig, RlConfig
 
@@ -28,6 +29,7 @@ class ForwardPasses:
         self.models = models
         self.config = models.config
         self.run = models.run
+        check_splitting(models)
         self.batching = choose_batching(models)
 
     def policy_and_reference(
@@ -46,6 +48,7 @@ class ForwardPasses:
         self, call: Callable[..., Any], samples: Sequence[Sample], temperature: float, rows: Iterable[int] | None = None
     ) -> Tensor:
         """Log-probabilities of the responses' tokens, (R, T); see predict_tokens and measure_tokens."""
+        call = partial(call, sequence_group=self.run.ranks.sequence)  # a frozen model has no engine to say so
         return self.measure(lambda batch: predict_tokens(call, batch, temperature).logprobs, samples, rows)
 
     def measure(

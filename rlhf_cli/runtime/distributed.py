@@ -57,6 +57,11 @@ class Ranks(NamedTuple):
         return self.rank if self.sequence is None else self.rank // self.sequence.size
 
     @property
+    def repeats_batches(self) -> bool:
+        """Whether a lower rank has the same micro-batches, and counts their results."""
+        return self.sequence is not None and self.sequence.rank > 0
+
+    @property
     def is_main(self) -> bool:
         """Whether this is rank 0, which reports and writes what is written once."""
         return self.rank == 0
@@ -162,8 +167,7 @@ def sum_over_ranks(tensor: torch.Tensor) -> torch.Tensor:
 
 def sum_over_batches(tensor: torch.Tensor, ranks: Ranks) -> torch.Tensor:
     """As `sum_over_ranks`, for results of micro-batches: those of a sequence-parallel group count once."""
-    is_repeated = ranks.sequence is not None and ranks.sequence.rank > 0
-    return sum_over_ranks(torch.zeros_like(tensor) if is_repeated else tensor)
+    return sum_over_ranks(torch.zeros_like(tensor) if ranks.repeats_batches else tensor)
 
 
 def any_rank(flag: bool) -> bool:

@@ -21,7 +21,8 @@ import torch.nn.functional as F
 from deepspeed.runtime.sequence_parallel.ulysses_sp import UlyssesSPAttentionHF
 from torch import Tensor
 
-from rlhf_cli.models.sequence_shard import Attend, exchanged_heads
+from rlhf_cli.models.row_layout import Attend
+from rlhf_cli.models.sequence_shard import exchanged_heads
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import prepare_deepspeed
 

@@ -30,6 +30,7 @@ from rlhf_cli.schema import DpoConfig
 from rlhf_cli.training.build import model_start
 from rlhf_cli.training.estimate import dry_run as dry_run
 from rlhf_cli.training.inputs import TokenizerBundle
+from rlhf_cli.training.layout_probes import require_splitting
 from rlhf_cli.training.preference import PreferenceObjective
 from rlhf_cli.training.preparation import prepare_run
 from rlhf_cli.training.session import Run, as_rank
@@ -40,7 +41,7 @@ from rlhf_cli.training.trainer import train_model
 def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
     reference = reference_logprobs(config, data, bundle, run)
-    make_objective = lambda architecture: PreferenceObjective(config, data, reference, bundle, run, architecture)
+    make_objective = lambda engine: PreferenceObjective(config, data, reference, bundle, run, engine)
     return train_model(config, run, bundle, None, make_objective, data)
 
 
@@ -80,7 +81,8 @@ def reference_logprobs(
         is_sharded = config.deepspeed.zero_stage == 3 and run.ranks.world_size > 1
         frozen = load_frozen(load, "shard" if is_sharded else "keep", run.ranks)
         with frozen.gathered() as model:
-            objective = PreferenceObjective(config, data, None, bundle, replace(run, display=None), model.config)
+            require_splitting(model, model, run.ranks)
+            objective = PreferenceObjective(config, data, None, bundle, replace(run, display=None), model)
             logprobs = {name: objective.measure(model, part)[:, 0].astype(np.float32) for name, part in rows.items()}
         del model, frozen
         gc.collect()  # its modules refer to each other

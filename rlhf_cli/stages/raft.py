@@ -157,7 +157,7 @@ class SelectedText(TextReader):
 
     def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
         batching = Batching(self.micro_batch_size, self.max_tokens)
-        mine = plan_padded(self.rows.lengths, rows.tolist(), batching, ranks.world_size)[ranks.rank]
+        mine = plan_padded(self.rows.lengths, rows.tolist(), batching, ranks.data_size)[ranks.data_rank]
         return [[[row] for row in batch] for batch in mine]
 
 

@@ -12,7 +12,7 @@ from rlhf_cli.training.trainer import train_model
 
 def train(config: RmConfig, run: Run[RmConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
-    make_objective = lambda architecture: ComparisonObjective(config.rm, config.train, data, bundle, run, architecture)
+    make_objective = lambda engine: ComparisonObjective(config.rm, config.train, data, bundle, run, engine)
     return train_model(config, run, bundle, data.labels or None, make_objective, data)
 
 

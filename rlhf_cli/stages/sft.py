@@ -12,7 +12,7 @@ from rlhf_cli.training.trainer import train_model
 
 def train(config: SftConfig, run: Run[SftConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
-    make_objective = lambda architecture: LanguageModelObjective(config, data, bundle, run)
+    make_objective = lambda engine: LanguageModelObjective(config, data, bundle, run)
     return train_model(config, run, bundle, None, make_objective, data)
 
 

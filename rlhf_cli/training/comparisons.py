@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from transformers import PretrainedConfig
+from torch import nn
 
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import ComparisonRows
@@ -20,13 +20,14 @@ from rlhf_cli.data.batches import GroupBatch, collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.files import write_json, write_rows
-from rlhf_cli.models.reward_head import why_not_shared
+from rlhf_cli.models.shared_prefix import PrefixLayout
 from rlhf_cli.ops import losses, ranking
 from rlhf_cli.reward.model import MEASURES, measured
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import ComparisonConfig, TrainConfig
 from rlhf_cli.training.inputs import TokenizerBundle
+from rlhf_cli.training.layout_probes import sharing_obstacle
 from rlhf_cli.training.movement import Movement, probe_rows, score_movement
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.trainer import Objective, StepData, plan_steps
@@ -35,9 +36,8 @@ Table = tuple[str, list[tuple[str, str]]]  # title and rows
 
 # Without evaluation data the moments of the scores come from so many rows of the training data.
 REFERENCE_ROWS = 1000
-# Rows of prompt and answers take a mask and attend over all answers; a small saving is not worth that.
+# With shared prompts, attention runs once for each prompt; a small saving is not worth that.
 LEAST_SAVED = 0.15
-MOST_SHARED_TOKENS = 4096
 HISTOGRAM_BINS = 40
 # Of more labels than these tables, plots and lines of metrics show what matters most; the manifest has all of them.
 SHOWN_LABELS = 20
@@ -55,13 +55,14 @@ class ComparisonObjective(Objective):
         data: PreparedComparisons,
         bundle: TokenizerBundle,
         run: Run,
-        architecture: PretrainedConfig,
+        engine: Engine | nn.Module,
     ):
+        """All ranks create it together. engine: as for `measure`."""
         self.settings, self.data, self.bundle, self.run = settings, data, bundle, run
         self.rows, self.eval_rows = data.train, data.eval
         self.schedule, self.total_steps = plan_steps(data.train, train)
         self.micro_batch_size = train.micro_batch_size
-        self.shares_prompts = self._sharing_pays(architecture)
+        self.shares_prompts = self._sharing_pays(engine)
         self.class_weights = class_weights(data) if settings.class_weights == "balanced" else None
 
     def step_data(self, step: int) -> StepData:
@@ -120,22 +121,20 @@ class ComparisonObjective(Objective):
         change = (after - before).reshape(counts.sum(), -1)
         return score_movement(np.split(change, counts.cumsum()[:-1]))
 
-    def _sharing_pays(self, architecture: PretrainedConfig) -> bool:
+    def _sharing_pays(self, engine: Engine | nn.Module) -> bool:
         """Whether rows hold a prompt once for all its answers: it must save work, and leave the scores as they are.
 
-        Decided by config and data alone: a run that goes on has to decide as it did before.
+        Decided by the model and the data alone: a resumed run has to decide as it did before.
         """
-        sides = [self.rows] if self.eval_rows is None else [self.rows, self.eval_rows]
-        shared = [rows.lengths_sharing(self._starts(rows)) for rows in sides]
-        saved = 1 - shared[0].sum() / max(1, self.rows.lengths.sum())
-        fits = all(lengths.max(initial=0) <= MOST_SHARED_TOKENS for lengths in shared)
-        if self.settings.share_prompts == "never" or self.data.kind == "labels" or saved < LEAST_SAVED or not fits:
+        saved = 1 - self.rows.lengths_sharing(self._starts(self.rows)).sum() / max(1, self.rows.lengths.sum())
+        if self.settings.share_prompts == "never" or self.data.kind == "labels" or saved < LEAST_SAVED:
             return False
-        reason = why_not_shared(architecture)
+        model = engine.module if isinstance(engine, Engine) else engine
+        reason = sharing_obstacle(model, engine.forward, self.run.ranks)
         if reason is None:
             self.run.say(f"prompts are computed once for all their responses: {saved:.0%} of the tokens are saved")
         else:
-            self.run.say(f"prompts are computed once for each response: {reason}")
+            self.run.say(f"prompts are computed once for each response: the model {reason}")
         return reason is None
 
     def _starts(self, source: ComparisonRows) -> np.ndarray:
@@ -146,22 +145,29 @@ class ComparisonObjective(Objective):
         starts = self._starts(source) if self.shares_prompts else None
         return collate_groups(source, rows, self.bundle.tokenizer.pad_token_id, starts)
 
+    def _model_inputs(self, batch: GroupBatch, *names: str) -> dict[str, Any]:
+        """The arguments of a forward pass over a batch, with its fields `names`."""
+        ranks = self.run.ranks
+        names = ("input_ids", "position_ids", *names)
+        inputs = {name: getattr(batch, name).to(ranks.device, non_blocking=True) for name in names}
+        if batch.shared is not None:
+            inputs |= PrefixLayout(batch.shared, ranks.device).model_inputs(ranks.device)
+        return inputs | {"sequence_group": ranks.sequence}
+
     def _micro_batches(self, source: ComparisonRows, rows: np.ndarray) -> list[list[int]]:
         """This rank's part of these rows."""
         ranks = self.run.ranks
         lengths = source.lengths_sharing(self._starts(source))[rows] if self.shares_prompts else None
         split = batches.split_groups(
-            rows, source.counts[rows], source.longest[rows], ranks.world_size, self.micro_batch_size,
+            rows, source.counts[rows], source.longest[rows], ranks.data_size, self.micro_batch_size,
             self.data.sequences_per_row, lengths,
         )  # fmt: skip
-        return split[ranks.rank]
+        return split[ranks.data_rank]
 
     def _scores(self, engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> tuple[torch.Tensor, GroupBatch]:
         """Scores (N, C) of the N sequences of these rows; N = 0 for none, but the model is called all the same."""
         batch = self._read(source, rows)
-        inputs = {name: getattr(batch, name) for name in ("input_ids", "position_ids", "last", "rows", "segments")}
-        device = self.run.ranks.device
-        scores = engine.forward(**{n: t.to(device, non_blocking=True) for n, t in inputs.items() if t is not None})
+        scores = engine.forward(**self._model_inputs(batch, "last", "rows"))
         return scores[: len(batch.ranks)], batch
 
     def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
@@ -183,7 +189,7 @@ class ComparisonObjective(Objective):
         model: Any = getattr(engine, "module", engine)
         model.eval()
         mine: dict[int, list[float]] = {}  # sequence -> its scores
-        for window in batches.windows(len(selected), self.micro_batch_size, self.run.ranks.world_size):
+        for window in batches.windows(len(selected), self.micro_batch_size, self.run.ranks.data_size):
             if stoppable:
                 self.run.raise_if_stop_requested()
             for rows in self._micro_batches(source, selected[window]):

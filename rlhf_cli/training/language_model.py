@@ -12,7 +12,7 @@ from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import MicroBatch, collate
 from rlhf_cli.data.prepare.text import PreparedText
-from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_ranks
+from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_batches
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import SftConfig, TrainConfig
 from rlhf_cli.training.inputs import TokenizerBundle
@@ -36,7 +36,8 @@ class TextReader:
     def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
         """This rank's part of these rows (B,)."""
         lengths = self.rows.lengths[rows]
-        return batches.split_batch(rows, lengths, ranks.world_size, self.micro_batch_size, self.pack_length)[ranks.rank]
+        split = batches.split_batch(rows, lengths, ranks.data_size, self.micro_batch_size, self.pack_length)
+        return split[ranks.data_rank]
 
     def loss(self, engine: Engine, micro_batch: MicroBatch) -> torch.Tensor:
         """Sum of the losses of all trained tokens, with its graph."""
@@ -53,12 +54,12 @@ class TextReader:
         ranks, was_training = run.ranks, engine.module.training
         engine.module.eval()
         total = torch.zeros((), device=ranks.device, dtype=torch.float64)
-        for window in batches.windows(len(self.rows), self.micro_batch_size, ranks.world_size):
+        for window in batches.windows(len(self.rows), self.micro_batch_size, ranks.data_size):
             run.raise_if_stop_requested()
             for micro_batch in self.micro_batches(window, ranks):
                 total += self.loss(engine, micro_batch).double()
         engine.module.train(was_training)
-        loss = sum_over_ranks(total).item() / self.rows.num_trained(range(len(self.rows)))
+        loss = sum_over_batches(total, ranks).item() / self.rows.num_trained(range(len(self.rows)))
         return {"eval_loss": loss, "eval_perplexity": math.exp(min(loss, 700.0))}
 
     @torch.no_grad()

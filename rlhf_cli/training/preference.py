@@ -11,14 +11,11 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
-from transformers import PretrainedConfig
+from torch import Tensor, nn
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.models.load import resolve_dtype
-from rlhf_cli.models.reward_head import shared_prompt_mask
 from rlhf_cli.ops.losses import best_and_worst, preference_loss
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import ComparisonConfig, DpoConfig
@@ -48,13 +45,13 @@ class PreferenceObjective(ComparisonObjective):
         reference: Mapping[str, Tensor] | None,
         bundle: TokenizerBundle,
         run: Run[DpoConfig],
-        architecture: PretrainedConfig,
+        engine: Engine | nn.Module,
     ):
         """reference: see reference_logprobs; None to have log π itself as the score."""
         settings = ComparisonConfig(share_prompts=config.dpo.share_prompts, num_worst=config.dpo.num_worst)
-        super().__init__(settings, config.train, data, bundle, run, architecture)
-        self.dpo, self.reference, self.architecture = config.dpo, reference, architecture
-        self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
+        super().__init__(settings, config.train, data, bundle, run, engine)
+        self.dpo = config.dpo
+        self.reference = reference
         sequences = _best_sequences(data.train if data.eval is None else data.eval)
         self.samples: SampleWriter = SampleWriter(config, bundle, run, sequences, data.eval is not None)
 
@@ -125,11 +122,8 @@ class PreferenceObjective(ComparisonObjective):
 
     def _logprobs(self, engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> tuple[Tensor, GroupBatch]:
         """log π (S,) of the answers in these rows; S = 0 for none, but the model is called all the same."""
-        read, device, mask = self._read(source, rows), self.run.ranks.device, {}
-        if read.segments is not None:
-            mask = {"attention_mask": shared_prompt_mask(read.segments.to(device), self.architecture, self.dtype)}
-        inputs = {name: getattr(read, name).to(device) for name in ("input_ids", "position_ids", "targets")}
-        found = engine.forward(**inputs, **mask, logprobs=True).logprobs
+        read = self._read(source, rows)
+        found = engine.forward(**self._model_inputs(read, "targets"), logprobs=True).logprobs
         sums = [part.sum() for part in found.split(read.counts)]
         return torch.stack(sums) if sums else found, read
 

@@ -33,6 +33,7 @@ from rlhf_cli.runtime.metrics import Display, MetricsLog, ShownWarnings, read_me
 from rlhf_cli.runtime.model_card import write_model_card
 from rlhf_cli.runtime.plots import plot_run, plot_scores
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
+from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.runtime.tables import summary_rows
 from rlhf_cli.schema import EvaluateConfig, RlConfig, StageConfig, SupervisedConfig, to_dict
 from rlhf_cli.training.advice import Alarm
@@ -318,6 +319,8 @@ def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, P
 def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> Run[Any]:
     """Seed this rank and start the manifest. config: of any stage."""
     seed_everything(config.train.seed if hasattr(config, "train") else 0, ranks.rank)
+    if isinstance(config, SupervisedConfig | RlConfig):
+        ranks = with_sequence_groups(ranks, config.train.sequence_parallel)
     display = Display(process.terminal, config.logging.progress, command_name(config)) if ranks.is_main else None
     if display is not None:
         DownloadBar.terminal = process.terminal if config.logging.progress != "none" else None

@@ -17,7 +17,6 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 import torch
 from torch import nn
-from transformers import PretrainedConfig
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.batches import BatchSchedule, num_steps
@@ -37,6 +36,7 @@ from rlhf_cli.schema import RmConfig, SupervisedConfig, TrainConfig
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.build import WEIGHTS, build_model, model_path
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle
+from rlhf_cli.training.layout_probes import require_splitting
 from rlhf_cli.training.movement import Movement
 from rlhf_cli.training.outcome import final_alarms
 from rlhf_cli.training.samples import SampleWriter
@@ -71,7 +71,7 @@ def train_model(
     run: Run[TrainingConfig],
     bundle: TokenizerBundle,
     labels: tuple[str, ...] | None,
-    make_objective: Callable[[PretrainedConfig], Objective],
+    make_objective: Callable[[Engine], Objective],
     data: Dataset,
 ) -> dict[str, float]:
     """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted.
@@ -97,7 +97,8 @@ def train_model(
     if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
-    objective = make_objective(plain_model(engine.module).config)
+    require_splitting(engine.module, engine.forward, run.ranks)
+    objective = make_objective(engine)
     loop = Loop(
         run, engine, objective, state, config.train, lambda s: learning_rate(config.optim, s, objective.total_steps),
         flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
@@ -385,6 +386,8 @@ class Loop:
                 sums[name] = sums.get(name, 0.0) + value.detach().float()
         lr = self.learning_rate(state.step)
         grad_norm = self.engine.step(lr)
+        if ranks.repeats_batches:
+            sums = {name: torch.zeros_like(total) for name, total in sums.items()}
         # One collective for all metrics, and for what all ranks have to know.
         sums["stop"] = torch.tensor(float(self.run.watch.requested), device=ranks.device)
         sums["unsaved"] = torch.tensor(float(self.run.is_unsaved), device=ranks.device)

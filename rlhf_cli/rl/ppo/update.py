@@ -29,7 +29,7 @@ from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.micro_batches import Batching
-from rlhf_cli.runtime.distributed import sum_over_ranks
+from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import PpoConfig, PtxConfig
 from rlhf_cli.training.language_model import TextReader
@@ -140,7 +140,7 @@ class Updater:
             sums.append(self._backward_critic(self.critic, batch, rows, num_tokens))
             norms["critic_grad_norm"] = self.critic.step(rates["critic_lr"])
             skipped = skipped or self.critic.skipped
-        means = dict(zip(names, sum_over_ranks(torch.cat(sums)).tolist(), strict=True))
+        means = dict(zip(names, sum_over_batches(torch.cat(sums), self.policy.ranks).tolist(), strict=True))
         if not router.has_router_loss(self.policy.module):
             del means[router.METRIC]
         check_finite(number, means, norms, self.policy.scales_loss)

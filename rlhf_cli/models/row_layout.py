@@ -1,0 +1,131 @@
+"""Let a forward pass say which tokens of its rows attend to each other, in place of an attention mask.
+
+Only attention mixes tokens, so every other layer can work on rows in any arrangement. A `RowLayout` takes them apart
+for attention: models/shared_prefix.py and models/sequence_shard.py have one each. It reaches the attention function as
+a keyword argument of the model, so calls without one are not affected, and a block that is recomputed in the backward
+pass gets it again. training/layout_probes.py checks that a model honors it.
+
+Shapes: B rows, T tokens; H query heads, K key/value heads, D head width.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from transformers import AttentionInterface
+from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
+from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+
+from rlhf_cli.models import architecture
+from rlhf_cli.models.causal_attention import causal_attention
+
+LAYOUT = "row_layout"
+NO_MASK = (1, 1, 1, 1)  # the shape of a placeholder: transformers builds no mask if it gets one of four dimensions
+
+# Causal attention of queries (B, H, T, D) over keys and values (B, K, at least T, D) -> (B, T, H, D)
+Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
+
+
+class RowLayout(ABC):
+    """The arrangement of the tokens in one forward pass.
+
+    Attributes:
+        num_calls: How often an attention layer has used the layout.
+        windows: The sliding windows that they asked for.
+        ignored: Arguments that they passed and that the layout cannot honor.
+    """
+
+    # Tensor arguments of attention functions that the layout does not affect. s_aux: attention sinks, per head.
+    harmless_tensors: tuple[str, ...] = ("position_ids", "cache_position", "s_aux")
+
+    def __init__(self) -> None:
+        self.num_calls = 0
+        self.windows: set[int] = set()
+        self.ignored: set[str] = set()
+
+    @abstractmethod
+    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        """The attention of the whole forward pass, made of calls of `attend`, and with its shapes."""
+
+    def model_inputs(self, device: torch.device) -> dict[str, Any]:
+        """Keyword arguments for the forward pass, in addition to `input_ids` and `position_ids`."""
+        return {"attention_mask": torch.ones(NO_MASK, dtype=torch.bool, device=device), LAYOUT: self}
+
+
+def why_no_layout(model: nn.Module) -> str | None:
+    """Why a model's architecture rules out layouts. None is necessary but not sufficient: probe it as well."""
+    config = architecture.text_config(model)
+    kernel = config._attn_implementation
+    if {type(layer) for layer in DynamicCache(config=config).layers} - {DynamicLayer, DynamicSlidingWindowLayer}:
+        return "has recurrent, convolutional or sparse attention layers"
+    # These two start too far into the row for a probe to see them.
+    if getattr(config, "attn_temperature_tuning", False):
+        return "scales queries by their index in the row"
+    if getattr(config, "attention_chunk_size", None):
+        return "uses chunked attention"
+    if not getattr(architecture.plain_model(model), "_supports_attention_backend", False):
+        return "does not use transformers' attention interface"
+    if kernel != "sdpa" and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
+        return f"uses {kernel} attention"
+    return None
+
+
+def sliding_windows(model: nn.Module) -> set[int]:
+    """The windows that a model's config gives its layers."""
+    layers = DynamicCache(config=architecture.text_config(model)).layers
+    return {layer.sliding_window for layer in layers if layer.is_sliding}
+
+
+def enable_layouts(model: nn.Module) -> None:
+    """Make the attention function that the model uses accept a layout."""
+    kernel = architecture.text_config(model)._attn_implementation
+    attention = ALL_ATTENTION_FUNCTIONS[kernel]
+    if getattr(attention, "func", None) is not _attention:
+        AttentionInterface.register(kernel, partial(_attention, attention, _is_flash(kernel)))
+
+
+def _is_flash(kernel: str | None) -> bool:
+    return "flash" in (kernel or "")
+
+
+def _attention(
+    attention: Callable[..., tuple[Tensor, Any]],
+    is_flash: bool,
+    module: nn.Module,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Tensor | None,
+    *args: Any,
+    **kwargs: Any,
+) -> tuple[Tensor, Any]:
+    """Has the signature of transformers' attention functions after its first two arguments."""
+    layout: RowLayout | None = kwargs.pop(LAYOUT, None)
+    if layout is None:
+        return attention(module, query, key, value, attention_mask, *args, **kwargs)
+    tensors = {name for name, argument in kwargs.items() if isinstance(argument, Tensor)}
+    window = kwargs.get("sliding_window")
+    layout.num_calls += 1
+    layout.ignored |= tensors.difference(layout.harmless_tensors)
+    if window is not None:
+        layout.windows.add(window)
+    if attention_mask is not None and attention_mask.shape != NO_MASK:
+        layout.ignored.add("attention_mask")
+    if not is_flash:
+        layout.ignored |= {name for name in ("softcap", "s_aux") if kwargs.get(name) is not None}
+        attend = partial(
+            causal_attention, window=window, scale=kwargs.get("scaling"), dropout_p=kwargs.get("dropout", 0.0)
+        )
+        return layout.attend(attend, query, key, value), None
+    # Flash attention would read document boundaries from the positions. It aligns its causal mask with the last key.
+    options = {name: argument for name, argument in kwargs.items() if name not in tensors or name == "s_aux"}
+
+    def attend_by_flash(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        return attention(module, query, key, value, None, *args, **options)[0]
+
+    return layout.attend(attend_by_flash, query, key, value), None

@@ -1,0 +1,168 @@
+"""Check at the start of a run that a model computes the same with shared prompts or split rows as without.
+
+A model qualifies by what it does, not by its name: its architecture must allow the layout (models/row_layout.py), and
+on a small batch its hidden states must be those of plain padded rows.
+
+Shapes: N probed tokens, H width.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.models import architecture, router
+from rlhf_cli.models.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
+from rlhf_cli.models.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
+from rlhf_cli.models.shared_prefix import PrefixLayout
+from rlhf_cli.runtime.distributed import Ranks, gather_objects
+
+# A prefix's length and the lengths of its suffixes. Attention treats short and long prefixes differently.
+SHARED_GROUPS = ((1, (4, 3)), (4, (2, 3, 2)))
+# Two packed documents of an odd total length. The longer one spans the border between any two ranks.
+SPLIT_GROUPS = ((2, (2,)), (6, (11,)))
+# The largest accepted error, relative to the effect that other prefixes have on the same suffixes.
+TOLERANCE = 1e-3
+LOW_PRECISION_TOLERANCE = 0.1
+
+Call = Callable[..., Any]  # a model after enable_loss or enable_scores, or Engine.forward of one
+Groups = Sequence[tuple[int, Sequence[int]]]
+
+
+class Row(NamedTuple):
+    """Model inputs. `is_probed` marks the tokens of suffixes."""
+
+    input_ids: Tensor
+    position_ids: Tensor
+    is_probed: Tensor
+
+
+def sharing_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
+    """`why_not_shared`, the same on every rank. All ranks call it."""
+    return _first(why_not_shared(model, call, ranks.device))
+
+
+def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | None:
+    """Why sharing prompts would change a model's results; None if it does not, and the model is then ready for it."""
+    if (reason := why_no_layout(model)) is not None:
+        return reason
+    if router.has_router_loss(model):
+        return "has a router loss, which is computed per sequence"
+    probe = _Probe(model, call, device, SHARED_GROUPS)
+    row = probe.flat_row()
+    layout = PrefixLayout(SHARED_GROUPS, device)
+    hidden = probe.hidden_states(row.input_ids, row.position_ids, layout.model_inputs(device))
+    return probe.verdict(layout, hidden[row.is_probed], "with a shared prompt")
+
+
+def require_splitting(model: nn.Module, call: Call, ranks: Ranks, name: str = "model") -> None:
+    """With sequence parallelism, make a model ready for it. All ranks call it.
+
+    Raises:
+        ModelError: On all ranks, if splitting rows would change the model's results.
+    """
+    if ranks.sequence is None:
+        return
+    reason = why_not_split(model) or _first(_probe_splitting(model, call, ranks.device, ranks.sequence))
+    if reason is not None:
+        raise split_error(name, reason)
+
+
+def _probe_splitting(model: nn.Module, call: Call, device: torch.device, group: SequenceGroup) -> str | None:
+    probe = _Probe(model, call, device, SPLIT_GROUPS)
+    row = probe.flat_row()
+    shard = Shard(group, {"input_ids": row.input_ids, "position_ids": row.position_ids})
+    inputs = dict(shard.inputs)
+    hidden = probe.hidden_states(inputs.pop("input_ids"), inputs.pop("position_ids"), inputs)
+    return probe.verdict(shard, shard.join(hidden)[row.is_probed], "when its rows are split")
+
+
+def _first(reason: str | None) -> str | None:
+    return next((found for found in gather_objects(reason) if found is not None), None)
+
+
+class _Probe:
+    """Random prefixes and suffixes, and a model that is called equally often on every rank."""
+
+    def __init__(self, model: nn.Module, call: Call, device: torch.device, groups: Groups):
+        self.model = model
+        self.call = call
+        self.device = device
+        self.groups = groups
+        enable_layouts(model)
+
+    def flat_row(self) -> Row:
+        """One row in which each prefix is followed by its suffixes."""
+        parts = []
+        for prefix, suffixes in self._tokens(prefix_seed=0):
+            parts.append((prefix, np.arange(len(prefix)), np.zeros(len(prefix), bool)))
+            parts += [(ids, len(prefix) + np.arange(len(ids)), np.ones(len(ids), bool)) for ids in suffixes]
+        return Row(*(torch.from_numpy(np.concatenate(part))[None].to(self.device) for part in zip(*parts, strict=True)))
+
+    def verdict(self, layout: RowLayout, found: Tensor, how: str) -> str | None:
+        """What is wrong after a call with `layout`, which gave the hidden states `found` (N, H)."""
+        if layout.num_calls < architecture.num_layers(self.model):
+            return "has layers that bypass transformers' attention interface"
+        if layout.ignored:
+            return f"passes {', '.join(sorted(layout.ignored))} to its attention"
+        # Most windows are longer than the probe's row.
+        differing = layout.windows ^ sliding_windows(self.model)
+        if any(window < architecture.context_length(self.model) for window in differing):
+            return "does not pass its sliding window to its attention"
+        expected = self._of_padded_rows(prefix_seed=0)
+        contrast = self._of_padded_rows(prefix_seed=1)
+        tolerance = TOLERANCE if found.dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE
+        error = (found.float() - expected.float()).abs().mean().item()
+        effect = (contrast.float() - expected.float()).abs().mean().item()
+        return None if error < tolerance * effect else f"computes other hidden states {how}"
+
+    @torch.no_grad()
+    def hidden_states(self, input_ids: Tensor, position_ids: Tensor, more: dict[str, Any]) -> Tensor:
+        """The decoder's output. The model's own would not do: a new critic returns zero for everything."""
+        found: list[Tensor] = []
+
+        def record(module: nn.Module, inputs: Any, output: Any) -> None:
+            found.append(output.last_hidden_state)
+
+        inputs = more | {"input_ids": input_ids, "position_ids": position_ids, "sequence_group": None}
+        if architecture.head(self.model) is None:
+            inputs["last"] = torch.zeros_like(input_ids[:, 0])
+        else:
+            inputs["targets"] = torch.full_like(input_ids, IGNORED)
+        was_training = self.model.training
+        self.model.eval()
+        with architecture.decoder(self.model).register_forward_hook(record):
+            self.call(**inputs)
+        self.model.train(was_training)
+        return found[0]
+
+    def _of_padded_rows(self, prefix_seed: int) -> Tensor:
+        """(N, H) with one sequence in each row."""
+        pairs = [(prefix, suffix) for prefix, suffixes in self._tokens(prefix_seed) for suffix in suffixes]
+        width = max(len(prefix) + len(suffix) for prefix, suffix in pairs)
+        input_ids = np.zeros((len(pairs), width), np.int64)
+        is_probed = np.zeros(input_ids.shape, bool)
+        for line, (prefix, suffix) in enumerate(pairs):
+            end = len(prefix) + len(suffix)
+            input_ids[line, :end] = np.concatenate([prefix, suffix])
+            is_probed[line, len(prefix) : end] = True
+        position_ids = np.tile(np.arange(width), (len(pairs), 1))
+        row = Row(*(torch.from_numpy(array).to(self.device) for array in (input_ids, position_ids, is_probed)))
+        return self.hidden_states(row.input_ids, row.position_ids, {})[row.is_probed]
+
+    def _tokens(self, prefix_seed: int) -> list[tuple[np.ndarray, list[np.ndarray]]]:
+        """The prefix and the suffixes of each group. The seed changes only the prefixes."""
+        prefixes = np.random.default_rng([prefix_seed, 1])
+        suffixes = np.random.default_rng(0)
+        # Special tokens, such as image placeholders, are usually at the ends of the vocabulary.
+        low = architecture.vocab_size(self.model) // 4
+        high = architecture.vocab_size(self.model) - low
+        return [
+            (prefixes.integers(low, high, prefix), [suffixes.integers(low, high, length) for length in lengths])
+            for prefix, lengths in self.groups
+        ]
