@@ -5,10 +5,12 @@ from __future__ import annotations
 import io
 import json
 import math
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -20,9 +22,11 @@ from rlhf_cli.data.batches import collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import best_and_worst, kwise_reward_loss, preference_loss
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceObjective
+from rlhf_cli.training import resumable_pass
 from tests.stage_cases import rm_words, run_stage, words_from, write_rows
 from tests.test_rm import rankings
 from tests.tiny_models import comparison_rows
@@ -148,6 +152,55 @@ def test_layouts_agree_even_if_the_run_is_continued(train: Any, policy: Path, tm
     for name in ("loss", "rewards/margins", "logps/chosen"):
         found, expected = ([line[name] for line in read_metrics(run)] for run in (two, one))
         assert found == pytest.approx(expected, rel=1e-4, abs=1e-5)
+
+
+class Killed(Exception):
+    pass
+
+
+def read_reference(ranks: Ranks, run_dir: str, overrides: list[str], killed_in: int | None = None) -> Any:
+    """The first row of each window that the reference read, and what the user saw."""
+    firsts = []
+    terminal = io.StringIO()
+    measure = PreferenceObjective.measure
+
+    def recorded(objective, model, source, stoppable=True, only=None):
+        if not isinstance(model, Engine):
+            if len(firsts) == killed_in:
+                raise Killed
+            firsts.append(int(only[0]))
+        return measure(objective, model, source, stoppable, only)
+
+    with (
+        mock.patch.object(PreferenceObjective, "measure", recorded),
+        mock.patch.object(resumable_pass, "SAVE_SECONDS", 0),
+        suppress(Killed),
+    ):
+        run_stage("dpo", ranks, run_dir, overrides, terminal=terminal)
+    return firsts, terminal.getvalue()
+
+
+def test_the_reference_pass_shows_progress_and_resumes(run_on_ranks, policy, pairs, tmp_path):
+    def start(name, **cut):
+        options = {"data__cache_dir": tmp_path / f"{name}_cache", "train__micro_batch_size": 2, "train__max_steps": 2}
+        overrides = given(policy, pairs, logging__progress="lines", **options)
+        return run_on_ranks(
+            1, "tests.test_dpo:read_reference", run_dir=str(tmp_path / name), overrides=overrides, **cut
+        )[0]
+
+    firsts, shown = start("whole")
+    assert firsts == [0, 32, 64, 96, 0, 32]  # 120 rows to train on, 40 to evaluate on
+    assert "reference row 160/160" in shown
+    assert start("cut", killed_in=3)[0] == [0, 32, 64]
+    (last_part,) = tmp_path.glob("cut_cache/*.parts/train-64/part/*")
+    last_part.write_bytes(last_part.read_bytes()[::-1])
+    assert start("cut", killed_in=3)[0] == [64, 96, 0]
+    firsts, shown = start("cut")
+    assert firsts == [32]
+    assert "152 of 160" in shown
+    assert not list(tmp_path.glob("cut_cache/*.parts"))
+    for name in ("loss", "eval_loss"):
+        assert list(read_metrics(tmp_path / "cut"))[-1][name] == list(read_metrics(tmp_path / "whole"))[-1][name]
 
 
 def test_labels_are_refused(run_on_ranks: Any, policy: Path, tmp_path: Path) -> None:
