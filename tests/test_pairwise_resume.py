@@ -39,7 +39,7 @@ class Choice(NamedTuple):
         options: For the command line. Later ones replace earlier ones; see `options_of` for the $variables.
         in_stages: Further options for some stages.
         only: For other factors, the only choices that this one can be combined with.
-        rejected_as: The option that the error names for any other combination. None only for a place to cut.
+        rejected_as: The option that the error names for any other combination. None where the config shows no fault.
         value: What the test itself reads: a family, a template, or the metric that shows a reward was used.
     """
 
@@ -103,7 +103,11 @@ FACTORS = {
         "zero2": Choice(("deepspeed=zero2",)),
         "zero3": Choice(ZERO3),
     },
-    "ranks": {"1": Choice(), "2": Choice()},
+    "ranks": {
+        "1": Choice(),
+        "2": Choice(),
+        "2_split": Choice(("train.sequence_parallel=2",), only={"model": ("untied", "tied", "moe", "wrapper")}),
+    },
     "lag": {"on_policy": Choice(), "lag": Choice(LAG, only={"stage": ("ppo", "grpo")}, rejected_as="ppo.lag")},
     "tools": {
         "no_tools": Choice(),
@@ -146,7 +150,14 @@ FACTORS = {
         "score": Choice(only={"stage": RL, "reward": SOURCES}),
     },
 }
-SLOW = {("ranks", "2"), ("zero", "zero3"), ("tools", "tools"), ("tools", "environment"), ("evaluation", "eval")}
+SLOW = {
+    ("ranks", "2"),
+    ("ranks", "2_split"),
+    ("zero", "zero3"),
+    ("tools", "tools"),
+    ("tools", "environment"),
+    ("evaluation", "eval"),
+}
 
 
 def excluding(pair):
@@ -222,7 +233,7 @@ def test_a_resumed_run_equals_the_uninterrupted_one(case, root, judge, run_on_ra
 
     def start(now=FIRST_DAY, **cut):
         arguments = {"stage": case["stage"], "run_dir": str(run_dir), "options": options, "now": now}
-        return run_on_ranks(int(case["ranks"]), "tests.cut_runs:start", **arguments, **cut)[0]
+        return run_on_ranks(int(case["ranks"][0]), "tests.cut_runs:start", **arguments, **cut)[0]
 
     if case["signal"] == "kill":
         first = uninterrupted = start(place=case["place"], killed_dir=tmp_path / "killed")
@@ -341,8 +352,8 @@ def test_a_pair_that_no_case_can_contain_must_be_declared():
         covering_array(factors, lambda pair: pair != {("b", "y"), ("c", "x")}, seed=0)
 
 
-# A place to cut is no option, so there is nothing to reject where a run never reaches it.
-REJECTED = [sorted(pair) for pair in all_pairs(FACTORS) if (found := excluding(pair)) and found[0] != "place"]
+# A place to cut is no option. test_sequence_parallel.py has the models that are rejected when they are opened.
+REJECTED = [sorted(pair) for pair in all_pairs(FACTORS) if (found := excluding(pair)) and found[1].rejected_as]
 
 
 @pytest.mark.parametrize("pair", REJECTED, ids=lambda pair: "-".join(name for _, name in pair))
