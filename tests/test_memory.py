@@ -14,11 +14,14 @@ from torch import Tensor
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory import MemoryEstimate, RowRoom, estimate_memory, row_room, rows_at_once
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
+from tests.families import family_config
 from tests.tiny_models import ARCHS, tiny_config, tiny_model, tiny_tokenizer
 
 ROOT = Path(__file__).parent.parent
@@ -121,14 +124,23 @@ def test_lora_and_nf4() -> None:
     )
 
 
-@pytest.mark.parametrize(("arch", "dropout"), [*((arch, None) for arch in ARCHS), ("llama", 0.0), ("llama", 0.1)])
-def test_activations_are_near_what_autograd_keeps(arch: str, dropout: float | None) -> None:
+@pytest.mark.parametrize(
+    ("arch", "dropout", "tiled"),
+    [
+        *((arch, None, False) for arch in ARCHS),
+        *(("llama", 0.0, False), ("llama", 0.1, False), ("llama", 0.1, True), ("gpt2", None, True)),
+    ],
+)
+def test_activations_are_near_what_autograd_keeps(arch: str, dropout: float | None, tiled: bool) -> None:
     """dropout: in front of adapters; None: all weights are trained."""
     shape = ArchConfig(type=arch, hidden_size=128, num_layers=3, num_heads=4)  # type: ignore[arg-type]
     config = make_config(shape, tiny_tokenizer(), 128)
+    config.vocab_size = 1024  # the head then exceeds the backward pass's gradients, which autograd does not save
     model, lora = new_model(config, torch.float32, 0), LoraConfig(enabled=dropout is not None, dropout=dropout or 0.0)
     if lora.enabled:
         add_lora(model, lora)
+    if tiled:
+        enable_tiled_mlp(model)
     model.train()
     weights = {p.untyped_storage().data_ptr() for p in model.parameters()}
     kept: dict[int, Tensor] = {}
@@ -143,7 +155,13 @@ def test_activations_are_near_what_autograd_keeps(arch: str, dropout: float | No
         assert model.get_decoder()(input_ids=ids, use_cache=False).last_hidden_state.requires_grad
     measured = sum(t.untyped_storage().nbytes() for t in kept.values())
     sizes = {"dtype": torch.float32, "world_size": 1, "micro_batch_size": 2, "length": 128, "on_cpu": True}
-    assert 0.75 < estimate(config, lora=lora, **sizes).device["activations"] / measured < 1.25
+    planned = estimate(config, lora=lora, model=ModelConfig(tiled_mlp=tiled), **sizes).device["activations"]
+    assert 0.75 < planned / measured < 1.25
+
+
+def test_a_plan_rejects_tiles_without_a_dense_mlp() -> None:
+    with pytest.raises(ModelError, match=r"model\.tiled_mlp: Qwen3MoeForCausalLM"):
+        estimate(family_config("qwen3_moe"), model=ModelConfig(tiled_mlp=True))
 
 
 def test_how_many_responses_fit_at_the_same_time() -> None:

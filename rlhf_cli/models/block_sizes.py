@@ -9,10 +9,17 @@ With hidden size h, head size d and MLP width I, a block keeps these for the bac
                         the kernel
     MLP                 4·I if it is gated, 5·I with gelu_new (computed in five steps), else 2·I
     experts             4·I + 2h for each expert that a token is routed to
+    tiled MLP           nothing
+
+The backward pass briefly needs gradients besides:
+
+    experts             3h for each expert that a token is routed to
+    tiled MLP           1.5 times the activations of one tile, or the 8h of the norm before it
 """
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Any
 
 import torch
@@ -20,6 +27,7 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.dense_mlps import NUM_TILES
 from rlhf_cli.models.trainable import find_blocks
 
 GATED_OUTPUTS = ("down_proj", "w2", "output_linear")  # names of the last matrix of a gated MLP
@@ -27,13 +35,31 @@ RECURRENT = ("linear_attention", "mamba", "conv")  # layer types whose state doe
 RECURRENT_ACTIVATIONS = 42  # times the value width, in transformers' torch implementation of gated DeltaNet
 
 
-def activations_per_position(shell: Any, dtype: torch.dtype, length: int) -> list[int]:
-    """For each block, the numbers that it produces per position of a sequence of `length` tokens."""
+def activations_per_position(
+    shell: Any, dtype: torch.dtype, length: int, tiled: Collection[nn.Module] = ()
+) -> list[int]:
+    """For each block, the numbers that it keeps per position of a sequence of `length` tokens.
+
+    Args:
+        tiled: The MLPs that are computed in tiles.
+    """
+    sizes = []
     layers = zip(find_blocks(shell), _layer_configs(shell.config), _layer_types(shell.config), strict=True)
-    return [
-        _norms(block, config, dtype) + _mixing(block, config, kind, length) + _feed_forward(block, config)
-        for block, config, kind in layers
-    ]
+    for block, config, kind in layers:
+        size = _norms(block, config, dtype) + _mixing(block, config, kind, length) + _feed_forward(block, config)
+        sizes.append(size - sum(_feed_forward(mlp, config) for mlp in block.modules() if mlp in tiled))
+    return sizes
+
+
+def gradients_per_position(shell: Any, tiled: Collection[nn.Module] = ()) -> int:
+    """The most numbers per position that a block's backward pass needs in addition to the block's activations."""
+    sizes = [0]
+    for block, config in zip(find_blocks(shell), _layer_configs(shell.config), strict=True):
+        in_tiles = [_feed_forward(mlp, config) for mlp in block.modules() if mlp in tiled]
+        sizes += [max(3 * size // (2 * NUM_TILES), 8 * config.hidden_size) for size in in_tiles]
+        if any(_stacked_experts(module) is not None for module in block.modules()):
+            sizes.append(3 * _top_k(config) * config.hidden_size)
+    return max(sizes)
 
 
 def cache_per_token(config: PretrainedConfig) -> int:
@@ -116,14 +142,22 @@ def _feed_forward(block: nn.Module, config: Any) -> int:
     for name, module in block.named_modules():
         if isinstance(module, nn.Linear) and name.removesuffix(".base_layer").rpartition(".")[2] in GATED_OUTPUTS:
             total += 4 * module.in_features
-        experts = getattr(module, "down_proj", None)
-        if isinstance(experts, nn.Parameter):  # (experts, h, I) or its transpose
+        if (experts := _stacked_experts(module)) is not None:
             _, rows, columns = getattr(experts, "ds_shape", experts.shape)
-            top_k = _first(config, "num_experts_per_tok", "top_k_experts", "moe_topk") or 1
-            total += top_k * (4 * rows * columns // hidden + 2 * hidden)
+            total += _top_k(config) * (4 * rows * columns // hidden + 2 * hidden)
     if total:
         return total
     return (5 if "gelu_new" in str(getattr(config, "activation_function", "")) else 2) * _dense_width(config)
+
+
+def _stacked_experts(module: nn.Module) -> nn.Parameter | None:
+    """The last matrices of a module of routed experts, (experts, h, I) or its transpose; None for other modules."""
+    experts = getattr(module, "down_proj", None)
+    return experts if isinstance(experts, nn.Parameter) else None
+
+
+def _top_k(config: Any) -> int:
+    return int(_first(config, "num_experts_per_tok", "top_k_experts", "moe_topk") or 1)
 
 
 def _dense_width(config: Any) -> int:

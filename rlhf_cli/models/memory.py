@@ -9,7 +9,9 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     buckets     w·min(T, reduce_bucket_size), gradients on their way; none where `steps_in_place`
     activations see models/block_sizes.py; dropout before adapters adds an input and a mask for each adapted layer,
                 where otherwise neighbors share one input. Within about 20% of what autograd saves. With gradient
-                checkpointing, h per position and block, plus as much of one block's activations as exceeds the head.
+                checkpointing, h per position and block. Plus as much as exceeds the head of what one block needs in
+                the backward pass: gradients, one more copy of its trained or adapted experts, and with checkpointing
+                its activations.
     head        logits of one chunk three times in fp32, hidden states of the trained positions twice, and the fp32
                 gradient of the head's weight if it is trained; of a reward model (whose micro-batch is one of
                 sequences) the hidden states and their gradient alone, the rest is a few rows
@@ -22,6 +24,7 @@ them.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
@@ -30,9 +33,10 @@ from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.models import architecture, block_sizes
+from rlhf_cli.models.dense_mlps import dense_mlps
 from rlhf_cli.models.load import is_classifier, meta_model
 from rlhf_cli.models.lora import adapter_size
-from rlhf_cli.models.lora.plan import linear_modules, plan_lora
+from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
 from rlhf_cli.ops.logprobs import chunk_rows
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig
@@ -82,15 +86,21 @@ def estimate_memory(
         trained, total = count_parameters(shell)
     w = torch.finfo(dtype).bits // 8
     stage = max(1, deepspeed.zero_stage)  # zero0 is run as stage 1
+    tiled = dense_mlps(shell) if model.tiled_mlp else []
     # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
-    dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / w)
-    per_block = [size + dropout for size in block_sizes.activations_per_position(shell, dtype, length)]
+    dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / w, tiled)
+    per_block = [size + dropout for size in block_sizes.activations_per_position(shell, dtype, length, tiled)]
     positions = micro_batch_size * -(-length // sequence_parallel)
     head = _head(shell, w, positions, on_cpu, not lora.enabled)
-    activations = w * positions * sum(per_block)
-    if model.gradient_checkpointing:  # the head has finished before the first block is recomputed
-        activations = w * positions * len(per_block) * architecture.hidden_size(shell)
-        activations += max(0, w * positions * max(per_block) - head)
+    experts = _expert_sizes(shell, lora)
+    gradients = positions * block_sizes.gradients_per_position(shell, tiled)
+    if model.gradient_checkpointing:
+        kept = positions * len(per_block) * architecture.hidden_size(shell)
+        working = positions * max(per_block) + experts.block + max(gradients, experts.largest)
+    else:
+        kept = positions * sum(per_block) + experts.adapters
+        working = max(gradients, experts.block + experts.largest)
+    activations = w * kept + max(0, w * working - head)  # the head has finished before the blocks' backward pass
     share = lambda n: -(-n // world_size)
     bucket = deepspeed.zero.get("reduce_bucket_size", DEFAULT_BUCKET)
     weights = w * total
@@ -221,13 +231,45 @@ def rows_at_once(ranks: Sequence[RowRoom]) -> int:
     return max(1, min(rank.refilled for rank in ranks))
 
 
-def _adapter_dropout(shell: PreTrainedModel, lora: LoraConfig, mask: float) -> int:
+class _ExpertSizes(NamedTuple):
+    """Elements of the stacked experts that are trained or adapted.
+
+    Attributes:
+        block: Those of one block, which exist once more as W + delta or as a gradient while the block runs.
+        largest: The largest stack, of which that takes a temporary copy.
+        adapters: The adapters of all blocks, of which autograd keeps unsharded copies.
+    """
+
+    block: int
+    largest: int
+    adapters: int
+
+
+def _expert_sizes(shell: PreTrainedModel, lora: LoraConfig) -> _ExpertSizes:
+    stacks = {name: shell.get_parameter(name) for name in expert_parameters(dict(shell.named_modules()))}
+    if stacks and lora.enabled:
+        changed = set(plan_lora(shell, lora).parameters)
+    else:
+        changed = {name for name, stack in stacks.items() if stack.requires_grad}
+    shapes = {name: stack.shape for name, stack in stacks.items() if name in changed}
+    by_block: Counter[str] = Counter()
+    for name, shape in shapes.items():
+        by_block[name.rpartition(".")[0]] += shape.numel()
+    largest = max((shape.numel() for shape in shapes.values()), default=0)
+    adapters = sum(lora.r * count * (rows + columns) for count, rows, columns in shapes.values())
+    return _ExpertSizes(max(by_block.values(), default=0), largest, adapters if lora.enabled else 0)
+
+
+def _adapter_dropout(shell: PreTrainedModel, lora: LoraConfig, mask: float, tiled: Sequence[nn.Module]) -> int:
     """Elements that dropout adds to one position of a block; mask: what one of its mask takes, in elements."""
     if not lora.enabled or not lora.dropout:
         return 0
     own, shared = 0, {}
+    recomputed = {module for mlp in tiled for module in mlp.modules()}
     for name in plan_lora(shell, lora).modules:
         module = shell.get_submodule(name)
+        if module in recomputed:
+            continue
         width = module.in_features if isinstance(module, nn.Linear) else module.weight.shape[0]  # GPT-2's Conv1D
         own += width
         shared[name.rpartition(".")[0], width] = width

@@ -53,6 +53,7 @@ from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.runtime.zero_state import Ema
 from rlhf_cli.schema import PpoConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.training.inputs import TokenizerBundle
@@ -241,6 +242,8 @@ class Models:
         config, ranks = self.config, self.run.ranks
         if config.model.gradient_checkpointing:
             enable_gradient_checkpointing(plain_model(model))
+        if config.model.tiled_mlp:
+            enable_tiled_mlp(model)
         (enable_loss if name == POLICY else reward_head.enable_scores)(model)
         saved_config = turn_off_dropout(model)
         self.writers[name] = ModelWriter(self.bundle, path if config.lora.enabled else None, saved_config)

@@ -32,6 +32,7 @@ from rlhf_cli.models.token_rows import ROWS
 from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.runtime.host_memory import release_freed_memory
+from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.schema import DeepspeedConfig, OptimConfig
 
 # Trained parameters from which returning freed memory at each optimizer step costs little time beside the step itself.
@@ -176,6 +177,8 @@ def make_engine(
     )
     inner, *_ = ds.initialize(model=model, optimizer=optimizer, config=config)
     move_buffers(unhooked, ranks.device)  # its parameters are the model's, its buffers are not
+    if config["zero_optimization"]["stage"] == 3:
+        gather_once_for_all_tiles(model)
     shares_masters = shares_master_weights(deepspeed, dtype)
     if shares_masters:
         in_place.share_master_weights(inner.optimizer)

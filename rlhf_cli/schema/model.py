@@ -103,6 +103,9 @@ class LoadedModelConfig(ReadModelConfig):
     gradient_checkpointing: bool = opt(
         False, "recompute activations in the backward pass: less memory, about a third slower"
     )
+    tiled_mlp: bool = opt(
+        False, "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows"
+    )
     trainable: TrainableConfig = section(TrainableConfig, "which parameters are trained")
     untrained_tokens: Literal["train", "warn", "legacy"] = opt(
         "train",

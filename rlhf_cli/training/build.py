@@ -16,6 +16,7 @@ from rlhf_cli.models.lm_head import check_packing, enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, make_config, new_model, resolve_dtype
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import RmConfig, SupervisedConfig
 from rlhf_cli.schema.data import TextDataConfig, TokenSourceConfig
 from rlhf_cli.training.inputs import TokenizerBundle
@@ -93,6 +94,8 @@ def build_model(
         enable_gradient_checkpointing(model)
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
     train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
+    if settings.tiled_mlp:
+        enable_tiled_mlp(model)
     enable_router_loss(model, settings.router_aux_loss_coef, run.say)
     (reward_head.enable_scores if is_reward_model else enable_loss)(model)
     trainable, total = count_parameters(model)
