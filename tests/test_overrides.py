@@ -7,7 +7,7 @@ from contextlib import redirect_stdout
 from types import SimpleNamespace
 
 import pytest
-from transformers import LlamaConfig
+from transformers import LlamaConfig, MixtralConfig
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import conf_dir, group_config
@@ -30,7 +30,7 @@ WIDE |= {"num_key_value_heads": 8, "max_position_embeddings": 2**17, "vocab_size
 RL = "data.path=prompts.jsonl data.max_prompt_length=64 reward.sources=[{type:rouge}] generation.max_new_tokens=8000"
 VLLM = f"grpo {RL} generation.engine=vllm"
 SFT = "sft data.path=text.jsonl data.max_length=20000"
-LEAST = "train.micro_batch_size=1 model.gradient_checkpointing=true"
+LEAST = "train.micro_batch_size=1 model.gradient_checkpointing=true model.tiled_mlp=true"
 PAIRS = "data.path=pairs.jsonl data.max_length=20000"
 
 
@@ -99,6 +99,7 @@ def suggested(line):
     [
         (f"{SFT} train.global_batch_size=48", 60, "train.micro_batch_size="),
         (f"{SFT} train.micro_batch_size=64", 60, "train.global_batch_size=64"),
+        (f"{SFT} lora=r16", LEAST, "model.tiled_mlp=true"),
         (f"{SFT} deepspeed=zero1 model.gradient_checkpointing=true", 26, "deepspeed=zero2"),
         (f"{SFT} lora=r16 deepspeed=zero3", f"{LEAST} train.sequence_parallel=4", "train.sequence_parallel="),
         (f"{SFT} deepspeed.json.zero_optimization.stage=1", 26, "deepspeed.json.zero_optimization.stage=2"),
@@ -118,7 +119,7 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
         gib = just_enough(planned, f"{command} {gib}")
     words = suggested(complaint(planned(command, gib)))
     assert any(word.startswith(wanted) for word in words), words
-    others = ("deepspeed=", "reward.batch_size=", "train.global_batch_size=")
+    others = ("deepspeed=", "model.tiled_mlp=", "reward.batch_size=", "train.global_batch_size=")
     assert all(word.startswith(MAY_DIFFER + others) for word in words), "options that leave the result unchanged"
     monkeypatch.setattr(overrides, "suggest", lambda *arguments: None)  # saves time
     assert not complaint(planned(" ".join([command, *words]), gib))
@@ -135,6 +136,13 @@ def test_the_largest_micro_batch_that_fits_is_chosen(planned):
     gib = just_enough(planned, f"{command} train.micro_batch_size=3")
     assert suggested(complaint(planned(command, gib))) == ["train.micro_batch_size=3"]
     assert suggested(complaint(planned(command, gib - 0.1))) == ["train.micro_batch_size=2"]
+
+
+def test_an_option_that_the_model_rejects_is_not_suggested(planned, inputs):
+    """All MLPs of this model are routed experts, which cannot be tiled."""
+    write_model(inputs / "moe", MixtralConfig(**WIDE))
+    command = f"{SFT} model.path=moe lora=r16"
+    assert "deepspeed=zero3" in suggested(complaint(planned(command, 40)))
 
 
 def test_if_nothing_fits_the_advice_is_general(planned):

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
 from rlhf_cli import schema
-from rlhf_cli.errors import ConfigError
+from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.ops.defaults import MAX_MICRO_BATCH_SIZE
 from rlhf_cli.schema import DeepspeedConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import Unset
@@ -78,7 +78,8 @@ def suggest(
     Args:
         config: As the user gave it, with the unset options of `train` still unset.
         changes: The cheapest first.
-        plan: Returns the offloaded bytes of a config that fits, else None. It may reject one with a ConfigError.
+        plan: Returns the offloaded bytes of a config that fits, else None. It raises ConfigError or ModelError to
+            reject one.
     """
     hosts: dict[frozenset[tuple[str, Any]], int | None] = {}
 
@@ -92,7 +93,7 @@ def suggest(
             try:
                 schema.check(changed)
                 hosts[key] = plan(changed)
-            except ConfigError:
+            except (ConfigError, ModelError):
                 return None
         return hosts[key] is not None
 
@@ -210,7 +211,8 @@ def halved(key: str, value: int, least: int = 1) -> list[Change]:
 
 def recomputation(config: TrainingConfig) -> list[Change]:
     """Ways to keep fewer activations for the backward pass."""
-    return [] if config.model.gradient_checkpointing else [Change("model.gradient_checkpointing", True)]
+    is_on = {"gradient_checkpointing": config.model.gradient_checkpointing, "tiled_mlp": config.model.tiled_mlp}
+    return [Change(f"model.{name}", True) for name in is_on if not is_on[name]]
 
 
 def deepspeed_groups(config: TrainingConfig, *names: str) -> list[Change]:
