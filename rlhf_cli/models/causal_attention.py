@@ -12,7 +12,7 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.nn.attention.bias import causal_lower_right
+from torch.nn.attention.bias import CausalBias, CausalVariant
 
 # CUDA's kernel copies a mask, in each call, if its rows are not aligned to this many elements.
 MASK_ALIGNMENT = 16
@@ -62,7 +62,8 @@ def _over_all_keys(query: Tensor, key: Tensor, value: Tensor, options: dict[str,
 
 def lower_right(num_queries: int, num_keys: int) -> Tensor:
     """torch's `causal_lower_right`, whose constructor would allocate 8 unused bytes for each query and key."""
-    bias = causal_lower_right(1, 1)
+    bias = torch.empty(0).as_subclass(CausalBias)
+    bias.variant = CausalVariant.LOWER_RIGHT
     bias.seq_len_q = num_queries
     bias.seq_len_kv = num_keys
     return bias
