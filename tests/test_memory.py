@@ -56,6 +56,14 @@ def test_llama_7b_by_hand() -> None:
     assert found.device["head"] - last.device["head"] == 4 * EDGE
 
 
+@pytest.mark.parametrize(("size", "kv_heads"), [(2, 8), (16, 16)])
+def test_sequence_parallelism_by_hand(size: int, kv_heads: int) -> None:
+    """Sixteen ranks repeat each of the 8 key/value heads. Attention's output is kept twice."""
+    found = estimate(LlamaConfig(num_key_value_heads=8), world_size=16, sequence_parallel=size)
+    per_position = 8 * 4096 + (3 * 32 + 2 * kv_heads) * 128 + 4 * 11008
+    assert found.device["activations"] == 2 * (512 // size) * 32 * per_position
+
+
 @pytest.mark.parametrize(
     ("stage", "world_size", "optimizer", "buckets"), [(2, 1, 8, 0), (2, 2, 8 / 2, 4), (3, 1, 12, 4)]
 )

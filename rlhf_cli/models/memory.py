@@ -89,7 +89,8 @@ def estimate_memory(
     tiled = dense_mlps(shell) if model.tiled_mlp else []
     # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
     dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / w, tiled)
-    per_block = [size + dropout for size in block_sizes.activations_per_position(shell, dtype, length, tiled)]
+    per_position = block_sizes.activations_per_position(shell, dtype, length, tiled, sequence_parallel)
+    per_block = [size + dropout for size in per_position]
     positions = micro_batch_size * -(-length // sequence_parallel)
     head = _head(shell, w, positions, on_cpu, not lora.enabled)
     experts = _expert_sizes(shell, lora)
