@@ -1,6 +1,6 @@
 """Run a recipe as rank 0 of 8 on the simulated GPU, and compare each phase's peak memory with the dry run's.
 
-    python -m tests.simulated_runs [RECIPE ...]      all four large recipes by default; minutes each
+    python -m tests.simulated_runs [RECIPE ...]      all large recipes by default; minutes each
 
 The stage's own code runs, with DeepSpeed, on tensors that have shapes but no values. All sequences have full length.
 vLLM does not run: a stand-in takes the share of the GPU that vLLM is given, and fails if that is not free.
@@ -16,7 +16,7 @@ from typing import NamedTuple
 from unittest import mock
 
 import torch
-from transformers import LlamaConfig, PretrainedConfig, Qwen3Config
+from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeConfig
 
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.models import load, memory
@@ -29,8 +29,8 @@ from rlhf_cli.rollout import vllm, vllm_memory, vllm_weights
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
-from rlhf_cli.stages import dpo, ppo
-from rlhf_cli.training import fit, trainer
+from rlhf_cli.stages import dpo, ppo, sft
+from rlhf_cli.training import fit, language_model, layout_probes, trainer
 from rlhf_cli.training.session import open_run
 from tests import simulated_gpu
 from tests.ranks import fork_context
@@ -55,11 +55,38 @@ LLAMA3_70B = LlamaConfig(
     max_position_embeddings=8192,
     pad_token_id=0,
 )
+LLAMA3_1_8B = LlamaConfig(
+    hidden_size=4096,
+    num_hidden_layers=32,
+    num_attention_heads=32,
+    num_key_value_heads=8,
+    intermediate_size=14336,
+    vocab_size=128256,
+    max_position_embeddings=131072,
+    pad_token_id=0,
+)
+QWEN3_30B_A3B = Qwen3MoeConfig(
+    hidden_size=2048,
+    num_hidden_layers=48,
+    num_attention_heads=32,
+    num_experts=128,
+    num_experts_per_tok=8,
+    moe_intermediate_size=768,
+    norm_topk_prob=True,
+    **QWEN3 | {"num_key_value_heads": 4},
+)
 RECIPES = {
     "grpo/qwen3_8b": (QWEN3_8B, 80),
     "grpo/qwen3_8b_lora": (QWEN3_8B, 40),
     "grpo/qwen3_32b_lora": (QWEN3_32B, 80),
     "dpo/llama3_70b_lora": (LLAMA3_70B, 80),
+    "sft/qwen3_30b_a3b_lora": (QWEN3_30B_A3B, 80),
+    "sft/llama3_8b_128k": (LLAMA3_1_8B, 80),
+}
+# The overrides that the recipes' headers show.
+VARIANTS = {
+    "sft/qwen3_30b_a3b_lora": [("model.gradient_checkpointing=false", "train.micro_batch_size=1")],
+    "sft/llama3_8b_128k": [("train.sequence_parallel=2", "model.tiled_mlp=true")],
 }
 
 
@@ -175,6 +202,7 @@ def without_values():
         stack.enter_context(mock.patch.object(vllm_weights, "checkpoint_weights", convert_nothing))
         stack.enter_context(mock.patch.object(dpo.PreferenceObjective, "loss", loss_without_values))
         stack.enter_context(mock.patch.object(SampleScorer, "score", score_by_position))
+        stack.enter_context(mock.patch.object(layout_probes._Probe, "verdict", return_value=None))
         stack.enter_context(mock.patch.object(Board, "is_finished", True))  # the other ranks never report
         stack.enter_context(mock.patch.object(trainer.Loop, "_step", step_without_stopping))
         yield
@@ -191,8 +219,8 @@ def for_all_ranks(owner, name):
     return mock.patch.object(owner, name, alone)
 
 
-def write_inputs(folder, stage, model):
-    """The model's config, and rows whose every letter is a token. Returns the overrides that name them."""
+def write_inputs(folder, stage, model, given):
+    """The model's config, and rows whose every letter is a token. Returns the overrides to add to those `given`."""
     model.architectures = [f"{type(model).__name__.removesuffix('Config')}ForCausalLM"]
     model.save_pretrained(folder / "model")
     tiny_tokenizer().save_pretrained(folder / "model")
@@ -200,7 +228,13 @@ def write_inputs(folder, stage, model):
     words += ["data.validation_split_percentage=0", "train.eval_every=0"]
     words += ["logging.tensorboard=false", "logging.progress=none"]
     long = "speak, " * 700
-    if stage == "dpo":
+    if stage == "sft":
+        config = compose(stage, (*given, *words)).config
+        num_rows = config.train.micro_batch_size * config.train.data_size(WORLD_SIZE)
+        rows = [{"prompt": f"{i}?", "response": "speak, " * (config.data.max_length // 6)} for i in range(num_rows)]
+        words += [f"train.global_batch_size={num_rows}", "train.epochs=4"]
+        words += [f"data.cache_dir={folder / 'cache'}", "generation.num_prompts=0"]
+    elif stage == "dpo":
         rows = [{"prompt": f"{i}?", "chosen": f"yes {long}", "rejected": f"no {long}"} for i in range(16)]
         words += ["train.global_batch_size=16", "train.epochs=4", f"data.cache_dir={folder / 'cache'}"]
         words += ["generation.num_prompts=0"]  # the other ranks' samples would be missing
@@ -223,7 +257,7 @@ def run_stage(stage, ranks, run_dir, words):
     process = RankProcess(0, WORLD_SIZE, io.StringIO(), StopListener(Path(run_dir), 0))
     with quick(plots=False):
         run = open_run(composed.config, Path(run_dir), process, ranks)
-        (dpo if stage == "dpo" else ppo).train(run.config, run)
+        {"sft": sft, "dpo": dpo, "grpo": ppo}[stage].train(run.config, run)
 
 
 def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=()) -> dict[str, Phase]:
@@ -241,7 +275,7 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
 
     def note_plan(phases, *args):
         names = {"training": "train", "the reference": "reference"}
-        planned.update({names[name]: sum(sizes.values()) for name, sizes in phases.items() if stage == "dpo"})
+        planned.update({names[name]: sum(sizes.values()) for name, sizes in phases.items() if stage != "grpo"})
         check_plan(phases, *args)
 
     check_rl_plan = Estimate.check_fit
@@ -250,6 +284,7 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
         mock.patch.object(Estimate, "check_fit", note_rl_plan),
         for_all_ranks(SampleGenerator, "generate"),
         for_all_ranks(dpo.PreferenceObjective, "measure"),
+        mock.patch.object(language_model.TextObjective, "probe", return_value=[]),  # other ranks' rows are missing
         mock.patch.object(fit, "check_fit", note_plan),
         peaks.around(ppo_rollout, "scored_batch", "generate", "score"),  # the reward function needs no GPU
         peaks.around(Updater, "update", "train", "score", last_call=2),
@@ -260,7 +295,8 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
     with tempfile.TemporaryDirectory() as folder, without_values(), ExitStack() as stack:
         for patch in patches:
             stack.enter_context(patch)
-        words = [f"conf={name}", *write_inputs(Path(folder), stage, model), *overrides]
+        words = [f"conf={name}", *overrides]
+        words += write_inputs(Path(folder), stage, model, words)
         if stage == "grpo":  # only ZeRO-2 holds more in a step's second micro-batch than in its first
             words.append(f"ppo.rollout_batch_size={32 if name.endswith('lora') else 64}")
         try:
@@ -275,12 +311,14 @@ def main(recipes):
     print("| recipe | GPU | phase | dry run, GiB | simulated, GiB | ratio |\n|---|---:|---|---:|---:|---:|")
     for recipe in recipes or RECIPES:
         model, size = RECIPES[recipe]
-        with ProcessPoolExecutor(1, fork_context()) as pool:
-            phases = pool.submit(simulate, recipe, model, USABLE[size]).result()
-        for name, (simulated, planned) in phases.items():
-            plan = f"{planned / GIB:.1f}" if planned else ""
-            ratio = f"{planned / simulated:.2f}" if planned else ""
-            print(f"| {recipe} | {size} | {name} | {plan} | {simulated / GIB:.1f} | {ratio} |", flush=True)
+        for overrides in [(), *VARIANTS.get(recipe, [])]:
+            with ProcessPoolExecutor(1, fork_context()) as pool:
+                phases = pool.submit(simulate, recipe, model, USABLE[size], overrides).result()
+            label = " ".join([recipe, *overrides])
+            for name, (simulated, planned) in phases.items():
+                plan = f"{planned / GIB:.1f}" if planned else ""
+                ratio = f"{planned / simulated:.2f}" if planned else ""
+                print(f"| {label} | {size} | {name} | {plan} | {simulated / GIB:.1f} | {ratio} |", flush=True)
 
 
 if __name__ == "__main__":

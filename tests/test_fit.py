@@ -18,7 +18,7 @@ from rlhf_cli.schema.generation import VllmConfig
 from rlhf_cli.training import fit
 from tests.families import FAMILIES, family_config, family_model
 from tests.ranks import fork_context
-from tests.simulated_runs import GIB, LLAMA3_70B, QWEN3_8B, QWEN3_32B, RECIPES, USABLE, simulate
+from tests.simulated_runs import GIB, LLAMA3_70B, QWEN3_8B, QWEN3_32B, RECIPES, USABLE, VARIANTS, simulate
 from tests.test_ppo_plan import BUNDLE
 from tests.test_recipes import write_model
 
@@ -138,16 +138,25 @@ def test_the_cache_grows_as_transformers_does(name):
 
 @pytest.mark.slow
 @pytest.mark.distributed
-@pytest.mark.parametrize("recipe", ["grpo/qwen3_8b", "dpo/llama3_70b_lora"])
-def test_each_phase_takes_what_the_dry_run_says(recipe):
-    """With the first four blocks; `python -m tests.simulated_runs` runs all of them."""
+@pytest.mark.parametrize(
+    ("recipe", "num_blocks", "overrides"),
+    [
+        ("grpo/qwen3_8b", 4, ()),
+        ("dpo/llama3_70b_lora", 4, ()),
+        ("sft/qwen3_30b_a3b_lora", 2, ()),
+        ("sft/qwen3_30b_a3b_lora", 2, VARIANTS["sft/qwen3_30b_a3b_lora"][0]),
+        ("sft/llama3_8b_128k", 2, VARIANTS["sft/llama3_8b_128k"][0]),
+    ],
+)
+def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):
+    """With the first blocks; `python -m tests.simulated_runs` runs all of them."""
     model, size = RECIPES[recipe]
     model = copy.deepcopy(model)
-    model.num_hidden_layers = 4
+    model.num_hidden_layers = num_blocks
     if hasattr(model, "layer_types"):
-        model.layer_types = model.layer_types[:4]
+        model.layer_types = model.layer_types[:num_blocks]
     with ProcessPoolExecutor(1, fork_context()) as pool:
-        phases = pool.submit(simulate, recipe, model, USABLE[size]).result()
-    assert len(phases) >= 3
+        phases = pool.submit(simulate, recipe, model, USABLE[size], overrides).result()
+    assert len(phases) >= (2 if recipe.startswith("sft") else 3)
     for name, (simulated, planned) in phases.items():
         assert name == "load" or planned == pytest.approx(simulated, rel=0.1), name

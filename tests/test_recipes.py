@@ -21,7 +21,7 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.schema import STAGES
 from tests.published_models import GEMMA4_E2B, QWEN3_5_4B
 from tests.reward_models import write_encoder
-from tests.simulated_runs import LLAMA3_70B, QWEN3_8B, QWEN3_32B
+from tests.simulated_runs import LLAMA3_1_8B, LLAMA3_70B, QWEN3_8B, QWEN3_30B_A3B, QWEN3_32B
 from tests.stage_cases import write_rows
 from tests.test_ppo_plan import adapter_only
 from tests.tiny_models import PLAY, tiny_config, tiny_tokenizer
@@ -71,6 +71,8 @@ SHARED = {
     "sft/calculator grpo/calculator": Case(SMOLLM2, "dialogues"),
     "sft/qwen3": Case(QWEN3_06B, "dialogues"),
     "sft/llama3_8b": Case(LLAMA3_8B, "dialogues"),
+    "sft/llama3_8b_128k": Case(LLAMA3_1_8B, "dialogues"),
+    "sft/qwen3_30b_a3b_lora": Case(QWEN3_30B_A3B, "dialogues"),
     "dpo/smollm2": Case(SMOLLM2, "pairs"),
     "dpo/qwen3": Case(QWEN3_06B, "pairs"),
     "dpo/llama3_8b": Case(LLAMA3_8B, "pairs"),
