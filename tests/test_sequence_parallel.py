@@ -28,7 +28,7 @@ pytestmark = pytest.mark.distributed
 DOCS = Path(__file__).parent.parent / "docs" / "long-context.md"
 REJECTED = {
     "gemma2": "eager",
-    "gpt_oss": "eager",
+    "gpt_oss": "sink",
     "llama4": "index in the row",
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_next", "granitemoehybrid"), "recurrent"),
     **dict.fromkeys(("nemotron_h", "falcon_h1", "lfm2"), "recurrent"),
@@ -98,6 +98,12 @@ def test_every_family_matches_or_is_rejected(ranks, name):
         return
     with pytest.raises(ModelError, match=rf"train\.sequence_parallel: .*{REJECTED[name]}"):
         split_model(ranks, name)
+
+
+def test_layers_that_reuse_keys_and_values(ranks):
+    ranks = with_sequence_groups(ranks, 2)
+    layers = {"num_hidden_layers": 4, "layer_types": 2 * ["sliding_attention", "full_attention"]}
+    assert_split_rows_are_exact(ranks, split_model(ranks, "gemma4", num_kv_shared_layers=2, **layers))
 
 
 def test_the_manual_names_the_rejected_families():

@@ -99,11 +99,22 @@ def test_a_kernel_that_aligns_its_causal_mask_as_flash_attention_does():
     [
         ("lfm2", {"layer_types": ["conv", "full_attention"]}, "recurrent"),
         ("llama", {"attention": "eager"}, "eager"),
+        ("modernbert-decoder", {}, "no decoder"),
         ("bloom", {"attention": "eager"}, "attention interface"),
     ],
 )
 def test_architectures_that_cannot_share(kind, options, reason):
     assert reason in obstacle(policy_of(kind, **options))
+
+
+def test_remote_code_gets_no_arguments_that_it_may_not_know():
+    def forward(self, input_ids, position_ids, use_cache):
+        raise AssertionError("called")
+
+    model = policy_of("llama")
+    namespace = {"forward": forward, "__module__": "transformers_modules.own.modeling"}
+    model.model.__class__ = type("OwnModel", (type(model.model),), namespace)
+    assert "remote code" in obstacle(model)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

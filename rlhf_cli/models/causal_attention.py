@@ -18,6 +18,7 @@ from torch.nn.attention.bias import CausalBias, CausalVariant
 MASK_ALIGNMENT = 16
 MAX_BLOCK = 1024  # queries per call with a sliding window
 MAX_FLASH_WIDTH = 256
+FLASH_CAPABILITY = (8, 0)  # Ampere
 
 
 def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | None = None, **options: Any) -> Tensor:
@@ -42,7 +43,8 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | No
 
 
 def _suits_flash(key: Tensor, value: Tensor) -> bool:
-    return key.dtype.itemsize == 2 and key.shape[-1] == value.shape[-1] <= MAX_FLASH_WIDTH
+    is_supported = torch.cuda.get_device_capability(key.device) >= FLASH_CAPABILITY and key.dtype.itemsize == 2
+    return is_supported and key.shape[-1] == value.shape[-1] <= MAX_FLASH_WIDTH
 
 
 def _over_all_keys(query: Tensor, key: Tensor, value: Tensor, options: dict[str, Any]) -> Tensor:

@@ -17,9 +17,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from transformers import AttentionInterface
+from transformers import AttentionInterface, PreTrainedModel
 from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
+from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.causal_attention import causal_attention
@@ -61,7 +62,11 @@ def why_no_layout(model: nn.Module) -> str | None:
     """Why a model's architecture rules out layouts. None is necessary but not sufficient: probe it as well."""
     config = architecture.text_config(model)
     kernel = config._attn_implementation
-    if {type(layer) for layer in DynamicCache(config=config).layers} - {DynamicLayer, DynamicSlidingWindowLayer}:
+    if any(type(module).__module__.startswith(TRANSFORMERS_DYNAMIC_MODULE_NAME) for module in model.modules()):
+        return "uses remote code"  # which may fail on arguments that it does not know
+    # Layers that reuse the keys and values of another have a dummy.
+    layers = [layer for layer in DynamicCache(config=config).layers if type(layer).__name__ != "DummyLayer"]
+    if any(type(layer) not in (DynamicLayer, DynamicSlidingWindowLayer) for layer in layers):
         return "has recurrent, convolutional or sparse attention layers"
     # These two start too far into the row for a probe to see them.
     if getattr(config, "attn_temperature_tuning", False):
@@ -70,6 +75,8 @@ def why_no_layout(model: nn.Module) -> str | None:
         return "uses chunked attention"
     if not getattr(architecture.plain_model(model), "_supports_attention_backend", False):
         return "does not use transformers' attention interface"
+    if not isinstance(architecture.decoder(model), PreTrainedModel):
+        return "has no decoder whose hidden states can be probed"
     if kernel != "sdpa" and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
         return f"uses {kernel} attention"
     return None
@@ -78,7 +85,7 @@ def why_no_layout(model: nn.Module) -> str | None:
 def sliding_windows(model: nn.Module) -> set[int]:
     """The windows that a model's config gives its layers."""
     layers = DynamicCache(config=architecture.text_config(model)).layers
-    return {layer.sliding_window for layer in layers if layer.is_sliding}
+    return {layer.sliding_window for layer in layers if getattr(layer, "is_sliding", False)}
 
 
 def enable_layouts(model: nn.Module) -> None:
@@ -123,7 +130,9 @@ def _attention(
         )
         return layout.attend(attend, query, key, value), None
     # Flash attention would read document boundaries from the positions. It aligns its causal mask with the last key.
-    options = {name: argument for name, argument in kwargs.items() if name not in tensors or name == "s_aux"}
+    options = {name: argument for name, argument in kwargs.items() if name not in tensors}
+    if "s_aux" in tensors and "s_aux" in layout.harmless_tensors:
+        options["s_aux"] = kwargs["s_aux"]
 
     def attend_by_flash(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         return attention(module, query, key, value, None, *args, **options)[0]

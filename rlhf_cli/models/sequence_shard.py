@@ -170,6 +170,8 @@ def why_not_split(model: nn.Module) -> str | None:
     """Why a model's architecture rules out sequence parallelism. None is not sufficient: probe it as well."""
     if architecture.has_varying_rope(model):
         return "changes its RoPE frequencies with the sequence length"
+    if any(name.endswith(".sinks") for name, _ in model.named_parameters()):
+        return "has an attention sink for each head"
     return why_no_layout(model)
 
 

@@ -11,6 +11,7 @@ Shapes: B rows, t columns of a rank; H query heads, K key/value heads, D head wi
 
 from __future__ import annotations
 
+from functools import cache
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,7 +23,7 @@ from deepspeed.runtime.sequence_parallel.ulysses_sp import UlyssesSPAttentionHF
 from torch import Tensor
 
 from rlhf_cli.models.row_layout import Attend
-from rlhf_cli.models.sequence_shard import exchanged_heads
+from rlhf_cli.models.sequence_shard import ExchangedHeads, exchanged_heads
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import prepare_deepspeed
 
@@ -41,6 +42,7 @@ class UlyssesGroup:
         ds.init_distributed(dist.get_backend())
         self._group, _ = dist.new_subgroups(size)
         self.size = size
+        self._exchange = cache(self._new_exchange)  # its constructor reads from the disk
         self.rank = dist.get_rank(self._group)
 
     def sum(self, part: Tensor) -> Tensor:
@@ -56,18 +58,24 @@ class UlyssesGroup:
             key = key.repeat_interleave(heads.repeats, dim=1)
             value = value.repeat_interleave(heads.repeats, dim=1)
 
-        def attend_locally(_: Any, query: Tensor, key: Tensor, value: Tensor, *__: Any, **___: Any) -> Any:
+        def attend_locally(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
             output = attend(query[..., :key_width], key[..., :key_width], value[..., :value_width])
-            return _padded(output, output.shape[1], width), None
+            return _padded(output, output.shape[1], width)
 
-        exchange = UlyssesSPAttentionHF(
-            attend_locally, num_rows, heads.queries, width, heads.keys, 1, self._group, seq_length_is_variable=True
-        )
+        exchange = self._exchange(num_rows, heads, width)
         states = _padded(query, heads.queries, width), *(_padded(part, heads.keys, width) for part in (key, value))
         # It insists on gathering positions, which `attend` knows already.
         unused = torch.zeros(1, 1, dtype=torch.int64, device=query.device)
-        output, _ = exchange(SimpleNamespace(training=True), *states, None, position_ids=unused)
+        output, _ = exchange(SimpleNamespace(training=True, attend=attend_locally), *states, None, position_ids=unused)
         return output.unflatten(2, (heads.queries, width))[:, :, :num_heads, :value_width]
+
+    def _new_exchange(self, num_rows: int, heads: ExchangedHeads, width: int) -> Any:
+        def call_module(module: Any, query: Tensor, key: Tensor, value: Tensor, *_: Any, **__: Any) -> Any:
+            return module.attend(query, key, value), None
+
+        return UlyssesSPAttentionHF(
+            call_module, num_rows, heads.queries, width, heads.keys, 1, self._group, seq_length_is_variable=True
+        )
 
 
 def _padded(states: Tensor, size: int, width: int) -> Tensor:
