@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple, TypeVar
 
 from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
@@ -22,7 +22,7 @@ from rlhf_cli.schema.options import Unset
 MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
 OFFLOAD_TRAINER = "generation.vllm.offload_trainer"
 # The files of conf/deepspeed, as far as memory depends on them: the ZeRO stage and what is offloaded.
-GROUPS = {
+GROUPS: dict[str, tuple[int, tuple[Literal["optimizer", "param"], ...]]] = {
     "zero0": (0, ()),
     "zero1": (1, ()),
     "zero2": (2, ()),
