@@ -8,17 +8,12 @@ from __future__ import annotations
 
 import math
 import time
-from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
-from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import PreTrainedTokenizerFast, Qwen3Config
-from transformers.utils.logging import disable_progress_bar
 
 from rlhf_cli.models import memory
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
-from rlhf_cli.models.save import save_model
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.rl.plan.memory import Estimate
 from rlhf_cli.runtime.metrics import flops_per_token, measured_peak_flops
@@ -67,28 +62,6 @@ def measure_device() -> Device:
     return Device(torch.cuda.get_device_properties(device).name, torch.cuda.mem_get_info(device)[1], flops, bandwidth)
 
 
-def write_random_model(directory: Path, shape: dict[str, Any], words: list[str]) -> None:
-    """Write a Qwen3 of this shape with random weights, and a tokenizer in which each of `words` is a token."""
-    vocabulary = {token: number for number, token in enumerate(["<pad>", "<eos>", "<unk>", *words])}
-    backend = Tokenizer(models.WordLevel(vocabulary, unk_token="<unk>"))
-    backend.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    tokenizer = PreTrainedTokenizerFast(
-        tokenizer_object=backend, pad_token="<pad>", eos_token="<eos>", unk_token="<unk>"
-    )
-    config = Qwen3Config(architectures=["Qwen3ForCausalLM"], **shape)
-    parameters = dict(meta_model(config).named_parameters())
-    # Windows into one pool of numbers: sampling billions would take minutes. This scale gives logits of variance 1.
-    step = 10007
-    size = max(parameter.numel() for parameter in parameters.values()) + step * len(parameters)
-    pool = (torch.randn(size, generator=torch.Generator().manual_seed(0)) * config.hidden_size**-0.5).bfloat16()
-    weights = {}
-    for number, (name, parameter) in enumerate(parameters.items()):
-        window = pool[number * step :][: parameter.numel()].view(parameter.shape)
-        weights[name] = window.clone() if parameter.dim() > 1 else torch.ones_like(window)
-    disable_progress_bar()
-    save_model(config, weights, directory, tokenizer)
-
-
 def predict_sft(config: SftConfig, length: int, world_size: int, device: Device) -> Prediction:
     """For rows of `length` tokens."""
     on_gpu = device.num_bytes is not None
@@ -104,6 +77,7 @@ def predict_sft(config: SftConfig, length: int, world_size: int, device: Device)
         config.train.micro_batch_size,
         length,
         on_cpu=not on_gpu,
+        sequence_parallel=config.train.sequence_parallel,
     )
     peak = sum(needs.device.values())
     whole_gpu = peak + memory.CUDA_CONTEXT if on_gpu else None

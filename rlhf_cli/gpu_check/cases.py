@@ -1,0 +1,150 @@
+"""The runs of `rlhf check-gpu`, each of which exercises another way of using the GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.gpu_check import checks
+from rlhf_cli.gpu_check.checks import Check, has_gradients
+from rlhf_cli.gpu_check.inputs import LONG_PROMPT, SHORT_RESPONSE
+from rlhf_cli.gpu_check.sizes import Size
+
+COMMON = ["data.template=none", "optim.lr=1e-4", "logging.tensorboard=false", "launch.launcher=local"]
+VLLM = "generation.engine=vllm"
+ZERO3 = "deepspeed=zero3"
+CHECKPOINTING = "model.gradient_checkpointing=true"
+
+
+class Case(NamedTuple):
+    """One run.
+
+    Attributes:
+        name: Also its directory.
+        baseline: An earlier case that its checks compare it with.
+        is_timed: Report its speed and memory beside the predictions.
+        is_stopped: Stop it after its first steps, and resume it.
+    """
+
+    name: str
+    stage: str
+    overrides: list[str]
+    checks: Sequence[Check] = (has_gradients,)
+    baseline: str | None = None
+    is_timed: bool = False
+    is_stopped: bool = False
+
+
+def all_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> list[Case]:
+    """The cases that this node can run, on the files that `write_inputs` puts into `folder`."""
+    return [
+        *_timed_cases(folder, size, num_ranks, has_vllm),
+        *_supervised_cases(folder, num_ranks),
+        *_rl_cases(folder, num_ranks, has_vllm),
+    ]
+
+
+def select(cases: list[Case], names: Sequence[str]) -> list[Case]:
+    """The cases with these names and their baselines; all if there are no names."""
+    known = [case.name for case in cases]
+    if unknown := [name for name in names if name not in known]:
+        raise ConfigError(Problem("cases", f"got {unknown[0]!r}; allowed on this node: {', '.join(known)}"))
+    wanted = {*(names or known), *(case.baseline for case in cases if case.name in names)}
+    return [case for case in cases if case.name in wanted]
+
+
+def _timed_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> list[Case]:
+    common = [CHECKPOINTING, "train.micro_batch_size=4"]
+    sft = [
+        *_supervised(folder, "timed", "text", size.prompt_length + size.response_length + 1),
+        *common,
+        f"train.global_batch_size={8 * num_ranks}",
+        "train.max_steps=10",
+        "train.log_every=5",
+    ]
+    grpo = [
+        *_grpo(folder, "timed", "prompts", 2 * size.prompt_length, size.response_length),
+        *common,
+        f"ppo.rollout_batch_size={size.responses * num_ranks}",
+        "ppo.num_mini_batches=2",
+        "ppo.num_iterations=3",
+    ]
+    cases = [Case("sft_zero3", "sft", [*sft, ZERO3]), Case("grpo_lora", "grpo", [*grpo, "lora=r16"])]
+    if has_vllm:
+        agrees = (has_gradients, checks.engine_agrees)
+        cases.append(Case("grpo_vllm_offload", "grpo", [*grpo, VLLM, "generation.vllm.offload_trainer=true"], agrees))
+        if num_ranks % 2 == 0:
+            split = [VLLM, "lora=r16", ZERO3, "generation.vllm.tensor_parallel=2"]
+            cases.append(Case("grpo_lora_vllm_split", "grpo", [*grpo, *split], agrees))
+    return [case._replace(is_timed=True) for case in cases]
+
+
+def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
+    batch = [f"train.global_batch_size={4 * num_ranks}", "train.micro_batch_size=2"]
+    # Enough steps that the stop arrives before the end.
+    dense = [*_supervised(folder, "small", "uneven_text", 63), *batch, ZERO3, "data.packing=true", "train.max_steps=30"]
+    moe = [*_supervised(folder, "moe", "uneven_text", 63), *batch, "lora=r16", "train.max_steps=4"]
+    dpo = [*_supervised(folder, "small", "pairs", 63), *batch, ZERO3, CHECKPOINTING, "train.max_steps=4"]
+    same = (checks.same_as("packed", "loss", "grad_norm"),)
+    cases = [Case("packed", "sft", dense), Case("resume", "sft", dense, same, "packed", is_stopped=True)]
+    if num_ranks % 2 == 0:
+        cases.append(Case("sequence_parallel", "sft", [*dense, "train.sequence_parallel=2"], same, "packed"))
+    same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
+    return [
+        *cases,
+        Case("experts_zero2", "sft", moe),
+        Case("experts_zero3", "sft", [*moe, ZERO3], same_experts, "experts_zero2"),
+        Case("dpo", "dpo", dpo, (checks.dpo_learns,)),
+    ]
+
+
+def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
+    batch = [f"ppo.rollout_batch_size={16 * num_ranks}", "ppo.num_mini_batches=1", "train.micro_batch_size=8"]
+    # One iteration: after an update, rounding could change which tokens are sampled.
+    long = [*_grpo(folder, "small", "long_prompts", 2 * LONG_PROMPT, SHORT_RESPONSE), *batch, "ppo.num_iterations=1"]
+    long += [CHECKPOINTING, "optim.lr=1e-3", "optim.warmup_ratio=0"]
+    same = (checks.same_as("unshared_prompts", "grad_norm"), checks.rounds_otherwise_than("unshared_prompts"))
+    agent = [*_grpo(folder, "agent", "prompts", 256, 64), *batch]
+    tools = [
+        "data.template=chatml_tools",
+        f"environment.tools=[{{path: {quoted(folder / 'functions.py')}, function: square}}]",
+        "logging.log_samples_every=1",
+        "ppo.num_iterations=1",
+    ]
+    lag = ["ppo.lag=1", "ppo.num_iterations=3", "optim.lr=3e-5"]
+    lag_checks = (has_gradients, checks.tokens_lag, checks.weights_are_mild)
+    cases = [
+        Case("unshared_prompts", "grpo", [*long, "train.share_prompts=never"]),
+        Case("shared_prompts", "grpo", long, same, "unshared_prompts"),
+        Case("tools", "grpo", [*agent, *tools], (has_gradients, checks.tools_answer)),
+        Case("lag", "grpo", [*agent, *lag], lag_checks),
+    ]
+    if has_vllm:
+        all_checks = (*lag_checks, checks.tools_answer, checks.engine_agrees)
+        cases.append(Case("tools_lag_vllm", "grpo", [*agent, *tools, *lag, VLLM], all_checks))
+    return cases
+
+
+def _inputs(folder: Path, model: str, data: str) -> list[str]:
+    return [*COMMON, f"model.path={quoted(folder / 'models' / model)}", f"data.path={quoted(folder / f'{data}.jsonl')}"]
+
+
+def _supervised(folder: Path, model: str, data: str, length: int) -> list[str]:
+    cache = f"data.cache_dir={quoted(folder / 'cache')}"
+    return [*_inputs(folder, model, data), f"data.max_length={length}", cache, "generation.num_prompts=0"]
+
+
+def _grpo(folder: Path, model: str, data: str, prompt_length: int, response_length: int) -> list[str]:
+    return [
+        *_inputs(folder, model, data),
+        f"data.max_prompt_length={prompt_length}",
+        f"generation.max_new_tokens={response_length}",
+        f"reward.sources=[{{type: function, path: {quoted(folder / 'functions.py')}, function: score}}]",
+    ]
+
+
+def quoted(path: Path) -> str:
+    """A path as a string in Hydra's override grammar."""
+    return "'" + str(path).replace("'", "\\'") + "'"

@@ -1,0 +1,112 @@
+"""The command line of `rlhf check-gpu`. torch is imported only once the arguments are known to be right."""
+
+from __future__ import annotations
+
+import multiprocessing
+import shutil
+import time
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, message, tell
+from rlhf_cli.files import write_text
+from rlhf_cli.gpu_check.sizes import SIZES, largest_size
+from rlhf_cli.launch.layout import visible_gpus
+from rlhf_cli.schema.generation import VllmConfig
+
+HELP = """\
+rlhf check-gpu: test this node's GPUs, and compare their speed and memory with the estimates
+
+usage: rlhf check-gpu [size=auto] [cases=NAME,...] [run_dir=DIR] [key=value ...]
+
+  size=SIZE    the model that is timed: tiny, 0.6b, 1.7b or 8b (default: the largest that fits; tiny on a CPU)
+  cases=NAMES  run only these cases, named as in the report, and those that they are compared with (default: all)
+  run_dir=DIR  a new directory for the logs, the metrics and report.txt (default: runs/gpu_check/DATE_TIME)
+  key=value    an override for every run, such as launch.num_processes=4
+
+It trains models with random weights on random text, so nothing is downloaded. It times SFT with ZeRO-3, GRPO with the
+built-in engine and, if vLLM is installed, GRPO with vLLM. On small models, it then checks the results of a stop and
+resume, sequence parallelism, experts with LoRA under ZeRO-3, DPO, shared prompts, tools and ppo.lag. The estimated time
+on GPUs is 25 minutes. The models are deleted afterwards; size=8b needs 35 GB of disk space meanwhile.
+The exit code is 1 if a run or a check fails. Attach report.txt to a bug report."""
+
+
+def main(words: list[str]) -> int:
+    """Run every case, also after one has failed, and print the report. Returns the exit code."""
+    if {"--help", "-h"} & {*words}:
+        print(HELP)
+        return EXIT_DONE
+    size_name, names, folder, overrides = _parse(words)
+    composed = compose_stage("sft", overrides)
+    if composed.problems:
+        raise ConfigError(composed.problems)
+    num_ranks = composed.config.launch.num_processes
+    if num_ranks == "auto":
+        num_ranks = max(1, visible_gpus())
+    return _check_node(size_name, names, folder, overrides, num_ranks)
+
+
+def _check_node(size_name: str, names: list[str], folder: Path, overrides: list[str], num_ranks: int) -> int:
+    from rlhf_cli.gpu_check import cases, inputs, report, runs
+    from rlhf_cli.rl.plan.predict import measure_device
+
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        device = pool.submit(measure_device).result()
+    if size_name == "auto":
+        size_name = largest_size(device.num_bytes, num_ranks)
+    size = SIZES[size_name]
+    has_vllm = VllmConfig().python_path.is_file()
+    selected = cases.select(cases.all_cases(folder, size, num_ranks, has_vllm), names)
+    lines = report.describe_node(device, num_ranks, size_name, overrides)
+    tell(lines[0])
+    if not has_vllm:
+        lines.append("vLLM was not checked, because it is not installed (rlhf install-vllm)")
+    if num_ranks % 2:
+        lines.append("sequence and tensor parallelism were not checked, because they need an even number of ranks")
+    failed: list[str] = []
+    tails: list[str] = []
+    folder.mkdir(parents=True)
+    try:
+        inputs.write_inputs(folder, size, num_ranks)
+        for case in selected:
+            tell(f"--- {case.name}")
+            if case.baseline in failed:
+                lines += ["", f"{case.name}: skipped, because {case.baseline} failed"]
+                continue
+            # What stays if this run hangs and the command is killed.
+            write_text(folder / "report.txt", report.redacted([*lines, "", f"{case.name}: did not finish", *tails]))
+            result = runs.run_case(case._replace(overrides=case.overrides + overrides), folder, size, num_ranks, device)
+            lines += report.describe_result(case.name, result)
+            if case.is_timed:
+                shutil.rmtree(folder / case.name / "model", ignore_errors=True)
+            if not result.passed:
+                failed.append(case.name)
+                tails += report.log_tails(folder / case.name)
+    finally:
+        for weights in [folder / "models", *folder.glob("*/model"), *folder.glob("*/checkpoints")]:
+            shutil.rmtree(weights, ignore_errors=True)
+    lines += ["", f"FAILED: {', '.join(failed)}" if failed else f"all {len(selected)} cases passed"]
+    write_text(folder / "report.txt", report.redacted([*lines, *tails]))
+    print("", report.redacted(lines), message(f"Report: {folder / 'report.txt'}"), sep="\n")
+    return EXIT_FAILED if failed else EXIT_DONE
+
+
+def _parse(words: list[str]) -> tuple[str, list[str], Path, list[str]]:
+    """The size, the names of the cases, the directory, and the overrides for the runs."""
+    own = {"size": "auto", "cases": "", "run_dir": time.strftime("runs/gpu_check/%Y%m%d_%H%M%S")}
+    overrides = []
+    for word in words:
+        key, _, value = word.partition("=")
+        if word.startswith("-"):
+            raise ConfigError(Problem("", f"unknown flag {word!r}; see rlhf check-gpu --help"))
+        if key in own:
+            own[key] = value
+        else:
+            overrides.append(word)
+    if own["size"] not in ("auto", *SIZES):
+        raise ConfigError(Problem("size", f"got {own['size']!r}; allowed: auto, {', '.join(SIZES)}"))
+    folder = Path(own["run_dir"]).expanduser()
+    if folder.exists():
+        raise ConfigError(Problem("run_dir", f"{folder} exists already; name a new directory"))
+    return own["size"], [name for name in own["cases"].split(",") if name], folder, overrides
