@@ -3,6 +3,7 @@
 import importlib
 import io
 import re
+import sys
 from contextlib import redirect_stdout
 from types import SimpleNamespace
 
@@ -109,6 +110,7 @@ def suggested(line):
         (f"grpo {RL} train.micro_batch_tokens=100000", 60, "train.micro_batch_tokens="),
         (f"{VLLM} lora=r16 generation.vllm.memory=0.95 train.micro_batch_size=1", 80, "generation.vllm.memory=auto"),
         (f"{VLLM} lora=r16 generation.max_new_tokens=100 deepspeed=zero3", 10, "generation.vllm.tensor_parallel="),
+        (f"grpo {RL} generation.engine=auto generation.vllm.python={sys.executable}", 20, "train."),
         (f"{VLLM} generation.vllm.offload_trainer=true", 10, "generation.vllm.offload_trainer=false"),
         (f"ppo {RL} lora=r16 reward.sources=[{{path:reward}}] reward.normalize=false", 21, "ppo.frozen=shard"),
         (f"raft {RL} lora=r16 generation.batch_size=256 train.micro_batch_size=1", 30, "generation.batch_size=auto"),
@@ -143,6 +145,11 @@ def test_an_option_that_the_model_rejects_is_not_suggested(planned, inputs):
     write_model(inputs / "moe", MixtralConfig(**WIDE))
     command = f"{SFT} model.path=moe lora=r16"
     assert "deepspeed=zero3" in suggested(complaint(planned(command, 40)))
+
+
+def test_quantized_weights_are_not_sharded(planned):
+    command = f"{SFT} lora=qlora {LEAST} train.sequence_parallel=8 deepspeed=zero2_offload"
+    assert fit.NOTHING_FITS in complaint(planned(command, just_enough(planned, command) - 0.1))
 
 
 def test_if_nothing_fits_the_advice_is_general(planned):
