@@ -131,21 +131,21 @@ class _CrossEntropy(torch.autograd.Function):
         transform: LogitTransform,
         grad_enabled: bool,
     ) -> Tensor:
-        wide = _wide(hidden.dtype)
-        replaced = _replaced(ids, values)
+        wide = softmax_dtype(hidden.dtype)
+        replaced = replaced_rows(ids, values)
         loss = torch.zeros((), dtype=wide, device=hidden.device)
         needs = ctx.needs_input_grad[:4] if grad_enabled else (False,) * 4  # they are True under no_grad, too
-        ctx.grads = grads = _HeadGradients(hidden, weight, bias, replaced, needs)
+        ctx.grads = grads = HeadGradients(hidden, weight, bias, replaced, needs)
         for start in range(0, len(hidden), rows):
             chunk = slice(start, start + rows)
-            logits = _logits(hidden[chunk], weight, bias, replaced, transform)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform)
             log_p = torch.log_softmax(logits, -1, dtype=wide)
             index = targets[chunk, None]
             loss -= log_p.gather(-1, index).sum()
             if any(needs):
                 # d loss / d logits = p − onehot
                 grad = log_p.exp_().scatter_add_(-1, index, log_p.new_full(index.shape, -1.0))
-                grads.add(_transform_backward(grad, logits, transform), start, hidden, weight, replaced)
+                grads.add(transform_backward(grad, logits, transform), start, hidden, weight, replaced)
         return loss
 
     @staticmethod
@@ -169,12 +169,12 @@ class _Logprobs(torch.autograd.Function):
         rows: int,
         transform: LogitTransform,
     ) -> tuple[Tensor, Tensor]:
-        wide = _wide(hidden.dtype)
-        replaced = _replaced(ids, values)
+        wide = softmax_dtype(hidden.dtype)
+        replaced = replaced_rows(ids, values)
         picked, normaliser, entropy = (torch.empty(len(hidden), dtype=wide, device=hidden.device) for _ in range(3))
         for start in range(0, len(hidden), rows):
             chunk = slice(start, start + rows)
-            logits = _logits(hidden[chunk], weight, bias, replaced, transform)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform)
             index = targets[chunk, None]
             # From log_softmax, not from logit − logsumexp: the smaller rounding error of the two.
             log_p = torch.log_softmax(logits, -1, dtype=wide)
@@ -191,21 +191,21 @@ class _Logprobs(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *upstream: Tensor) -> Any:
         hidden, weight, bias, values, ids, targets, normaliser = ctx.saved_tensors
-        replaced = _replaced(ids, values)
-        grads = _HeadGradients(hidden, weight, bias, replaced, ctx.needs_input_grad[:4])
+        replaced = replaced_rows(ids, values)
+        grads = HeadGradients(hidden, weight, bias, replaced, ctx.needs_input_grad[:4])
         for start in range(0, len(hidden), ctx.rows):
             chunk = slice(start, start + ctx.rows)
-            logits = _logits(hidden[chunk], weight, bias, replaced, ctx.transform)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, ctx.transform)
             # d log p[target] / d logits = onehot − p
             grad = logits.to(normaliser.dtype, copy=ctx.transform.softcap is not None)  # a softcap reads them again
             grad.sub_(normaliser[chunk, None]).exp_().neg_()
             index = targets[chunk, None]
             grad.scatter_add_(-1, index, grad.new_ones(index.shape)).mul_(upstream[0][chunk, None])
-            grads.add(_transform_backward(grad, logits, ctx.transform), start, hidden, weight, replaced)
+            grads.add(transform_backward(grad, logits, ctx.transform), start, hidden, weight, replaced)
         return *grads.sums, *(None,) * 4
 
 
-class _HeadGradients:
+class HeadGradients:
     """Sums over chunks of the gradients of (hidden, weight, bias, replaced rows), None where not in `needs`. Those of
     parameters are at least fp32; autograd casts them to the parameters' dtype."""
 
@@ -219,9 +219,9 @@ class _HeadGradients:
     ):
         self.sums = (
             torch.empty_like(hidden) if needs[0] else None,
-            torch.zeros_like(weight, dtype=_wide(weight.dtype)) if needs[1] else None,
-            torch.zeros_like(bias, dtype=_wide(bias.dtype)) if needs[2] and bias is not None else None,
-            torch.zeros_like(replaced.values, dtype=_wide(weight.dtype)) if needs[3] and replaced else None,
+            torch.zeros_like(weight, dtype=softmax_dtype(weight.dtype)) if needs[1] else None,
+            torch.zeros_like(bias, dtype=softmax_dtype(bias.dtype)) if needs[2] and bias is not None else None,
+            torch.zeros_like(replaced.values, dtype=softmax_dtype(weight.dtype)) if needs[3] and replaced else None,
         )
 
     def add(self, grad: Tensor, start: int, hidden: Tensor, weight: Tensor, replaced: ReplacedRows | None) -> None:
@@ -246,17 +246,17 @@ class _HeadGradients:
             of_weight += grad.T @ hidden[chunk]
 
 
-def _replaced(ids: Tensor | None, values: Tensor | None) -> ReplacedRows | None:
+def replaced_rows(ids: Tensor | None, values: Tensor | None) -> ReplacedRows | None:
     """Autograd sees only tensors that are arguments of their own."""
     return None if ids is None or values is None else ReplacedRows(ids, values)
 
 
-def _wide(dtype: torch.dtype) -> torch.dtype:
+def softmax_dtype(dtype: torch.dtype) -> torch.dtype:
     """The softmax's type: fp32, but fp64 stays (gradient checks)."""
     return torch.promote_types(dtype, torch.float32)
 
 
-def _logits(
+def chunk_logits(
     hidden: Tensor, weight: Tensor, bias: Tensor | None, replaced: ReplacedRows | None, transform: LogitTransform
 ) -> Tensor:
     """(C, H) -> (C, V) logits after the transform, in the weights' type, widened when the transform does work."""
@@ -266,7 +266,7 @@ def _logits(
         logits[:, replaced.ids] = own if bias is None else own + bias[replaced.ids]
     if transform == IDENTITY:
         return logits
-    logits = logits.to(_wide(logits.dtype))
+    logits = logits.to(softmax_dtype(logits.dtype))
     if transform.scale != 1.0:
         logits = logits.mul_(transform.scale)
     if transform.softcap is not None:
@@ -276,7 +276,7 @@ def _logits(
     return logits
 
 
-def _transform_backward(grad: Tensor, logits: Tensor, transform: LogitTransform) -> Tensor:
+def transform_backward(grad: Tensor, logits: Tensor, transform: LogitTransform) -> Tensor:
     """Gradient of the transformed logits -> of the head's raw output, in place; both (C, V)."""
     if transform.softcap is not None:
         # d(cap·tanh(x/cap))/dx = 1 − tanh², and tanh = logits·τ/cap
