@@ -1,15 +1,16 @@
 """Token losses and log-probabilities of a causal LM without a (B, T, V) tensor of logits.
 
-`enable_loss(model)` adds two calls to a model's forward, and leaves every other as it was:
+`enable_loss(model)` adds three calls to a model's forward, and leaves every other as it was:
 
     loss_sum = model(input_ids=..., position_ids=..., attention_mask=..., targets=...)
     logprobs, entropy = model(input_ids=..., position_ids=..., targets=..., logprobs=True, temperature=τ)
+    divergence = model(input_ids=..., position_ids=..., targets=..., teacher=Target(...), temperature=τ)
 
 Shapes: B sequences, T positions, N positions with a target, H width, V vocabulary. targets (B, T) are shifted already:
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
 With `sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py).
 
-Both are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
+All are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
 forwards are bound methods of instances: a deep copy of the model gets its own.
 """
 
@@ -32,10 +33,12 @@ from transformers.modeling_outputs import BaseModelOutputWithPast
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
+from rlhf_cli.models.divergence_head import module_divergence
 from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.token_rows import head_logits, rows_of
+from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
     LogitTransform,
@@ -136,6 +139,7 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         targets: Tensor | None = None,
         logprobs: bool = False,
         temperature: float = 1.0,
+        teacher: Target | None = None,
         sequence_group: SequenceGroup | None = None,
         **kwargs: Any,
     ) -> Any:
@@ -159,6 +163,11 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         if router:
             is_target = F.pad(all_kept[:, :-1], (1, 0))
             record_router_loss(base, output, kwargs.get("position_ids"), all_kept | is_target, columns)
+        if teacher is not None:
+            assert sequence_group is None, "the teacher's positions are not split"
+            if how.path == "fused":
+                return Divergence(*head(hidden, teacher=teacher, transform=transform))
+            return module_divergence(head, hidden, teacher, transform, vocab_size(base))
         if how.path == "fused":
             out = head(hidden, targets=targets[kept], transform=transform, logprobs=logprobs)
         else:
@@ -174,11 +183,16 @@ def _linear_forward(
     targets: Tensor | None = None,
     transform: LogitTransform = IDENTITY,
     logprobs: bool = False,
-) -> Tensor | tuple[Tensor, Tensor]:
+    teacher: Target | None = None,
+) -> Tensor | tuple[Tensor, ...]:
     """A head's forward: logits (..., V) of hidden (..., H).
 
-    With targets (N,) the summed loss of hidden (N, H), or log-probabilities and entropies, (N,) each.
+    With targets (N,) the summed loss of hidden (N, H), or log-probabilities and entropies, (N,) each. With a teacher,
+    the fields of `Divergence`.
     """
+    if teacher is not None:
+        found = linear_divergence(hidden, self.weight, self.bias, teacher, transform=transform, replaced=rows_of(self))
+        return tuple(found)
     if targets is None:
         return _logits(self, hidden)
     compute = linear_logprobs if logprobs else linear_cross_entropy
