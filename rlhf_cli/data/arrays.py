@@ -93,6 +93,14 @@ class ComparisonRows:
         """Tokens (T,) of one sequence."""
         return self.input_ids[self.offsets[sequence] : self.offsets[sequence + 1]]
 
+    def tokens_of(self, sequence: int) -> Tokens:
+        """One sequence with its loss mask."""
+        return Tokens(self.ids(sequence), self.trained[self.offsets[sequence] : self.offsets[sequence + 1]])
+
+    def prompt_ids(self, group: int) -> np.ndarray:
+        """The tokens before the first trained one, as far as all sequences of a group have them in common."""
+        return self.ids(self.groups[group])[: min(self.prompt_lengths[group] + 1, self.common_starts[group])]
+
     def part(self, start: int, end: int) -> ComparisonRows:
         """Groups start to end - 1, as rows of their own."""
         groups = self.groups[start : end + 1]

@@ -24,6 +24,9 @@ MIN_WIDTH = 800  # narrower models get the rates of this hidden size in short ru
 SFT_RATE = 2e-5  # Llama 2, arXiv 2307.09288
 DPO_RATE = 5e-7  # at the reference width (Tunstall et al., Zephyr, arXiv 2310.16944)
 SHORT_DPO_RATE = 4e-6  # at the reference width; see scripts/benchmarks/small_data.py
+SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
+# A rate and the hidden size that it suits, that of SmolLM2-135M (docs/ppo.md); it becomes 8e-6 at 1B and 4e-6 at 7B.
+RL_RATE = (3e-5, 576)
 
 
 class Rates(NamedTuple):

@@ -1,4 +1,4 @@
-"""Losses of reward models (pairs, rankings, labels), of DPO, and of PPO (policy, values). Pure functions of one batch.
+"""Losses of reward models (pairs, rankings, labels), DPO, KTO and PPO (policy, values). Pure functions of one batch.
 
 Shapes: N scores, pairs or rows; P pairs of a ranking; C classes; B rows, T tokens. Half-precision inputs are computed
 in fp32. An empty batch gives a zero that is connected to its inputs, since every rank takes part in the backward pass.
@@ -78,26 +78,58 @@ def preference_loss(
     ranks: Tensor,
     prompt_ids: Tensor,
     beta: float,
-    kind: Literal["sigmoid", "ipo"] = "sigmoid",
+    kind: Literal["sigmoid", "ipo", "simpo", "orpo"] = "sigmoid",
     label_smoothing: float = 0.0,
+    simpo_gamma: float = 0.0,
 ) -> tuple[Tensor, ComparisonStats]:
     """DPO's loss for each pair of different rank, averaged as kwise_reward_loss does. Δ: reward of the better answer
     minus that of the worse.
 
-    sigmoid: −(1 − ε) log σ(Δ) − ε log σ(−Δ), with ε = label_smoothing (Rafailov et al., arXiv 2305.18290, eq. 7). ipo:
-    (Δ/β − 1/(2β))² (Azar et al., arXiv 2310.12036, eq. 17).
-    rewards, ranks, prompt_ids (N,); rewards: implicit ones, β (log π − log π_ref) of an answer's tokens, summed for
-    sigmoid and averaged for ipo.
+    sigmoid: −(1 − ε) log σ(Δ) − ε log σ(−Δ), with ε = label_smoothing (Rafailov et al., arXiv 2305.18290, eq. 7).
+    ipo: (Δ/β − 1/(2β))² (Azar et al., arXiv 2310.12036, eq. 17).
+    simpo: as sigmoid, of Δ − γ (Meng et al., arXiv 2405.14734, eq. 6).
+    orpo: −β log σ(log of the odds ratio), plus the best answer's mean token loss (Hong et al., arXiv 2403.07691).
+
+    rewards, ranks, prompt_ids (N,). Rewards are β (log π − log π_ref) of an answer's tokens, summed for sigmoid and
+    averaged for ipo, or β log π, averaged, for simpo and orpo.
     """
 
     def losses(better: Tensor, worse: Tensor) -> Tensor:
         difference = better - worse
         if kind == "ipo":
             return ((difference - 0.5) / beta).square()
+        if kind == "orpo":
+            return -beta * functional.logsigmoid(_log_odds(better / beta) - _log_odds(worse / beta))
+        if kind == "simpo":
+            difference = difference - simpo_gamma
         right, wrong = -functional.logsigmoid(difference), -functional.logsigmoid(-difference)
         return (1 - label_smoothing) * right + label_smoothing * wrong
 
-    return _mean_over_pairs(rewards, ranks, prompt_ids, losses)
+    loss, stats = _mean_over_pairs(rewards, ranks, prompt_ids, losses)
+    if kind == "orpo":
+        best, _ = best_and_worst(ranks, prompt_ids)
+        loss = loss - (best.to(loss.dtype) * rewards).sum() / (beta * max(1, stats.num))
+    return loss, stats
+
+
+def _log_odds(logprobs: Tensor) -> Tensor:
+    """log(p / (1 − p)), finite also where p has been rounded to 1."""
+    logprobs = logprobs.clamp(max=-1e-7)
+    return logprobs - (-logprobs.expm1()).log()
+
+
+def kto_losses(
+    rewards: Tensor, is_desirable: Tensor, baseline: float, desirable_weight: float, undesirable_weight: float
+) -> Tensor:
+    """(N,) λ_D σ(z − r) for desirable responses and λ_U σ(r − z) for the others (arXiv 2402.01306, eq. 8).
+
+    Args:
+        rewards: r = β (log π − log π_ref), (N,).
+        is_desirable: (N,) bool.
+        baseline: z, which is β times the estimated KL from the reference.
+    """
+    gain = _wide(rewards) - baseline
+    return torch.where(is_desirable, desirable_weight * torch.sigmoid(-gain), undesirable_weight * torch.sigmoid(gain))
 
 
 def _mean_over_pairs(

@@ -166,6 +166,18 @@ def accuracy_stderr(correct_shares: np.ndarray) -> float:
     return float(correct_shares.std() / math.sqrt(len(correct_shares)))
 
 
+def area_under_curve(positives: np.ndarray, negatives: np.ndarray) -> tuple[float, float]:
+    """How often a positive scores above a negative, with ties counting half, and DeLong's standard error of that."""
+
+    def fractions_below(scores: np.ndarray, others: np.ndarray) -> np.ndarray:
+        ordered = np.sort(others)
+        return (ordered.searchsorted(scores, "left") + ordered.searchsorted(scores, "right")) / (2 * len(others))
+
+    wins = fractions_below(positives, negatives)
+    losses = fractions_below(negatives, positives)
+    return float(wins.mean()), math.hypot(accuracy_stderr(wins), accuracy_stderr(losses))
+
+
 def beaten_share(ours: np.ndarray, theirs: np.ndarray) -> np.ndarray:
     """(N,): how often a score to a prompt in ours (N, K) is above one in theirs (N, L), over all K x L pairs; equal
     scores count half."""

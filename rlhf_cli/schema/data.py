@@ -214,3 +214,14 @@ class ComparisonDataConfig(PreferenceDataConfig):
         " names",
     )
     split_seed: int = opt(0, "seed of the validation split of labelled texts, which is stratified by label", ge=0)
+
+
+@dataclass
+class FeedbackDataConfig(PreferenceDataConfig):
+    format: Literal["auto", "text2text", "conversation", "paired", "hh"] = opt(  # type: ignore[assignment]  # others
+        "auto",
+        "labeled responses (text2text, conversation) or pairs (paired, hh); auto = detect it from the column names",
+    )
+    validation_split_percentage: float = opt(
+        0.0, "percentage of each label to hold out for evaluation, in whole prompts from the end", ge=0, lt=100
+    )

@@ -9,12 +9,14 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import (
     ComparisonDataConfig,
     DataConfig,
+    FeedbackDataConfig,
     PreferenceDataConfig,
     PromptDataConfig,
     PromptSourceConfig,
     SourceConfig,
     TrainingSourceConfig,
 )
+from rlhf_cli.schema.distill import DistillMethodConfig
 from rlhf_cli.schema.environment import EnvironmentConfig
 from rlhf_cli.schema.evaluation import AnnotationConfig, EvaluationConfig, EvaluationRewardConfig, ResponsesConfig
 from rlhf_cli.schema.export import ExportedModelConfig, ExportTargetConfig
@@ -29,9 +31,11 @@ from rlhf_cli.schema.model import (
     ReadModelConfig,
 )
 from rlhf_cli.schema.options import FloatOrAuto, UnsetFloat, known_length, opt, section, unread
+from rlhf_cli.schema.preference import DpoMethodConfig, KtoMethodConfig
 from rlhf_cli.schema.reward import RewardConfig, RlRewardConfig
 from rlhf_cli.schema.rl import (
     UNSCORED,
+    AlarmConfig,
     EvalConfig,
     PpoMethodConfig,
     RaftMethodConfig,
@@ -100,6 +104,16 @@ class SupervisedConfig(TrainingStageConfig):
     data: TrainingSourceConfig = section(TrainingSourceConfig, "training data and tokenization")
     train: TrainConfig = section(TrainConfig, "batch sizes, training length, evaluation and checkpoint intervals")
 
+    @property
+    def loads_reference(self) -> bool:
+        """Whether a reference model reads the data before training."""
+        return False
+
+    @property
+    def tuned_as(self) -> str:
+        """The stage whose usual learning rates and epochs apply; see ops/defaults.py."""
+        return self.stage
+
     def check(self) -> Iterator[Problem]:
         yield from super().check()
         if self.lora.enabled and self.model.init == "scratch":
@@ -161,59 +175,72 @@ class DpoOptimConfig(SupervisedOptimConfig):
     lr: FloatOrAuto = opt(
         UnsetFloat(0.0),
         "peak learning rate; 0 = 0.002 / hidden size (5e-7 for 4096), ten times that with LoRA; auto = the same on"
-        " large datasets, and more on few rows",
+        " large datasets, and more on few rows; dpo.loss=orpo gets the rates of SFT",
         ge=0,
     )
 
 
 @dataclass
-class DpoMethodConfig:
-    """Direct preference optimisation (arXiv 2305.18290)."""
+class PreferenceConfig(SupervisedConfig):
+    """What DPO and KTO share: a policy is trained on the implicit rewards of given responses."""
 
-    beta: float = opt(
-        0.1, "strength of the KL constraint; smaller values let the policy move further from the reference", gt=0
-    )
-    loss: Literal["sigmoid", "ipo"] = opt(
-        "sigmoid", "sigmoid: the DPO loss; ipo: regress to a fixed margin, for noise-free labels (arXiv 2310.12036)"
-    )
-    label_smoothing: float = opt(0.0, "sigmoid: assumed fraction of flipped preference labels", ge=0, lt=0.5)
-    sft_coef: FloatOrAuto = opt(
-        UnsetFloat(0.0),
-        "weight of an added SFT loss on the chosen responses (arXiv 2404.19733); auto = up to 1 where optim.lr=auto"
-        " raises the rate for few rows, otherwise 0",
-        before=0.0,
-        ge=0,
-    )
-    share_prompts: Literal["auto", "never"] = opt(
-        "auto", "compute a prompt once for all its responses, if supported and faster"
-    )
-    num_worst: int = opt(20, "number of worst-ranked evaluation rows saved to samples/ at each evaluation", ge=0)
-
-    def check(self) -> Iterator[Problem]:
-        if self.loss == "ipo":
-            yield from unread(self, ("label_smoothing",), "dpo.loss=sigmoid")
-
-
-@dataclass
-class DpoConfig(SupervisedConfig):
-    stage: Literal["dpo"] = opt("dpo", "the stage this config is for")
     model: PolicyModelConfig = section(PolicyModelConfig, "the policy to start from, which is also the reference")
     data: PreferenceDataConfig = section(PreferenceDataConfig, "pairs or rankings")
     optim: DpoOptimConfig = section(DpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
-    dpo: DpoMethodConfig = section(DpoMethodConfig, "DPO loss")
     generation: GenerationConfig = section(GenerationConfig, "samples generated before and after training")
 
     HAS_REFERENCE = True
 
+    @property
+    def implicit_reward(self) -> DpoMethodConfig:
+        """The options that define the reward of a response and how it is computed."""
+        raise NotImplementedError
+
+    @property
+    def loads_reference(self) -> bool:
+        return self.implicit_reward.loss in ("sigmoid", "ipo")
+
+    @property
+    def tuned_as(self) -> str:
+        return "sft" if self.implicit_reward.loss == "orpo" else "dpo"
+
     def check(self) -> Iterator[Problem]:
         yield from super().check()
         if self.lora.dropout:
-            yield Problem("lora.dropout", "must be 0: dropout would add noise to the log-ratio of policy and reference")
+            yield Problem("lora.dropout", "must be 0: dropout would add noise to the implicit rewards")
+
+
+@dataclass
+class DpoConfig(PreferenceConfig):
+    stage: Literal["dpo"] = opt("dpo", "the stage this config is for")
+    dpo: DpoMethodConfig = section(DpoMethodConfig, "DPO loss")
+
+    @property
+    def implicit_reward(self) -> DpoMethodConfig:
+        return self.dpo
+
+
+@dataclass
+class KtoConfig(PreferenceConfig):
+    stage: Literal["kto"] = opt("kto", "the stage this config is for")
+    data: FeedbackDataConfig = section(FeedbackDataConfig, "responses labeled desirable or undesirable, or pairs")
+    kto: KtoMethodConfig = section(KtoMethodConfig, "KTO loss")
+
+    @property
+    def implicit_reward(self) -> DpoMethodConfig:
+        return DpoMethodConfig(self.kto.beta, share_prompts=self.kto.share_prompts)
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.train.global_batch_size == 1:
+            yield Problem(
+                "train.global_batch_size", "must be at least 2: KTO estimates the KL from a step's other rows"
+            )
 
 
 @dataclass
 class RlConfig(TrainingStageConfig):
-    """What ppo and raft have alike: a policy writes responses, which are scored and learnt from."""
+    """The options that PPO, RAFT and distillation share: a policy generates responses and is trained on them."""
 
     model: LoadedModelConfig = section(LoadedModelConfig, "the policy to start from")
     data: PromptDataConfig = section(PromptDataConfig, "training prompts")
@@ -231,6 +258,16 @@ class RlConfig(TrainingStageConfig):
         """The section that has the stage's name."""
         method: RlMethodConfig = getattr(self, self.stage)
         return method
+
+    @property
+    def reference_role(self) -> str:
+        """What messages call the reference model."""
+        return "reference"
+
+    @property
+    def reference_key(self) -> str:
+        """The option that names the reference model."""
+        return f"{self.stage}.ref"
 
     @property
     def has_held_out(self) -> bool:
@@ -359,6 +396,54 @@ class RaftConfig(RlConfig):
     def steps_per_iteration(self) -> int:
         """Optimizer steps of an iteration in which no response is discarded."""
         return self.raft.epochs * -(-self.raft.rows_per_iteration // self.train.global_batch_size)
+
+
+@dataclass
+class DistillConfig(RlConfig):
+    stage: Literal["distill"] = opt("distill", "the stage this config is for")
+    model: LoadedModelConfig = section(LoadedModelConfig, "the student to start from")
+    data: PromptDataConfig = section(PromptDataConfig, "prompts; with distill.responses=data, rows as for SFT")
+    optim: PpoOptimConfig = section(PpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
+    reward: RlRewardConfig = section(RlRewardConfig, "rewards of held-out responses, which are only reported")
+    distill: DistillMethodConfig = section(DistillMethodConfig, "the teacher, the loss and the length of the run")
+
+    @property
+    def algorithm(self) -> RlMethodConfig:
+        """The options as the RL loop reads them. The teacher is the reference, and no reward can be over-optimized."""
+        alarms = AlarmConfig(kl_budget=None, distinct_2_drop=0.0, separator_drop=0.0, ended_drop=0.0, truncated=0.0)
+        settings = self.distill
+        return RlMethodConfig(settings.num_iterations, ref=settings.teacher, frozen=settings.frozen, alarms=alarms)
+
+    @property
+    def reference_role(self) -> str:
+        return "teacher"
+
+    @property
+    def reference_key(self) -> str:
+        return "distill.teacher"
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.reward.sources and not self.has_held_out:
+            yield Problem(
+                "reward.sources",
+                "distillation trains without rewards and only reports them on held-out prompts; set"
+                " data.validation_split_percentage or data.eval_path, or remove this option",
+            )
+        if not self.may_have_reward:
+            yield from unread(self.reward, UNSCORED, "reward.sources", "reward.")
+        yield from unread(self.reward, ("rules", "moments"), "`rlhf ppo`", "reward.")
+        yield from unread(self.train, ("share_prompts",), "`rlhf ppo` and several responses per prompt", "train.")
+        if self.train.sequence_parallel > 1:
+            yield Problem("train.sequence_parallel", "is not supported in distillation; leave it at 1")
+        if self.distill.responses == "data":
+            on_policy = "distill.responses=student"
+            yield from unread(self.environment, (), on_policy, "environment.")
+            yield from unread(self.reward, ("sources",), on_policy, "reward.")
+            yield from unread(self.data, ("prompt_tokens",), on_policy, "data.")
+            yield from unread(self.generation, ("length_sampler",), on_policy, "generation.")
+            if self.data.format in ("prompts", "labelled"):
+                yield Problem("data.format", f"{self.data.format} has no responses; use {on_policy}")
 
 
 @dataclass
@@ -501,9 +586,9 @@ _STAGES = (
     StageInfo(
         "dpo",
         DpoConfig,
-        "Direct Preference Optimization on pairs or rankings, without a reward model",
+        "Direct Preference Optimization on pairs or rankings; also IPO, SimPO, ORPO",
     ),
-    StageInfo("ppo", PpoConfig, "Proximal Policy Optimization with a KL penalty; also RLOO, REINFORCE++, distillation"),
+    StageInfo("ppo", PpoConfig, "Proximal Policy Optimization with a KL penalty; also RLOO and REINFORCE++"),
     StageInfo(
         "grpo",
         PpoConfig,

@@ -16,6 +16,7 @@ from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.models.block_sizes import recurrent_state
 from rlhf_cli.models.reward_head import ScoreScale
 from rlhf_cli.ops import advantages as estimators
+from rlhf_cli.ops.defaults import RL_RATE
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.ops.schedule import rate_for_size
 from rlhf_cli.reward.rewards import RunningMoments, with_crashes_last
@@ -43,8 +44,6 @@ from rlhf_cli.training.inputs import load_rows
 from rlhf_cli.training.session import Run, as_rank
 from rlhf_cli.training.writer import MODEL
 
-# That suits a policy of this hidden size, SmolLM2-135M (docs/ppo.md); it becomes 8e-6 at 1B and 4e-6 at 7B.
-FITTING_RATE = (3e-5, 576)
 LAST = "last_policy"  # directory of the last weights where model/ has the best or the averaged ones
 SUMMARY = (
     "objective/scores", "objective/kl", "objective/rlhf_reward", "policy/entropy_avg", "text/length", "text/distinct_2",
@@ -102,7 +101,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         results = {LAST: None, MODEL: models.average.weights()}
         run.say(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
     size = hidden_size(plain_model(models.policy.module).config)
-    default_lr = rate_for_size(*FITTING_RATE, size, config.lora.enabled)
+    default_lr = rate_for_size(*RL_RATE, size, config.lora.enabled)
     advice = stronger_run(config, len(prompts.train), run.ranks.world_size, default_lr)
     return loop.finish(results, state.halted, SUMMARY, advice)
 
@@ -221,7 +220,7 @@ def with_learning_rates(config: PpoConfig, models: Models, state: PpoState, run:
     """Replace optim.lr=0 by rates that suit the models' sizes. The state keeps them, so a resumed run has the same. The
     loop goes on with lr=0, which nothing reads: each step sets its rate."""
     size = lambda engine: plain_model(engine.module).config.get_text_config().hidden_size
-    rate_for = lambda engine: rate_for_size(*FITTING_RATE, size(engine), config.lora.enabled)
+    rate_for = lambda engine: rate_for_size(*RL_RATE, size(engine), config.lora.enabled)
     if state.lr == 0:
         state.lr, state.critic_lr = rate_for(models.policy), config.ppo.critic_lr
         if models.critic is not None and state.critic_lr is None:

@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
-from rlhf_cli.schema import DpoConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DistillConfig, DpoConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40
@@ -110,6 +110,8 @@ def lower_rate(lr: float) -> str:
 def _steps_per_iteration(config: RlConfig) -> int:
     if isinstance(config, PpoConfig):
         return config.ppo.ppo_epochs * config.ppo.num_mini_batches
+    if isinstance(config, DistillConfig):
+        return config.distill.num_mini_batches
     assert isinstance(config, RaftConfig)
     return config.steps_per_iteration
 

@@ -17,13 +17,14 @@ from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.schema import DpoConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DistillConfig, DpoConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import Unset
 
 BATCH = "train.global_batch_size"
 EPOCHS = "train.epochs"
 RATE = "optim.lr"
 SFT_COEF = "dpo.sft_coef"
+BETA = "dpo.beta"
 
 ConfigT = TypeVar("ConfigT", bound=SupervisedConfig | RlConfig)
 SupervisedT = TypeVar("SupervisedT", bound=SupervisedConfig)
@@ -73,17 +74,19 @@ def derive(
     per_epoch = steps_per_epoch(num_rows, batch_size)
     epochs = train.epochs
     if isinstance(epochs, Unset) and train.max_steps is None:
-        usual = defaults.epochs_for(config.stage, per_epoch) if is_pretrained else int(epochs)
+        usual = defaults.epochs_for(config.tuned_as, per_epoch) if is_pretrained else int(epochs)
         epochs = derived[EPOCHS] = float(stored.get(EPOCHS, usual))
     passes = num_steps(num_rows, batch_size, epochs, train.max_steps) / per_epoch
     num_samples = num_rows * max(1.0, passes)  # a trial of a few steps gets the rate of a whole epoch
     if isinstance(config.optim.lr, Unset):
-        rates = defaults.rates_for(config.stage, hidden_size, config.lora.enabled)
+        rates = defaults.rates_for(config.tuned_as, hidden_size, config.lora.enabled)
         rate = defaults.learning_rate_for(rates, num_samples) if is_pretrained else rates.long
         derived[RATE] = stored.get(RATE, rate)
     if isinstance(config, DpoConfig) and isinstance(config.dpo.sft_coef, Unset):
         needs_sft_loss = RATE in derived and is_pretrained and config.dpo.loss == "sigmoid"
         derived[SFT_COEF] = stored.get(SFT_COEF, defaults.sft_coef_for(num_samples) if needs_sft_loss else 0.0)
+    if isinstance(config, DpoConfig) and isinstance(config.dpo.beta, Unset):
+        derived[BETA] = stored.get(BETA, defaults.SIMPO_BETA if config.dpo.loss == "simpo" else float(config.dpo.beta))
     return derived
 
 
@@ -103,12 +106,15 @@ def _apply(
     )
     optim = replace(config.optim, lr=float(derived.get(RATE, config.optim.lr)))
     if optim.lr == 0:  # DPO's rate for the model's size, whatever the data
-        optim.lr = defaults.rates_for(config.stage, hidden_size, config.lora.enabled).long
+        optim.lr = defaults.rates_for(config.tuned_as, hidden_size, config.lora.enabled).long
         report(f"optim.lr: {optim.lr:.1e}, chosen from the policy's hidden size")
     if isinstance(config, DpoConfig):
-        dpo = replace(config.dpo, sft_coef=float(derived.get(SFT_COEF, config.dpo.sft_coef)))
-        config = replace(config, dpo=dpo)
-    if shown := {key: value for key, value in derived.items() if value}:
+        sft_coef = float(derived.get(SFT_COEF, config.dpo.sft_coef))
+        beta = float(derived.get(BETA, config.dpo.beta))
+        if beta != config.dpo.beta:
+            report(f"dpo.beta: {beta:g}, the usual value for dpo.loss={config.dpo.loss}")
+        config = replace(config, dpo=replace(config.dpo, sft_coef=sft_coef, beta=beta))
+    if shown := {key: value for key, value in derived.items() if value and key != BETA}:
         steps = num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
         options = " ".join(f"{key}={value:g}" for key, value in shown.items())
         report(f"chosen for {_counted(num_rows, 'training row')}: {options} ({_counted(steps, 'step')})")
@@ -119,6 +125,8 @@ def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
     """Return the config with a train.micro_batch_size that suits its batch size and the number of ranks."""
     if isinstance(config, PpoConfig):
         batch_size = config.ppo.rollout_batch_size // config.ppo.num_mini_batches
+    elif isinstance(config, DistillConfig):
+        batch_size = config.distill.step_size
     else:
         assert isinstance(config, SupervisedConfig | RaftConfig)
         batch_size = config.train.global_batch_size

@@ -61,8 +61,8 @@ def text_movement(before: np.ndarray, after: np.ndarray, num_rows: int, epochs: 
 
 def preference_movement(change: np.ndarray, is_chosen: np.ndarray, is_rejected: np.ndarray) -> Movement:
     """Summarize the change (S,) in log-probability of the probe's responses. The masks have the same shape."""
-    chosen = float(change[is_chosen].mean())
-    rejected = float(change[is_rejected].mean())
+    chosen = float(change[is_chosen].sum() / max(1, is_chosen.sum()))  # KTO's probe may have only one kind
+    rejected = float(change[is_rejected].sum() / max(1, is_rejected.sum()))
     scatter = float(np.abs(change).mean()) * RESPONSE_NATS / SCATTER_NATS
     description = (
         f"on a sample of training rows, the log-probability of chosen responses changed by {chosen:+.2f} nats and of"

@@ -16,9 +16,9 @@ from torch import Tensor, nn
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.ops.losses import best_and_worst, preference_loss
+from rlhf_cli.ops.losses import ComparisonStats, best_and_worst, preference_loss
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import ComparisonConfig, DpoConfig
+from rlhf_cli.schema import ComparisonConfig, PreferenceConfig
 from rlhf_cli.training.comparisons import ComparisonObjective, RewardEvaluation, evaluate_comparisons
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.movement import Movement, preference_movement, probe_rows
@@ -34,23 +34,24 @@ SAID = ("loss", *NAMES, "ece", "length_correlation", "longer_wins")
 
 
 class PreferenceObjective(ComparisonObjective):
-    """DPO or IPO on pairs, their mean over each prompt's pairs on rankings, and the best answers' own loss beside."""
+    """A preference loss on pairs, its mean over each prompt's pairs on rankings, and the best responses' SFT loss."""
 
     shown: Mapping[str, str] = {"margin": "rewards/margins", "accuracy": "rewards/accuracies"}
 
     def __init__(
         self,
-        config: DpoConfig,
+        config: PreferenceConfig,
         data: PreparedComparisons,
         reference: Mapping[str, Tensor] | None,
         bundle: TokenizerBundle,
-        run: Run[DpoConfig],
+        run: Run[PreferenceConfig],
         engine: Engine | nn.Module,
     ):
-        """reference: see reference_logprobs; None to have log π itself as the score."""
-        settings = ComparisonConfig(share_prompts=config.dpo.share_prompts, num_worst=config.dpo.num_worst)
+        """reference: see reference_logprobs; empty for a loss without one; None to have log π itself as the score."""
+        self.dpo = config.implicit_reward
+        settings = ComparisonConfig(share_prompts=self.dpo.share_prompts, num_worst=self.dpo.num_worst)
         super().__init__(settings, config.train, data, bundle, run, engine)
-        self.dpo = config.dpo
+        self.evaluates_first = not config.loads_reference  # with one, all rewards start at 0
         self.reference = reference
         sequences = _best_sequences(data.train if data.eval is None else data.eval)
         self.samples: SampleWriter = SampleWriter(config, bundle, run, sequences, data.eval is not None)
@@ -60,9 +61,7 @@ class PreferenceObjective(ComparisonObjective):
         rewards = self._rewards(logprobs, read, self.rows)
         settings, device = self.dpo, logprobs.device
         ranks, prompt_ids = read.ranks.to(device), read.prompt_ids.to(device)
-        loss, compared = preference_loss(
-            rewards, ranks, prompt_ids, settings.beta, settings.loss, settings.label_smoothing
-        )
+        loss, compared = self._preference_loss(rewards, ranks, prompt_ids)
         loss_sum, (best, worst) = loss * compared.num, best_and_worst(ranks, prompt_ids)
         if settings.sft_coef:
             lengths = torch.tensor(read.counts, device=device).clamp(min=1)
@@ -82,9 +81,7 @@ class PreferenceObjective(ComparisonObjective):
 
     def probe(self, engine: Engine) -> list[float]:
         """Log-probabilities of responses, whichever reward the loss makes of them."""
-        without_reference = copy(self)
-        without_reference.reference = None
-        return ComparisonObjective.probe(without_reference, engine)
+        return ComparisonObjective.probe(self._without_reference(), engine)
 
     def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
         ranks = [self.rows.ranks[self.rows.sequences(row)] for row in probe_rows(self.rows.repeats)]
@@ -92,11 +89,21 @@ class PreferenceObjective(ComparisonObjective):
         is_rejected = np.concatenate([of_row == of_row.max() for of_row in ranks])
         return preference_movement(after - before, is_chosen, is_rejected)
 
+    def _without_reference(self) -> PreferenceObjective:
+        """The same objective with log π as the score."""
+        other = copy(self)
+        other.reference = None
+        return other
+
+    def _preference_loss(self, rewards: Tensor, ranks: Tensor, owners: Tensor) -> tuple[Tensor, ComparisonStats]:
+        dpo = self.dpo
+        return preference_loss(rewards, ranks, owners, dpo.beta, dpo.loss, dpo.label_smoothing, dpo.simpo_gamma)
+
     def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
-        scores, settings = self.measure(engine, source, stoppable), self.dpo
+        scores = self.measure(engine, source, stoppable)
         found = evaluate_comparisons(self.data.kind, source, scores[:, 0], self.settings)
         rewards, ranks, owners = (torch.tensor(values) for values in (scores[:, 0], source.ranks, source.owners))
-        loss, _ = preference_loss(rewards, ranks, owners, settings.beta, settings.loss, settings.label_smoothing)
+        loss, _ = self._preference_loss(rewards, ranks, owners)
         metrics = found.report["figures"] | {"loss": loss.item()}
         return found._replace(
             report=found.report | {"figures": {NAMES.get(name, name): metrics[name] for name in SAID}}
@@ -114,9 +121,11 @@ class PreferenceObjective(ComparisonObjective):
         """logprobs (S,) -> implicit rewards (S,)."""
         if self.reference is None:
             return logprobs
-        theirs = self.reference["train" if source is self.rows else "eval"]
-        rewards = self.dpo.beta * (logprobs - theirs[read.sequences].to(logprobs.device))
-        if self.dpo.loss == "ipo":
+        if self.reference:
+            theirs = self.reference["train" if source is self.rows else "eval"]
+            logprobs = logprobs - theirs[read.sequences].to(logprobs.device)
+        rewards = self.dpo.beta * logprobs
+        if self.dpo.loss != "sigmoid":
             rewards = rewards / torch.tensor(read.counts, device=logprobs.device).clamp(min=1)
         return rewards
 

@@ -16,7 +16,7 @@ from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.rollout.sampler import Request, Response, generate
 from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 from rlhf_cli.runtime.engine import Engine, gathered_for_generation, has_room_to_gather
-from rlhf_cli.schema import DpoConfig, SftConfig
+from rlhf_cli.schema import PreferenceConfig, SftConfig
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.readable import last_user_message
 from rlhf_cli.training.session import Run
@@ -45,7 +45,7 @@ class SampleWriter:
 
     def __init__(
         self,
-        config: SftConfig | DpoConfig,
+        config: SftConfig | PreferenceConfig,
         bundle: TokenizerBundle,
         run: Run,
         sequences: Iterable[Tokens],
@@ -86,7 +86,7 @@ class SampleWriter:
             }
             for i, response in responses.items()
         ]
-        if step and isinstance(self.config, DpoConfig):
+        if step and isinstance(self.config, PreferenceConfig):
             self._mark_endless(engine, rows)
         if self.run.ranks.is_main:
             write_rows(self._path(step), rows)

@@ -60,6 +60,7 @@ SHOWN_EVALUATION = (  # while training; the summary has all metrics
     "eval_accuracy",
     "eval_margin",
     "eval_rewards/accuracies",
+    "eval_rewards/auc",
     "eval_rewards/margins",
 )
 Metrics = dict[str, float]
@@ -240,6 +241,10 @@ class Objective(Protocol):
     def step_data(self, step: int) -> StepData:
         """Rows of step `step` (0 is the first) as this rank's micro-batches."""
 
+    def begin_step(self, engine: Engine, step: int) -> Metrics:
+        """Called on all ranks before a step's micro-batches, for what their losses share. Returns metrics to log."""
+        return {}
+
     def loss(self, engine: Engine, batch: Any) -> dict[str, torch.Tensor]:
         """Sums over one micro-batch: its `loss` with the graph, and further metrics, which are logged as means over the
         samples of the step."""
@@ -372,6 +377,7 @@ class Loop:
         """The metrics of an optimizer step; whether any rank was asked to stop; Run.is_unsaved."""
         began, state, ranks = time.monotonic(), self.state, self.run.ranks
         data = self.objective.step_data(state.step)
+        of_step = self.objective.begin_step(self.engine, state.step)
         sums: dict[str, torch.Tensor] = {}
         for batch in data.micro_batches:
             found = self.objective.loss(self.engine, batch)
@@ -406,6 +412,7 @@ class Loop:
             "step": state.step, "epoch": round(self.objective.schedule.epoch(state.step), 6), "loss": mean_loss,
             **{name: total / data.samples for name, total in totals.items()}, "grad_norm": grad_norm,
             "learning_rate": lr, "tokens": state.tokens, "num_tokens": state.tokens, "samples": state.samples,
+            **of_step,
         }  # fmt: skip
         if self.engine.skipped:
             line["skipped"] = 1
