@@ -16,6 +16,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import message
 from rlhf_cli.models import memory
@@ -27,7 +28,7 @@ from rlhf_cli.models.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.runtime.metrics import Display
-from rlhf_cli.schema import ModelLoadingConfig, SftConfig, SupervisedConfig
+from rlhf_cli.schema import KtoConfig, ModelLoadingConfig, SftConfig, SupervisedConfig
 from rlhf_cli.schema.sections import ParallelConfig
 from rlhf_cli.training import fit, overrides
 from rlhf_cli.training.advice import few_steps
@@ -52,6 +53,8 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
         data: Dataset = prepare_rows(config.data, bundle, print)
         _, warnings = eval_rows_seen(Path(scratch), data)
     print(describe_template(bundle, data), *warnings, sep="\n")
+    if isinstance(config, KtoConfig) and isinstance(data, PreparedComparisons):
+        report_balance(config.kto, data, print)
     labels = data.labels or None if isinstance(data, PreparedComparisons) else None
     architecture = model_config(config, bundle, labels)
     check_rows(architecture, config.data, config.model.attn_implementation)
@@ -182,7 +185,7 @@ def _phases(
 ) -> dict[str, dict[str, int]]:
     """The bytes of each phase on a GPU, for `fit.check_fit`."""
     phases = {"training": planned_memory(config, data, architecture, world_size, True, memo).device}
-    if config.HAS_REFERENCE:
+    if config.loads_reference:
         phases["the reference"] = reference_memory(config, data, architecture, world_size, True, memo)
     return phases
 
@@ -216,7 +219,7 @@ def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, wor
     batch = f"{settings.global_batch_size} rows per step {'=' if is_exact else '<='} {settings.micro_batch_size} {what}"
     batch += f" x {describe_data_ranks(settings, world_size)}"
     reference: Rows = []
-    if config.HAS_REFERENCE:
+    if config.loads_reference:
         sizes = reference_memory(config, data, architecture, world_size, for_gpu)
         reference = [("reference pass", f"{gib(sum(sizes.values()))} per rank ({describe_sizes(sizes)})")]
     precision = str(dtype).removeprefix("torch.")
@@ -254,7 +257,11 @@ def first_example(data: Dataset, decode: Callable[[Any], str]) -> Rows:
         stretches = zip(np.split(ids, cuts), np.split(trained, cuts), strict=True)
         return [("trained" if mask[0] else "context", _on_one_line(decode(part))) for part, mask in stretches]
     assert isinstance(data, PreparedComparisons)
-    names = {"pairs": ("chosen", "rejected"), "labels": (data.labels[rows.labels[0]],) if data.labels else ()}
+    names: dict[str, tuple[str, ...]] = {
+        "pairs": ("chosen", "rejected"),
+        "labels": (data.labels[rows.labels[0]],) if data.labels else (),
+    }
+    names["responses"] = tuple("desirable" if rows.ranks[s] == DESIRABLE else "undesirable" for s in rows.sequences(0))
     ranks = tuple(f"rank {rows.ranks[s]:g}" for s in rows.sequences(0))
     sides = zip(names.get(data.kind, ranks), rows.sequences(0), strict=True)
     return [(name, _on_one_line(decode(rows.ids(sequence)))) for name, sequence in sides]

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.artifacts import find, read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
+from rlhf_cli.data.prepare.feedback import prepare_feedback, report_balance
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
 from rlhf_cli.data.render.templates import Template, TemplateChoice, describe, named_template, resolve_template
@@ -30,7 +31,15 @@ from rlhf_cli.models.tokenizer import (
 )
 from rlhf_cli.runtime.distributed import broadcast_object, from_main, local_first, long_work
 from rlhf_cli.runtime.manifest import ADDED_PAD
-from rlhf_cli.schema import LoadedModelConfig, PreferenceDataConfig, PromptDataConfig, RmConfig, SupervisedConfig
+from rlhf_cli.schema import (
+    FeedbackDataConfig,
+    KtoConfig,
+    LoadedModelConfig,
+    PreferenceDataConfig,
+    PromptDataConfig,
+    RmConfig,
+    SupervisedConfig,
+)
 from rlhf_cli.schema.data import TokenSourceConfig
 from rlhf_cli.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.training.data_record import Role, load_on_all_ranks, load_on_main_rank
@@ -95,6 +104,8 @@ def prepare_rows(
 ) -> Any:
     """PreparedText, or PreparedComparisons of pairs, rankings or labels. entry: open this cache entry instead."""
     prepare: Any = prepare_comparisons if isinstance(data, PreferenceDataConfig) else prepare_text
+    if isinstance(data, FeedbackDataConfig):
+        prepare = prepare_feedback
     return prepare(data, bundle.tokenizer, tokenizer_digest(bundle.tokenizer), bundle.template, report, entry)
 
 
@@ -138,6 +149,8 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
         run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")
+    if isinstance(config, KtoConfig):
+        report_balance(config.kto, data, run.say)
     run.say(describe_template(bundle, data))
     if run.ranks.is_main:
         leaked, warnings = eval_rows_seen(run.run_dir, data)

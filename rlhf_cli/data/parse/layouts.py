@@ -16,7 +16,7 @@ from rlhf_cli.data.parse.formats import SHAPES, normalize_columns
 from rlhf_cli.data.parse.messages import ROLES, is_conversation, is_message, parse_literal
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt
 from rlhf_cli.data.rows import TOOLS, Row, RowError
-from rlhf_cli.schema import ComparisonDataConfig, PreferenceDataConfig, SourceConfig
+from rlhf_cli.schema import ComparisonDataConfig, FeedbackDataConfig, PreferenceDataConfig, SourceConfig
 from rlhf_cli.schema.data import PromptSourceConfig
 
 COMPARISONS = {"paired", "ranked", "labelled"}
@@ -39,6 +39,8 @@ def usable_formats(data: SourceConfig) -> Collection[str]:
         return (data.format,)
     if isinstance(data, ComparisonDataConfig):
         return COMPARISONS
+    if isinstance(data, FeedbackDataConfig):
+        return ("text2text", "conversation", "paired")
     return ("paired", "ranked") if isinstance(data, PreferenceDataConfig) else SHAPES
 
 

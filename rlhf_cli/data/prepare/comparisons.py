@@ -37,7 +37,7 @@ from rlhf_cli.schema import ComparisonDataConfig, PreferenceDataConfig
 
 CACHE_VERSION = 3  # of the columns in an entry
 
-Kind = Literal["pairs", "rankings", "labels"]
+Kind = Literal["pairs", "rankings", "labels", "responses"]  # the last: of KTO, where not all rows are pairs
 KINDS: dict[type, Kind] = {PairRow: "pairs", RankedRow: "rankings", LabelledRow: "labels"}
 SINGULAR: dict[Kind, str] = {"pairs": "a pair", "rankings": "a ranking", "labels": "a labelled text"}
 IDENTICAL = "identical sides"
@@ -66,7 +66,7 @@ class PreparedComparisons(NamedTuple):
     @property
     def sequences_per_row(self) -> int:
         """Sequences that a row counts as in train.micro_batch_size; a ranking of K counts as K / 2 rows."""
-        return 1 if self.kind == "labels" else 2
+        return 1 if self.kind in ("labels", "responses") else 2
 
 
 class LabelSurvey(NamedTuple):
@@ -105,7 +105,7 @@ def prepare_comparisons(
         )
         tokenization = Tokenization(data, [*sources, *eval_sources], make_encoder(tokenizer), template, report, purpose)
         chunks = tokenization.chunks(examples, partial(_fit, data))
-        to_columns = partial(_columns, {label: number for number, label in enumerate(labels)})
+        to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)})
         return {
             "kind": _kind(first),
             "labels": labels,
@@ -115,7 +115,7 @@ def prepare_comparisons(
         }
 
     identity = {"comparisons": CACHE_VERSION, "tokenizer": tokenizer_digest, "purpose": purpose}
-    found = load_tokens(data, identity, template, write, partial(_comparison_rows, data), report, entry)
+    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry)
     train, evaluation, info, entry = found
     if evaluation is not None and eval_paths(data):
         evaluation = replace(evaluation, paths=tuple(eval_paths(data)))
@@ -169,7 +169,8 @@ def first_row(data: PreferenceDataConfig, sources: Sequence[Source]) -> ParsedRo
         raise DataError(
             f"{row.source}: is {what}. DPO trains on pairs or rankings of responses:\n"
             f"{describe_formats(('paired', 'ranked'))}\n{RENAMING}\n"
-            "A classifier of labelled texts (rlhf rm) can be a reward source for PPO, GRPO and RAFT"
+            "`rlhf kto` trains on single responses that are labeled good or bad. A classifier of labelled texts"
+            " (rlhf rm) can be a reward source for PPO, GRPO and RAFT"
         )
     return row
 
@@ -267,7 +268,7 @@ def survey_labels(
 # --- tokens
 
 
-def _columns(label_numbers: dict[str, int], examples: list[Example]) -> Columns:
+def comparison_columns(label_numbers: dict[str, int], examples: list[Example]) -> Columns:
     sequences = [ids for example in examples for ids, _ in example.sequences]
     return {
         "input_ids": np.concatenate(sequences),
@@ -284,7 +285,7 @@ def _columns(label_numbers: dict[str, int], examples: list[Example]) -> Columns:
     }
 
 
-def _comparison_rows(
+def comparison_rows(
     data: PreferenceDataConfig, columns: Columns, start: int, end: int, path_weights: list[float] | None
 ) -> ComparisonRows:
     once = np.ones(len(columns["sources"]), np.int64)

@@ -1,0 +1,223 @@
+"""Responses that are marked desirable or undesirable, for KTO.
+
+They are stored as comparisons whose rank is the label: one response is a group of one, and a pair stays a group of two,
+so that it is never divided between training and evaluation and its prompt can be computed once.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Container, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from rlhf_cli.data.arrays import ComparisonRows, Tokens
+from rlhf_cli.data.parse.formats import KTO_TAG, answer_row, describe_formats, to_training
+from rlhf_cli.data.parse.messages import FLAGS
+from rlhf_cli.data.prepare.comparisons import (
+    CACHE_VERSION,
+    IDENTICAL,
+    PreparedComparisons,
+    comparison_columns,
+    comparison_rows,
+)
+from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples
+from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
+from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
+from rlhf_cli.data.prepare.summary import Report
+from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
+from rlhf_cli.data.read.sources import Source, eval_paths
+from rlhf_cli.data.render.templates import Template
+from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
+from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, TrainingRow, is_blank, row_digest
+from rlhf_cli.errors import DataError
+from rlhf_cli.schema import FeedbackDataConfig, KtoMethodConfig
+
+DESIRABLE = 0.0  # the ranks of a pair's chosen and rejected side
+UNDESIRABLE = 1.0
+# Not -1: it also marks unlabeled rows, and beside it 0 may mean neutral.
+VERDICTS = (
+    FLAGS
+    | dict.fromkeys(("yes", "good", "desirable", "positive", "up", "thumbs_up", "👍"), True)
+    | dict.fromkeys(("no", "bad", "undesirable", "negative", "down", "thumbs_down", "👎"), False)
+)
+# Of the desirable responses' total weight to that of the undesirable ones. The paper recommends 1 to 4/3 (arXiv
+# 2402.01306, eq. 9); a little beyond that is not worth a warning.
+BALANCED = (0.8, 1.5)
+LAYOUTS = (
+    f"KTO trains on responses with a column `label` or `{KTO_TAG}`, or on pairs:\n"
+    f"{describe_formats(('text2text', 'conversation', 'paired'))}\n"
+    "Map the file's columns to these names with data.columns={name: column}"
+)
+
+
+def prepare_feedback(
+    data: FeedbackDataConfig,
+    tokenizer: Any,
+    tokenizer_digest: str,
+    template: Template,
+    report: Report,
+    entry: Path | None = None,
+) -> PreparedComparisons:
+    """Read, tokenize and cache the data, or open it from the cache, as `prepare_comparisons` does."""
+
+    def write(folder: Path, sources: list[Source], eval_sources: list[Source]) -> dict[str, Any]:
+        percentage = data.validation_split_percentage
+        held_out = choose_held_out(list(map(_summary, _examples(data, sources))), percentage) if percentage else set()
+        examples = both_sides(_with_sides(_examples(data, sources), held_out), _examples(data, eval_sources))
+        tokenization = Tokenization(data, [*sources, *eval_sources], make_encoder(tokenizer), template, report, "dpo")
+        chunks = tokenization.chunks(examples, partial(_fit, data))
+        return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}), percentage)}
+
+    identity = {"feedback": CACHE_VERSION, "tokenizer": tokenizer_digest}
+    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry)
+    evaluation = found.eval
+    if evaluation is not None and eval_paths(data):
+        evaluation = replace(evaluation, paths=tuple(eval_paths(data)))
+    kind: Any = "pairs" if (found.train.counts == 2).all() else "responses"
+    return PreparedComparisons(
+        found.train, evaluation, found.info["sources"], found.digest, kind, (), True, found.entry
+    )
+
+
+def report_balance(settings: KtoMethodConfig, data: PreparedComparisons, report: Report) -> None:
+    """Print how many responses each label has, and the weight that would balance them if they are uneven."""
+    desirable, undesirable = _label_counts(data.train)
+    line = f"labels: {desirable:,} desirable and {undesirable:,} undesirable responses to train on"
+    if data.eval is not None:
+        line += ", {:,} and {:,} to evaluate on".format(*_label_counts(data.eval))
+    report(line)
+    if not (desirable and undesirable):
+        only = "desirable" if desirable else "undesirable"
+        report(f"warning: all training responses are {only}; check the label column, data.path and data.limit")
+        return
+    ratio = settings.desirable_weight * desirable / (settings.undesirable_weight * undesirable)
+    if not BALANCED[0] <= ratio <= BALANCED[1]:
+        weights = np.array([undesirable, desirable]) / min(desirable, undesirable)
+        report(
+            f"warning: the desirable responses weigh {ratio:.2g} times as much as the undesirable ones, but KTO works"
+            f" best at 1 to 1.33. Set kto.desirable_weight={weights[0]:.3g} kto.undesirable_weight={weights[1]:.3g}"
+        )
+
+
+def _label_counts(rows: ComparisonRows) -> tuple[int, int]:
+    repeats = rows.repeats[rows.owners]
+    desirable = int(repeats[rows.ranks == DESIRABLE].sum())
+    return desirable, int(repeats.sum()) - desirable
+
+
+def choose_held_out(rows: Sequence[tuple[int, tuple[float, ...]]], percentage: float) -> set[int]:
+    """The indices of the rows to evaluate on: about `percentage` of each label, in whole prompts from the end.
+
+    For pairs with distinct prompts these are the last rows, as in other stages. If every prompt has too many responses
+    to be held out, single rows are taken.
+
+    Args:
+        rows: The digest of each row's prompt, and the labels of its responses.
+    """
+    totals = Counter(label for _, labels in rows for label in labels)
+    goals = {label: eval_count(total, percentage) for label, total in totals.items()}
+
+    def take(units: Sequence[list[int]]) -> set[int]:
+        held_out: set[int] = set()
+        taken: Counter[float] = Counter()
+        for unit in units:
+            counts = Counter(label for row in unit for label in rows[row][1])
+            is_needed = any(taken[label] < goals[label] for label in counts)
+            # A label keeps a response to train on, and gets at most about twice its share.
+            fits = all(taken[label] + n < min(totals[label], 2 * goals[label] + 2) for label, n in counts.items())
+            if is_needed and fits:
+                held_out.update(unit)
+                taken += counts
+        return held_out
+
+    by_prompt = defaultdict(list)
+    for number in reversed(range(len(rows))):
+        by_prompt[rows[number][0]].append(number)
+    return take(list(by_prompt.values())) or take([[number] for number in reversed(range(len(rows)))])
+
+
+def _summary(example: Example) -> tuple[int, tuple[float, ...]]:
+    row = example.texts[0]
+    assert isinstance(row, DialogueRow)
+    return row_digest(replace(row, messages=row.messages[: row.num_context])), example.ranks
+
+
+def _with_sides(examples: Iterator[Example], held_out: Container[int]) -> Iterator[Example]:
+    for number, example in enumerate(examples):
+        example.held_out = number in held_out
+        yield example
+
+
+def _examples(data: FeedbackDataConfig, sources: Sequence[Source]) -> Iterator[Example]:
+    def to_example(source: Source, row: ParsedRow) -> Example | str:
+        texts: tuple[TrainingRow, ...]
+        if isinstance(row, PairRow) and row.prompt is not None:
+            texts = answer_row(row, row.chosen), answer_row(row, row.rejected)
+            example = Example(source, texts, (DESIRABLE, UNDESIRABLE), line=row.line)
+        elif isinstance(row, DialogueRow):
+            label = DESIRABLE if _is_desirable(data, source, row) else UNDESIRABLE
+            example = Example(source, (_last_turn(row),), (label,), line=row.line)
+        else:
+            raise DataError(f"{row.source}: is not a prompt with one labeled response or with a pair. {LAYOUTS}")
+        if any(map(is_blank, example.texts)):
+            return "an empty response"
+        return example if len(set(example.digests)) == len(example.texts) else IDENTICAL
+
+    return read_examples(data, parsed_rows(data, sources), to_example)
+
+
+def _is_desirable(data: FeedbackDataConfig, source: Source, row: DialogueRow) -> bool:
+    """Raises RowError for a missing label, and DataError for an unknown one.
+
+    Skipping those would be wrong: of ratings from 1 to 5, only the worst would remain, as desirable.
+    """
+    column = KTO_TAG if KTO_TAG in row.columns and "label" not in data.columns else "label"
+    if column not in row.columns:
+        raise RowError(row.source, "no label", LAYOUTS)
+    if column in source.stats.other_columns:
+        source.stats.other_columns.remove(column)
+    value = row.columns[column]
+    text = "_".join(str(value).lower().split())
+    if number := WHOLE_NUMBER.fullmatch(text):
+        text = number[1]
+    if not text or text in MISSING or SPREADSHEET_ERROR.fullmatch(text.upper()):
+        raise RowError(row.source, "a missing label", f"{column!r} is {value!r}")
+    if text not in VERDICTS:
+        raise DataError(
+            f"{row.source}: {column!r} is {value!r}; allowed: true or false, 1 or 0, yes or no, good or bad, up or"
+            " down. Convert ratings to one of these first, or name another column with data.columns.label=COLUMN"
+        )
+    return VERDICTS[text]
+
+
+def _last_turn(row: DialogueRow) -> DialogueRow:
+    """The label is about what the assistant does after the user's last message, tool calls included."""
+    trimmed = to_training(row)
+    assert isinstance(trimmed, DialogueRow)
+    if row.num_context:
+        return trimmed
+    roles = [message.role for message in trimmed.messages]
+    if roles and "user" not in roles:
+        raise RowError(row.source, "a conversation without a user message", "KTO needs a prompt")
+    last_user = max((number for number, role in enumerate(roles) if role == "user"), default=0)
+    return replace(trimmed, num_context=roles.index("assistant", last_user) if roles else 0)
+
+
+def _fit(data: FeedbackDataConfig, example: Example) -> list[Tokens] | str:
+    limit = sequence_limit(data)
+    is_long = exceeds(example, limit)
+    if is_long and data.overlong == "drop":
+        return OVERLONG
+    fitted = [Tokens(ids[:limit], trained[:limit]) for ids, trained in example.sequences]
+    if not all(trained[1:].any() for _, trained in fitted):
+        return NOTHING_TRAINED
+    if len({ids.tobytes() for ids, _ in fitted}) < len(fitted):
+        return OVERLONG if is_long else IDENTICAL
+    if is_long:
+        example.source.stats.overlong["truncate"] += 1
+    return fitted
