@@ -1,4 +1,4 @@
-"""What ppo and raft share: iterations with their metrics, evaluations, alarms, checkpoints, stops, and the end.
+"""The loop of PPO, RAFT and distillation: iterations with their metrics, evaluations, alarms, checkpoints and stops.
 
 An iteration is a function of its number, the weights and the state: prompts are taken by a cursor, noise and orders are
 hashes of the seed. So a checkpoint after any iteration is all that a resumed run needs to repeat the uninterrupted one.
@@ -364,9 +364,7 @@ class IterationLoop(Generic[StateT]):
             metrics = {"eval_reward": scores.mean().item(), "eval_reward_stderr": stderr}
             if config.stage == "raft":  # under the name that its other rewards have
                 metrics |= {f"raft/reward_eval{end}": metrics[f"eval_reward{end}"] for end in ("", "_stderr")}
-        elif config.stage == "ppo":  # it learns from its teacher alone
-            logprobs, ref_logprobs = self.passes.policy_and_reference(samples, sampling.temperature)
-            metrics["eval_kl"] = (logprobs - ref_logprobs).double().sum().item() / count
+        metrics |= self.reference_metrics(samples, sampling.temperature)
         return metrics | {
             "eval_length": sum(sample.num_sampled for sample in samples) / count,
             "eval_ended": sum(sample.is_finished for sample in samples) / count,
@@ -375,6 +373,13 @@ class IterationLoop(Generic[StateT]):
             **{f"eval_{name}": value for name, value in episode_metrics(samples).items()},
             **{f"eval_{name}": value for name, value in self.models.rewards.take_metrics().items()},
         }
+
+    def reference_metrics(self, samples: Sequence[Sample], temperature: float) -> dict[str, float]:
+        """How far held-out responses are from the reference, for a policy that is trained to approach it."""
+        if self.config.stage != "ppo" or self.config.reward.sources:
+            return {}
+        logprobs, ref_logprobs = self.passes.policy_and_reference(samples, temperature)
+        return {"eval_kl": (logprobs - ref_logprobs).double().sum().item() / len(samples)}
 
     def _note_evaluation(self, metrics: dict[str, float]) -> None:
         """Report it, look for alarms, and keep the weights if they are the best so far."""
@@ -414,7 +419,11 @@ class IterationLoop(Generic[StateT]):
             metrics = state.best_eval | {"best_iteration": float(state.best_step)}
         if "eval_loss" in state.last_eval:
             metrics["alignment_tax"] = metrics["eval_loss"] - state.first_eval["eval_loss"]
-        for name in {"eval_reward", "eval_kl"} & metrics.keys() & state.first_eval.keys():
+        for name in (
+            {"eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence"}
+            & metrics.keys()
+            & state.first_eval.keys()
+        ):
             metrics[f"{name}_before"] = state.first_eval[name]
         metrics |= {
             "iterations": float(state.iteration), "optimizer_steps": float(state.steps),

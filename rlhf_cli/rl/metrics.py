@@ -139,13 +139,14 @@ class Work(NamedTuple):
     read: int
     reference: int
     trained: int
+    has_generated: bool = True  # False if the responses come from the data
 
 
 def iteration_flops(models: Models, samples: Sequence[Sample], work: Work) -> float:
     """The floating-point operations that an iteration needed, for perf/mfu. Skipped passes do not count."""
     rows = range(len(samples))
     policy = multiplied_parameters(models.policy.module)
-    generated = count_tokens(samples, rows, share_prompts=True)
+    generated = count_tokens(samples, rows, share_prompts=True) if work.has_generated else 0
     flops = 2.0 * policy.total * (generated + work.read + work.reference) + flops_per_token(*policy) * work.trained
     # The reference counts as the size of the policy above; the difference is charged with the reward models.
     flops += 2.0 * (models.num_read - policy.total) * count_tokens(samples, rows, share_prompts=False)

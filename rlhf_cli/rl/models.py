@@ -278,7 +278,7 @@ class Models:
             return model
 
         placement = reference_placement(self.config, ranks.world_size, ranks.device.type == "cuda")
-        self.run.say(f"reference: {start.adapter or path}, {AT_REST[placement]}")
+        self.run.say(f"{self.config.reference_role}: {start.adapter or path}, {AT_REST[placement]}")
         return load_frozen(load, placement, ranks)
 
     def _load_reward_model(self, source: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> nn.Module:

@@ -26,7 +26,8 @@ def choose_batching(models: Models) -> Batching:
     train = config.train
     has_router_loss = router.has_router_loss(models.policy.module)
     unshared = Batching(train.micro_batch_size, train.micro_batch_tokens, read_last_token=has_router_loss)
-    assert isinstance(config, PpoConfig | RaftConfig)
+    if not isinstance(config, PpoConfig | RaftConfig):  # distillation has one response per prompt
+        return unshared
     group_size = config.ppo.group_size if isinstance(config, PpoConfig) else config.raft.samples_per_prompt
     one_at_a_time = train.micro_batch_size == 1 and train.micro_batch_tokens is None
     if train.share_prompts == "never" or group_size == 1 or one_at_a_time:

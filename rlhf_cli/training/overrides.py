@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.ops.defaults import MAX_MICRO_BATCH_SIZE
-from rlhf_cli.schema import DeepspeedConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DeepspeedConfig, DistillConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import Unset
 
 MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
@@ -176,6 +176,8 @@ def step_batch(config: TrainingConfig) -> int:
     """The rows or responses of one optimizer step."""
     if isinstance(config, PpoConfig):
         return config.ppo.rollout_batch_size // config.ppo.num_mini_batches
+    if isinstance(config, DistillConfig):
+        return config.distill.step_size
     assert isinstance(config, SupervisedConfig | RaftConfig)
     return config.train.global_batch_size
 

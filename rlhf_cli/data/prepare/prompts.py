@@ -76,6 +76,7 @@ class PreparedPrompts(NamedTuple):
         info: For the manifest, one item per entry of `data.path` and `data.eval_path`.
         digest: Identifies the settings and the prompts.
         entry: The cache entry that holds the tokens; None if the cache cannot be written.
+        longest_row: Tokens of the longest prompt with its response, if the responses in the data are trained on.
     """
 
     train: list[Prompt]
@@ -83,6 +84,11 @@ class PreparedPrompts(NamedTuple):
     info: list[dict[str, Any]]
     digest: str
     entry: Path | None = None
+    longest_row: int = 0
+
+    def longest(self, max_new_tokens: int) -> int:
+        """The prompt length that, with `max_new_tokens`, makes the longest sequence of a run."""
+        return max(self.longest_row - max_new_tokens, *(len(prompt.token_ids) for prompt in self.train))
 
 
 def prepare_prompts(

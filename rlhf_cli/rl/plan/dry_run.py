@@ -22,7 +22,7 @@ from rlhf_cli.rl.plan.memory import Estimate, agree_on_training_engine, choose_t
 from rlhf_cli.rl.plan.models import find_models
 from rlhf_cli.rl.plan.search import override_search
 from rlhf_cli.runtime.metrics import Display
-from rlhf_cli.schema import PpoConfig, PpoMethodConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import DistillConfig, PpoConfig, PpoMethodConfig, RaftConfig, RlConfig
 from rlhf_cli.schema.rl import RlTrainConfig
 from rlhf_cli.training import fit
 from rlhf_cli.training.advice import few_steps
@@ -38,14 +38,20 @@ from rlhf_cli.training.session import Run
 def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
     requested = with_environment_reward(resolve_lengths(config))
+    show_plan(requested, pretrained_tokenizer_bundle(config.model, config.data), world_size)
+
+
+def show_plan(
+    requested: RlConfig, bundle: TokenizerBundle, world_size: int, prompts: PreparedPrompts | None = None
+) -> None:
+    """The dry run of a config whose lengths are resolved. Without `prompts`, it reads them."""
     config = with_micro_batch(requested, world_size)
-    bundle = pretrained_tokenizer_bundle(config.model, config.data)
     toolbox = open_toolbox(config.environment)
-    prompts = prepare_prompts(
+    prompts = prompts or prepare_prompts(
         config.data, bundle.tokenizer, bundle.template, print, tools=toolbox.tools_of if toolbox else None
     )
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config.generation.max_new_tokens)
-    longest = max(len(prompt.token_ids) for prompt in prompts.train)
+    longest = prompts.longest(config.generation.max_new_tokens)
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
     models = find_models(config, bundle, planned_dtype(config.model, for_gpu))
@@ -64,13 +70,17 @@ def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:
     for side in filter(None, (prompts.train, prompts.eval)):
         rewards.check_columns([prompt.columns for prompt in side], config.environment.is_enabled)
         rewards.check_tests(side)
+    num_tokens = max(len(prompt.token_ids) for prompt in prompts.train)
     held_out = len(prompts.eval) if prompts.eval is not None else "none"
     rows = [
-        ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {longest} tokens")
+        ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {num_tokens} tokens")
     ]
     if isinstance(config, PpoConfig):
         rows += describe_ppo(config, world_size)
+    elif isinstance(config, DistillConfig):
+        rows += describe_distill(config, prompts, world_size)
     else:
+        assert isinstance(config, RaftConfig)
         rows += describe_raft(config, len(prompts.train), world_size)
     trials = try_on_prompt(rewards, prompts.train, response_format(*bundle[:2]), training_workload(config), episode)
     rows += [*found.models, *tools, *rewards.descriptions.items(), *trials, *engine]
@@ -93,10 +103,9 @@ def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPro
         ConfigError: On all ranks; see `Estimate.check_fit`.
     """
     planned = with_engine(config, agree_on_training_engine(config, bundle, run.ranks, lambda choice: None))
-    longest = max(len(prompt.token_ids) for prompt in prompts.train)
+    longest = prompts.longest(config.generation.max_new_tokens)
 
     def check(gpu_bytes: int) -> None:
-        assert isinstance(config, PpoConfig | RaftConfig)
         world_size = run.ranks.world_size
         models = find_models(planned, bundle, planned_dtype(config.model, for_gpu=True))
         for warning in slow_kernel_warnings(models.trained[0].config):
@@ -161,6 +170,23 @@ def describe_raft(config: RaftConfig, num_prompts: int, world_size: int) -> Rows
         ("selected", selected),
         ("steps", f"{each} per iteration, {iterations * each:,} in all, {warm_up}; fewer if responses are discarded"),
         _describe_batch(config.train.global_batch_size, config.train, world_size),
+    ]
+
+
+def describe_distill(config: DistillConfig, prompts: PreparedPrompts, world_size: int) -> Rows:
+    settings = config.distill
+    origin = f"from the student, at most {config.generation.max_new_tokens} tokens each"
+    if settings.responses == "data":
+        origin = f"from the data, whose longest row has {prompts.longest_row} tokens"
+    epochs = settings.num_iterations * settings.batch_size / len(prompts.train)
+    loss = f"jsd with beta {settings.jsd_beta:g}" if settings.divergence == "jsd" else settings.divergence
+    total = settings.total_steps
+    warm_up = warmup_steps(config.optim, total)
+    return [
+        ("responses", f"{settings.num_iterations} x {settings.batch_size:,} {origin}; {epochs:,.1f} epochs"),
+        ("loss", f"{loss} over the whole vocabulary, at temperature {settings.temperature:g}"),
+        ("steps", f"{settings.num_mini_batches} per iteration, {total} in all, {warm_up} of them warm-up"),
+        _describe_batch(settings.step_size, config.train, world_size),
     ]
 
 

@@ -25,6 +25,7 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import memory
+from rlhf_cli.models.architecture import hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.rl.plan.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.rl.plan.sources import (
@@ -38,7 +39,7 @@ from rlhf_cli.rollout.vllm import GPU_ROWS
 from rlhf_cli.rollout.vllm_memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import DeepspeedConfig, PpoConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import DeepspeedConfig, DistillConfig, PpoConfig, RaftConfig, RlConfig
 from rlhf_cli.training import fit
 from rlhf_cli.training.estimate import Rows, describe_sizes, describe_storage, frozen_parameters, gib, planned_dtype
 from rlhf_cli.training.inputs import TokenizerBundle
@@ -77,7 +78,7 @@ class Estimate:
 
     def __init__(
         self,
-        config: PpoConfig | RaftConfig,
+        config: RlConfig,
         bundle: TokenizerBundle,
         longest_prompt: int,
         world_size: int,
@@ -135,6 +136,8 @@ class Estimate:
         if self.vllm is not None and for_gpu:
             self.at_rest["sleeping vLLM"] = RESIDENT
         self.phases = {"generate": self._generate(), "score": self._score(), "train": training}
+        if isinstance(config, DistillConfig):
+            self._add_teacher_states(config)
 
     def total(self, phase: str) -> int:
         """Bytes on a rank's device in a phase."""
@@ -243,6 +246,17 @@ class Estimate:
         """One rank's part of `count`, rounded up."""
         return -(-count // self.world_size)
 
+    def _add_teacher_states(self, config: DistillConfig) -> None:
+        """The hidden states of an iteration wait in CPU memory, and a sharded teacher's head is copied."""
+        teacher = self._frozen[0]
+        row_bytes = teacher.dtype.itemsize * hidden_size(teacher.config)
+        length = config.generation.max_new_tokens if config.distill.responses == "student" else self.length
+        self.host += row_bytes * self._num_responses * length
+        self.phases["train"]["head"] += row_bytes * math.prod(self._micro_batch)
+        if teacher.placement != "keep":
+            for phase in ("score", "train"):
+                self.phases[phase]["teacher's head"] = row_bytes * vocab_size(teacher.config)
+
     def _add_trained(self, model: PlannedTrained) -> None:
         config = self.config
         sequences, length = self._micro_batch
@@ -313,6 +327,9 @@ class Estimate:
     def _num_responses(self) -> int:
         """Those of an iteration that a rank writes."""
         config = self.config
+        if isinstance(config, DistillConfig):
+            return self._share(config.distill.batch_size)
+        assert isinstance(config, PpoConfig | RaftConfig)
         return self._share(config.ppo.rollout_batch_size if isinstance(config, PpoConfig) else config.raft.num_samples)
 
     @property
@@ -369,9 +386,8 @@ def _largest_live(architecture: PretrainedConfig, deepspeed: DeepspeedConfig) ->
     return memory.largest_live(meta_model(architecture), deepspeed)
 
 
-def with_engine(config: RlConfig, engine: EngineName) -> PpoConfig | RaftConfig:
+def with_engine(config: RlConfig, engine: EngineName) -> RlConfig:
     """A copy of the config in which generation.engine is resolved."""
-    assert isinstance(config, PpoConfig | RaftConfig)
     return replace(config, generation=replace(config.generation, engine=engine))
 
 

@@ -99,7 +99,9 @@ def _reference(config: RlConfig, policy: PretrainedConfig, dtype: torch.dtype) -
     path = config.algorithm.ref
     architecture = policy if path is None else policy_config(find_start(path, None), config.model)
     num_bytes = dtype.itemsize * count_parameters(meta_model(architecture)).total
-    return PlannedFrozen("reference" if path is None else f"reference {path}", architecture, dtype, num_bytes)
+    return PlannedFrozen(
+        "reference" if path is None else f"{config.reference_role} {path}", architecture, dtype, num_bytes
+    )
 
 
 def _reward_model(config: RlConfig, number: int, policy: PretrainedConfig, dtype: torch.dtype) -> PlannedFrozen:

@@ -10,7 +10,7 @@ import torch
 from rlhf_cli.rl.plan.memory import Estimate, choose_training_engine, with_engine
 from rlhf_cli.rl.plan.models import PlannedModels
 from rlhf_cli.rollout.engine import choose_engine
-from rlhf_cli.schema import PpoConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import PpoConfig, RlConfig
 from rlhf_cli.training import fit, overrides
 from rlhf_cli.training.derived import with_micro_batch
 from rlhf_cli.training.estimate import why_unsplittable
@@ -19,12 +19,12 @@ from rlhf_cli.training.overrides import Change, Suggestion
 
 
 def override_search(
-    config: PpoConfig | RaftConfig, bundle: TokenizerBundle, longest_prompt: int, world_size: int, models: PlannedModels
+    config: RlConfig, bundle: TokenizerBundle, longest_prompt: int, world_size: int, models: PlannedModels
 ) -> fit.Search:
     """The search for overrides that make a plan fit, for a config whose micro-batch size and engine may be auto."""
 
     def search(gpu_bytes: int) -> Suggestion | None:
-        def plan(changed: PpoConfig | RaftConfig) -> int | None:
+        def plan(changed: RlConfig) -> int | None:
             changed = with_micro_batch(changed, world_size)
             if changed.generation.engine == "auto":
                 engine, _ = choose_training_engine(changed, bundle, world_size, True, gpu_bytes, models)

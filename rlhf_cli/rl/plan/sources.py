@@ -19,7 +19,7 @@ from rlhf_cli.models.reward_head import ScoreScale
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.reward.model import head_rows
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import PpoConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import DistillConfig, PpoConfig, RaftConfig, RlConfig
 from rlhf_cli.training.build import check_rows
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.start import find_start
@@ -43,7 +43,8 @@ def reference_placement(config: RlConfig, world_size: int, on_gpu: bool) -> Plac
     """As frozen_placement, for a reference that has its own weights."""
     if config.model.quantization == "nf4":
         return "keep"  # quantized weights cannot be sharded
-    assert isinstance(config, PpoConfig | RaftConfig)
+    if not isinstance(config, PpoConfig | RaftConfig):  # a teacher reads every response
+        return frozen_placement(config, world_size)
     method = config.ppo if isinstance(config, PpoConfig) else config.raft
     if on_gpu and method.kl_coef == 0 and method.frozen in ("auto", "offload"):
         return "stream"  # it only reads a few responses, for the KL metrics
@@ -75,6 +76,8 @@ def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, s
     if wanted is None:
         return policy, None if config.lora.enabled else policy
     reference = find_start(wanted, None)
+    if isinstance(config, DistillConfig):  # see rl/teacher.py
+        return policy, reference.path
     differs = token_mismatch(bundle, reference.adapter or reference.path, None, config.model.trust_remote_code)
     if differs:
         raise ModelError(f"{config.stage}.ref: {wanted} {differs}; KL compares the two token by token")

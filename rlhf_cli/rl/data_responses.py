@@ -1,0 +1,54 @@
+"""The rows of distill.responses=data: tokenized as for SFT, and cut into a prompt and a response."""
+
+from __future__ import annotations
+
+from dataclasses import fields, replace
+
+import numpy as np
+
+from rlhf_cli.data.arrays import TokenRows
+from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
+from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.schema import DataConfig, DistillConfig, LearningSourceConfig
+from rlhf_cli.training.inputs import TokenizerBundle
+
+
+def text_settings(config: DistillConfig) -> DataConfig:
+    """The options with which SFT would read the data. A row may be as long as a prompt and a response together."""
+    shared = [field.name for field in fields(LearningSourceConfig)] + ["weights", "deduplicate", "cache_dir"]
+    return DataConfig(
+        max_length=config.data.max_prompt_length + config.generation.max_new_tokens,
+        overlong=config.data.overlong,
+        **{name: getattr(config.data, name) for name in shared},
+    )
+
+
+def prompts_of(text: PreparedText, config: DistillConfig, bundle: TokenizerBundle) -> PreparedPrompts:
+    """What precedes the first trained token of each row. A prompt's `row_number` is its index in its `TokenRows`.
+
+    Only the held-out prompts that are evaluated get a text, and are truncated so that a response has room.
+    """
+    rows = np.repeat(np.arange(len(text.train)), text.train.repeats).tolist()
+    train = [Prompt(_prompt_ids(text.train, row), None, "", {}, "", row) for row in rows]
+    held_out = None
+    if text.eval is not None:
+        held_out = []
+        for row in range(min(len(text.eval), config.eval.num_prompts)):
+            ids = _prompt_ids(text.eval, row)[-config.data.max_prompt_length :]
+            held_out.append(Prompt(ids, None, bundle.tokenizer.decode(ids.tolist()), {}, "", row))
+    longest_row = max(int(side.lengths.max()) for side in (text.train, text.eval) if side is not None)
+    return PreparedPrompts(train, held_out, text.info, text.digest, text.entry, longest_row)
+
+
+def sample_of(rows: TokenRows, row: int) -> Sample:
+    """A row as if the student had generated it. Later user messages and tool results are outside its loss mask."""
+    ids, trained = rows.row(row)
+    start = int(trained.argmax())
+    sample = Sample.from_tokens(np.array(ids[:start]), np.array(ids[start:]))
+    return replace(sample, loss_mask=np.array(trained[start:]))
+
+
+def _prompt_ids(rows: TokenRows, row: int) -> np.ndarray:
+    ids, trained = rows.row(row)
+    return np.asarray(ids[: int(trained.argmax())])

@@ -1,0 +1,131 @@
+"""Run teacher and student over responses, to measure their divergence or to train on it.
+
+The teacher reads all responses of an iteration first and keeps its last hidden states, so that only its head is needed
+while the student trains. Shapes: R responses, T trained tokens of the longest, N such tokens in a micro-batch.
+"""
+
+from __future__ import annotations
+
+import copy
+import math
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.errors import RunFailed
+from rlhf_cli.models import router
+from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
+from rlhf_cli.models.divergence_head import TeacherHead
+from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.ops.divergence import Divergence
+from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
+from rlhf_cli.rl.passes import ForwardPasses
+from rlhf_cli.rl.teacher import EndTokens
+from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.runtime.distributed import sum_over_ranks
+from rlhf_cli.schema import DistillMethodConfig
+
+STEP_MEANS = ("loss", "distill/reverse_kl", "policy/entropy_avg", router.METRIC)
+
+
+class TeacherStates(NamedTuple):
+    """What the teacher made of some responses.
+
+    Attributes:
+        batches: This rank's micro-batches, each with the hidden states (N, H) of its targets in CPU memory.
+        num_responses, num_tokens: Over all ranks.
+    """
+
+    head: TeacherHead
+    batches: list[tuple[ResponseBatch, Tensor]]
+    num_responses: int
+    num_tokens: int
+
+
+class Distiller:
+    """The passes of a distillation run. All ranks call its methods together."""
+
+    def __init__(self, passes: ForwardPasses, settings: DistillMethodConfig, ends: EndTokens):
+        self.settings = settings
+        self.ends = ends
+        self.batching = passes.batching
+        self.run = passes.run
+        self.pad_id = passes.models.pad_id
+        self.student = passes.models.policy
+        self.teacher = passes.models.reference
+        self.transform = enable_loss(self.teacher.module).transform
+        # Either head may be padded beyond the tokenizer's size.
+        self.num_tokens = min(vocab_size(self.student.module), vocab_size(self.teacher.module))
+
+    @torch.no_grad()
+    def read(self, samples: Sequence[Sample], parts: Sequence[range]) -> list[TeacherStates]:
+        """Run the teacher over each part of the responses. Raises StopRequested."""
+        with self.teacher.gathered() as teacher:
+            model = plain_model(teacher)
+            module = model.get_output_embeddings()
+            if self.teacher.placement != "keep":  # its weights are released when this block ends
+                module = copy.deepcopy(module)
+            head = TeacherHead(module, self.transform, self.num_tokens, *self.ends)
+            found = []
+            for rows in parts:
+                batches = []
+                for batch in response_batches(samples, rows, self.pad_id, self.batching, self.run.ranks):
+                    # The student can sample a row of its padding that the teacher does not have.
+                    input_ids = batch.input_ids.where(batch.input_ids < self.num_tokens, self.pad_id)
+                    output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
+                    batches.append((batch, output.last_hidden_state[batch.targets != IGNORED].cpu()))
+                found.append(TeacherStates(head, batches, len(rows), sum(samples[row].num_sampled for row in rows)))
+        self.run.raise_if_stop_requested()
+        return found
+
+    def step(self, states: TeacherStates, lr: float) -> dict[str, float]:
+        """One optimizer step on the mean divergence per token. Returns its metrics, the same on every rank.
+
+        Raises:
+            RunFailed: The loss or the gradient is not finite.
+        """
+        sums = torch.zeros(len(STEP_MEANS), dtype=torch.float64, device=self.run.ranks.device)
+        for batch, hidden in states.batches:
+            found = self._compare(states.head, batch, hidden, self.settings.temperature)
+            loss = found.total / max(1, states.num_tokens)
+            per_token = torch.stack([found.per_token, found.reverse_kl, found.entropy])
+            sums[:3] += per_token.double().sum(1) / max(1, states.num_tokens)
+            if (balancing := router.take_router_loss(self.student.module)) is not None:
+                router_loss = balancing.total * bool(len(hidden)) / states.num_responses
+                loss = loss + balancing.coef * router_loss
+                sums[3] += router_loss.detach()
+            self.student.backward(loss)
+        grad_norm = self.student.step(lr)
+        means = dict(zip(STEP_MEANS, sum_over_ranks(sums).tolist(), strict=True))
+        if not router.has_router_loss(self.student.module):
+            del means[router.METRIC]
+        if not math.isfinite(means["loss"]) or not (math.isfinite(grad_norm) or self.student.scales_loss):
+            raise RunFailed(
+                f"the loss became {means['loss']} and the gradient norm {grad_norm}. Earlier checkpoints are kept."
+                " Lower optim.lr, or use model.dtype=bf16 or fp32."
+            )
+        return means | ({"skipped": 1.0} if self.student.skipped else {"grad_norm": grad_norm})
+
+    @torch.no_grad()
+    def measure(self, samples: Sequence[Sample], temperature: float) -> tuple[Tensor, Tensor]:
+        """The divergence and the reverse KL of each response, (R,) each in nats. Raises StopRequested."""
+        (states,) = self.read(samples, [range(len(samples))])
+        results = [(batch, self._compare(states.head, batch, hidden, temperature)) for batch, hidden in states.batches]
+        divergence = gather_tokens([(batch, found.per_token) for batch, found in results], samples, self.run.ranks)
+        reverse_kl = gather_tokens([(batch, found.reverse_kl) for batch, found in results], samples, self.run.ranks)
+        return divergence.double().sum(1), reverse_kl.double().sum(1)
+
+    def _compare(self, head: TeacherHead, batch: ResponseBatch, hidden: Tensor, temperature: float) -> Divergence:
+        head = replace(head, transform=head.transform._replace(temperature=temperature))
+        found: Divergence = self.student.forward(
+            input_ids=batch.input_ids,
+            position_ids=batch.position_ids,
+            targets=batch.targets,
+            teacher=head.target(hidden.to(batch.input_ids.device, non_blocking=True), self.settings.beta),
+            temperature=temperature,
+        )
+        return found
