@@ -49,6 +49,11 @@ def dpo(config: schema.DpoConfig) -> Path:
     return _run("dpo", config)
 
 
+def kto(config: schema.KtoConfig) -> Path:
+    """KTO on responses that are labeled desirable or undesirable. Returns the run directory."""
+    return _run("kto", config)
+
+
 def merge_lora(config: schema.MergeLoraConfig) -> Path:
     """Merge a LoRA adapter into its base model. Returns the run directory."""
     return _run("merge-lora", config)
@@ -67,6 +72,11 @@ def grpo(config: schema.PpoConfig) -> Path:
 def raft(config: schema.RaftConfig) -> Path:
     """Reward-ranked fine-tuning. Returns the run directory, whose model is the policy."""
     return _run("raft", config)
+
+
+def distill(config: schema.DistillConfig) -> Path:
+    """Distillation from a teacher's token distributions. Returns the run directory, whose model is the student."""
+    return _run("distill", config)
 
 
 def score(config: schema.ScoreConfig) -> Path:

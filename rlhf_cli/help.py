@@ -46,10 +46,13 @@ _PPO = "ppo.num_iterations ppo.rollout_batch_size"
 MOST_USED = {
     "sft": f"{_INPUTS} {_SUPERVISED} data.packing",
     "rm": f"{_INPUTS} {_SUPERVISED}",
-    "dpo": f"{_INPUTS} dpo.beta {_SUPERVISED}",
+    "dpo": f"{_INPUTS} dpo.beta dpo.loss {_SUPERVISED}",
+    "kto": f"{_INPUTS} kto.beta kto.desirable_weight kto.undesirable_weight {_SUPERVISED}",
     "ppo": f"{_INPUTS} reward.sources {_PPO} ppo.kl_coef {_RL}",
     "grpo": f"{_INPUTS} reward.sources ppo.samples_per_prompt {_PPO} ppo.kl_coef {_RL}",
     "raft": f"{_INPUTS} reward.sources raft.num_iterations raft.batch_size raft.top_fraction {_RL}",
+    "distill": f"{_INPUTS} distill.teacher distill.divergence distill.responses distill.num_iterations"
+    f" distill.batch_size {_RL}",
     "merge-lora": "merge.adapter merge.base run_dir",
     "score": "data.path reward.sources run_dir",
     "generate": f"{_INPUTS} generate.samples_per_prompt generation.max_new_tokens generation.temperature",
@@ -77,7 +80,7 @@ def overview() -> str:
     """All commands, one line each."""
     width = max(map(len, [*STAGES, *COMMANDS]))
     lines = [
-        f"rlhf {__version__}: SFT, reward modeling, DPO, GRPO, PPO and RAFT from one command line",
+        f"rlhf {__version__}: SFT, reward modeling, DPO, KTO, GRPO, PPO, RAFT and distillation from one command line",
         "",
         "usage: rlhf STAGE [conf=RECIPE] [key=value ...]",
         "",
@@ -304,7 +307,7 @@ rlhf chat: chat with one or more policies in the terminal
 
 usage: rlhf chat RUN [RUN ...] [key=value ...]
 
-  RUN     a run directory of sft, dpo, grpo, ppo or raft (LoRA included), a model directory, or a Hub id
+  RUN     a run directory with a policy (LoRA included), a model directory, or a Hub id
   --help  show this page
 
 Every policy responds to each line, in its own conversation. Lines that begin with / are commands: /again /reset

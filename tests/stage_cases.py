@@ -20,7 +20,7 @@ from rlhf_cli.errors import RlhfError
 from rlhf_cli.rl import loop
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.process import RankProcess, StopListener
-from rlhf_cli.stages import dpo, evaluate, generate, ppo, raft, rm, score, sft
+from rlhf_cli.stages import distill, dpo, evaluate, generate, kto, ppo, raft, rm, score, sft
 from rlhf_cli.training import session, trainer
 
 # --- data of a small language
@@ -134,6 +134,7 @@ def run_stage(
     train: Any = {
         "sft": sft.train, "rm": rm.train, "dpo": dpo.train, "score": score.score, "generate": generate.generate,
         "evaluate": evaluate.evaluate, "ppo": ppo.train, "grpo": ppo.train, "raft": raft.train,
+        "kto": kto.train, "distill": distill.train,
     }[stage]  # fmt: skip
     listener = StopListener(where, ranks.rank)
     process = RankProcess(ranks.rank, ranks.world_size, terminal or io.StringIO(), listener)
@@ -152,4 +153,4 @@ def run_stage(
     raise AssertionError("no error")
 
 
-run_sft, run_rm, run_dpo = (partial(run_stage, stage) for stage in ("sft", "rm", "dpo"))
+run_sft, run_rm, run_dpo, run_kto = (partial(run_stage, stage) for stage in ("sft", "rm", "dpo", "kto"))

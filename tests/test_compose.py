@@ -235,7 +235,7 @@ def test_a_sweep_runs_every_combination_and_prints_a_table(
 
 def test_from_python_everything_is_checked_before_it_starts(tmp_path: Path) -> None:
     with pytest.raises(
-        ConfigError, match="unknown stage 'merge'; stages: sft, rm, dpo, ppo, grpo, raft, merge-lora, score"
+        ConfigError, match="unknown stage 'merge'; stages: sft, rm, dpo, kto, ppo, grpo, raft, distill, merge-lora"
     ):
         api.compose("merge", [])
     with pytest.raises(ConfigError, match=r"^merge\.adaptor: is not an option"):

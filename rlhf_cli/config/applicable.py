@@ -9,11 +9,14 @@ from rlhf_cli.schema import StageInfo, known_keys
 
 # Options in a stage's schema that the stage rejects or cannot use. An entry that ends in a dot is a whole section.
 _NO_LISA = "model.trainable.lisa_layers model.trainable.lisa_interval"
+_PRETRAINED = "model.init model.arch. model.tokenizer.train model.tokenizer.vocab_size"
 NOT_APPLICABLE = {
-    "dpo": "lora.dropout model.init model.arch. model.tokenizer.train model.tokenizer.vocab_size",
+    "dpo": f"lora.dropout {_PRETRAINED}",
+    "kto": f"lora.dropout {_PRETRAINED} data.allow_missing_prompt",
     "ppo": f"lora.dropout {_NO_LISA}",
     "grpo": f"lora.dropout {_NO_LISA} ppo.gamma ppo.lam ppo.critic ppo.critic_lr ppo.value_coef ppo.value_clip_range",
     "raft": f"lora.dropout {_NO_LISA}",
+    "distill": f"lora.dropout {_NO_LISA} reward.rules reward.moments train.share_prompts train.sequence_parallel",
 }
 
 

@@ -61,7 +61,7 @@ def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, we
                 problems.append(error.problem)
             except RlhfError as error:
                 problems.add(key, str(error))
-    if isinstance(config, schema.SupervisedConfig | schema.PpoConfig | schema.RaftConfig):
+    if isinstance(config, schema.SupervisedConfig | schema.RlConfig):
         _check_batches(problems, config, world_size)
     if isinstance(config, schema.SupervisedConfig):
         _check_supervised(problems, config, weights_needed)
@@ -104,9 +104,7 @@ def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
     return problems
 
 
-def _check_batches(
-    problems: Problems, config: schema.SupervisedConfig | schema.PpoConfig | schema.RaftConfig, world_size: int
-) -> None:
+def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.RlConfig, world_size: int) -> None:
     """Whether all ranks together make an optimizer step in a whole number of forward passes."""
     group_ranks = config.train.sequence_parallel
     if world_size % group_ranks:
@@ -124,7 +122,14 @@ def _check_batches(
         if size % steps or size % group_size:
             return  # reported by the schema
         rows = f"{size} / num_mini_batches {steps} = {size // steps}"
+    elif isinstance(config, schema.DistillConfig):
+        key, size, steps = "distill.batch_size", config.distill.batch_size, config.distill.num_mini_batches
+        group_size = 1
+        if size % steps:
+            return  # reported by the schema
+        rows = f"{size} / num_mini_batches {steps} = {size // steps}" if steps > 1 else str(size)
     else:
+        assert isinstance(config, schema.SupervisedConfig | schema.RaftConfig)
         key, size, steps = "train.global_batch_size", config.train.global_batch_size, 1
         group_size = 1
         rows = str(size)
@@ -285,10 +290,12 @@ def _check_rl(problems: Problems, config: schema.RlConfig, weights_needed: bool)
     if policy is None:
         return
     _check_lengths(problems, config, policy)
-    key = f"{config.stage}.ref"
+    key = config.reference_key
     reference = problems.ask(key, artifacts.find_readable, config.algorithm.ref, "policy", weights=weights_needed)
     reason = "the KL divergence is computed on the policy's tokens"
-    if reference and (misfit := _why_no_reader(reference, policy, config, reason)):
+    # A teacher's tokenizer and template are compared in rl/teacher.py, which allows more.
+    is_teacher = isinstance(config, schema.DistillConfig)
+    if reference and not is_teacher and (misfit := _why_no_reader(reference, policy, config, reason)):
         problems.add(key, misfit)
     if rewards is not None and config.algorithm.sharing == "hydra":
         _check_shared_base(problems, config, policy, rewards)

@@ -38,16 +38,16 @@ from rlhf_cli.schema import flatten, public, written
 
 # What may differ between the first start and the next, because it does not change the result.
 MAY_DIFFER = (
-    "run_dir", "resume", "launch.", "logging.", "deepspeed.", "model.gradient_checkpointing",
+    "run_dir", "resume", "launch.", "logging.", "deepspeed.", "model.gradient_checkpointing", "model.tiled_mlp",
     "train.micro_batch_size", "train.save_every", "train.keep_checkpoints", "data.cache_dir",
     "train.micro_batch_tokens", "train.share_prompts", "ppo.kl_samples", "raft.kl_samples",
     "data.max_row_mb", "ppo.ptx.data.max_row_mb",
     "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.", "ppo.importance_cap",
     "ppo.frozen", "raft.frozen", "raft.keep_models", "ppo.ptx.data.cache_dir", "annotate.host", "annotate.port",
     "environment.timeout", "environment.max_concurrent", "export.llama_cpp", "export.python",
-    "export.verify", "export.max_kl", "train.sequence_parallel",
+    "export.verify", "export.max_kl", "distill.frozen", "train.sequence_parallel",
 )  # fmt: skip
-MAY_GROW = ("train.max_steps", "train.epochs", "ppo.num_iterations", "raft.num_iterations")
+MAY_GROW = ("train.max_steps", "train.epochs", "ppo.num_iterations", "raft.num_iterations", "distill.num_iterations")
 # Of evaluations and judgements by people, which keep what is done and do what is new.
 MAY_CHANGE = (
     "annotate.raters", "annotate.flags", "evaluate.policies", "evaluate.judge.", "evaluate.pass_at_k",

@@ -126,6 +126,7 @@ def _named_beside(config: dict[str, Any]) -> list[tuple[str, str | None]]:
     named = [("reward", source["path"]) for source in config.get("reward", {}).get("sources", [])]
     named += [("policy", path) for path in config.get("evaluate", {}).get("policies", [])]
     named += [("reference", config.get(stage, {}).get("ref")) for stage in ("ppo", "raft")]
+    named += [("teacher", config.get("distill", {}).get("teacher"))]
     critic = config.get("ppo", {}).get("critic", "auto")
     return named if critic in CRITIC_WORDS else [*named, ("critic", critic)]
 

@@ -588,6 +588,7 @@ _STAGES = (
         DpoConfig,
         "Direct Preference Optimization on pairs or rankings; also IPO, SimPO, ORPO",
     ),
+    StageInfo("kto", KtoConfig, "Kahneman-Tversky Optimization on single responses labeled good or bad"),
     StageInfo("ppo", PpoConfig, "Proximal Policy Optimization with a KL penalty; also RLOO and REINFORCE++"),
     StageInfo(
         "grpo",
@@ -595,6 +596,7 @@ _STAGES = (
         "Group Relative Policy Optimization, without a critic; also DAPO, Dr. GRPO, GSPO",
     ),
     StageInfo("raft", RaftConfig, "reward-ranked fine-tuning: repeatedly train on the best of K sampled responses"),
+    StageInfo("distill", DistillConfig, "train a student on a teacher's token distributions, on-policy or on data"),
     StageInfo("merge-lora", MergeLoraConfig, "merge a LoRA adapter into its base model"),
     StageInfo("score", ScoreConfig, "score the responses or pairs in a file with any reward source"),
     StageInfo("generate", GenerateConfig, "generate responses to a file of prompts"),

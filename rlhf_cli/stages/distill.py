@@ -1,0 +1,177 @@
+"""`rlhf distill`: a student learns a teacher's next-token distributions (Agarwal et al., arXiv 2306.13649).
+
+The student is the policy of the RL loop, and the teacher is its reference.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
+
+import torch
+from torch import Tensor
+
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.files import write_rows
+from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.ops.defaults import RL_RATE
+from rlhf_cli.ops.schedule import learning_rate, rate_for_size
+from rlhf_cli.reward.source import stored_response
+from rlhf_cli.rl.data_responses import prompts_of, sample_of, text_settings
+from rlhf_cli.rl.distiller import Distiller
+from rlhf_cli.rl.generation import response_limits
+from rlhf_cli.rl.loop import IterationLoop, RlState, open_prompts
+from rlhf_cli.rl.metrics import Work, text_metrics
+from rlhf_cli.rl.micro_batches import count_tokens
+from rlhf_cli.rl.plan.distill import dry_run as dry_run
+from rlhf_cli.rl.samples import show_samples
+from rlhf_cli.rl.teacher import EndTokens, check_teacher
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.schema import DistillConfig, RlConfig
+from rlhf_cli.training.advice import stronger_run
+from rlhf_cli.training.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.session import Run, as_rank
+from rlhf_cli.training.writer import MODEL
+
+SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
+
+
+@dataclass
+class DistillState(RlState):
+    """lr: the peak learning rate, where optim.lr=0 left it to the student's size."""
+
+    lr: float = 0.0
+
+
+class DistillLoop(IterationLoop[DistillState]):
+    """The iteration loop with a teacher. `text` has the rows if their responses are trained on."""
+
+    def __init__(
+        self,
+        config: DistillConfig,
+        bundle: TokenizerBundle,
+        prompts: PreparedPrompts,
+        text: PreparedText | None,
+        ends: EndTokens,
+        run: Run[RlConfig],
+    ):
+        super().__init__(config, bundle, prompts, DistillState(prompts.digest), run, keeps_best=False)
+        self.text = text
+        self.distiller = Distiller(self.passes, config.distill, ends)
+
+    def reference_metrics(self, samples: Sequence[Sample], temperature: float) -> dict[str, float]:
+        """The exact reverse KL along the student's responses, and the loss on held-out responses."""
+        divergence, kl = self.distiller.measure(samples, 1.0)
+        metrics = {"eval_kl": kl.mean().item(), **_per_token("eval_kl_per_token", kl, samples)}
+        loss_temperature = self.distiller.settings.temperature
+        if self.text is not None and self.text.eval is not None:
+            samples = [sample_of(self.text.eval, prompt.row_number) for prompt in self.eval_prompts]
+        if self.text is not None or loss_temperature != 1.0:
+            divergence, _ = self.distiller.measure(samples, loss_temperature)
+        return metrics | _per_token("eval_divergence", divergence, samples)
+
+
+def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
+    """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted."""
+    text = None
+    if config.distill.responses == "student":
+        bundle, prompts = open_prompts(config, run)
+    else:
+        run.announce("reading and tokenizing the data")
+        bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
+        text = load_rows(text_settings(config), bundle, run, "data")
+        prompts = prompts_of(text, config, bundle)
+        run.update_manifest(**bundle.template.manifest_entries, data=text.info)
+    loop = DistillLoop(config, bundle, prompts, text, check_teacher(config, bundle, run.say), run)
+    width = hidden_size(plain_model(loop.models.policy.module).config)
+    default_lr = rate_for_size(*RL_RATE, width, config.lora.enabled)
+    if config.optim.lr == 0:
+        loop.state.lr = loop.state.lr or default_lr
+        run.say(f"optim.lr: {loop.state.lr:.1e}, chosen for the student's size")
+        config = replace(config, optim=replace(config.optim, lr=loop.state.lr))
+    if not loop.train(lambda: iterate(config, loop)):
+        return run.interrupted(f"iteration {loop.state.iteration}")
+    advice = stronger_run(config, len(prompts.train), run.ranks.world_size, default_lr)
+    return loop.finish({MODEL: None}, False, SUMMARY, advice)
+
+
+run = as_rank(train)
+
+
+def iterate(config: DistillConfig, loop: DistillLoop) -> None:
+    """Take a batch of responses and train on it. Raises StopRequested before anything has changed, never after."""
+    settings = config.distill
+    state = loop.state
+    samples = next_samples(config, loop)
+    loop.clock.lap("generate")
+    loop.run.phase("reading with the teacher")
+    rows = range(len(samples))
+    parts = [rows[start : start + settings.step_size] for start in rows[:: settings.step_size]]
+    mini_batches = loop.distiller.read(samples, parts)
+    loop.note_initial_policy(samples)
+    loop.clock.lap("score")
+    loop.run.phase("updating")
+    steps = []
+    for number, states in enumerate(mini_batches, start=state.steps):
+        lr = learning_rate(config.optim, number, settings.total_steps)
+        steps.append(loop.distiller.step(states, lr))
+    loop.clock.lap("train")
+
+    state.cursor += len(samples)
+    num_read = count_tokens(samples, rows, share_prompts=False)
+    work = Work(0, num_read, num_read, has_generated=loop.text is None)
+    line = loop.finish_iteration(samples, torch.zeros(1), len(steps), work, {})
+    names = dict.fromkeys(name for step in steps for name in step)
+    line |= {name: fmean(step[name] for step in steps if name in step) for name in names} | {"learning_rate": lr}
+    if loop.text is None:
+        line |= text_metrics(samples, loop.models.bundle.tokenizer, loop.models.vocab_size)
+    else:
+        line["text/length"] = fmean(sample.num_sampled for sample in samples)
+        del line["perf/rollout_tokens_per_s"]
+    shown = {
+        "loss": f"{line['loss']:.4f}",
+        "length": f"{line['text/length']:.0f}",
+        "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
+        "generate/teacher/train": loop.clock.shares(),
+    }
+    loop.report(line, shown)
+    if loop.text is None:
+        log_samples(loop, samples)
+
+
+def next_samples(config: DistillConfig, loop: DistillLoop) -> list[Sample]:
+    """The responses of the next iteration, on every rank. Raises StopRequested."""
+    state = loop.state
+    size = config.distill.batch_size
+    prompts = loop.generator.take(state.cursor, size)
+    if loop.text is not None:
+        return [sample_of(loop.text.train, prompt.row_number) for prompt in prompts]
+    limits = response_limits(config.generation, size, (config.train.seed, state.iteration))
+    requests = {i: Request(prompt.token_ids, state.cursor + i, int(limits[i])) for i, prompt in enumerate(prompts)}
+    return list(loop.generator.generate(prompts, requests, config.generation).values())
+
+
+def log_samples(loop: DistillLoop, samples: Sequence[Sample]) -> None:
+    """Write and show the responses of the iteration that has just finished, if that is due."""
+    if (log := loop.sample_log) is None:
+        return
+    iteration = loop.state.iteration - 1  # how many the student had been trained for when it generated them
+    rows = [
+        {"iteration": iteration, **s.prompt_columns, **stored_response(s, loop.scorer.format), "ending": s.ending}
+        for s in samples
+    ]
+    write_rows(loop.run.run_dir / "samples" / f"iteration_{iteration:08d}.jsonl", rows)
+    cells = [[sample.prompt_columns["prompt"], sample.shown] for sample in samples]
+    show_samples(("prompt", "response"), cells, iteration + 1, loop.run, log)
+
+
+def _per_token(name: str, sums: Tensor, samples: Sequence[Sample]) -> dict[str, float]:
+    """The mean per token of the responses' `sums` (R,), and its standard error with responses as independent units."""
+    lengths = torch.tensor([sample.num_sampled for sample in samples], dtype=sums.dtype)
+    mean = sums.sum() / lengths.sum()
+    spread = (sums - mean * lengths).std().item() if len(samples) > 1 else 0.0
+    return {name: mean.item(), f"{name}_stderr": spread / lengths.mean().item() / math.sqrt(len(samples))}
