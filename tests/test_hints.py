@@ -47,7 +47,16 @@ ppo optim.beta=0.9 -> did you mean optim.betas?
 raft ppo.num_iterations=3 -> raft.num_iterations=3
 raft num_generations=8 -> raft.top_fraction=0.125
 dpo beta=0.2 -> dpo.beta=0.2
-dpo loss_type=hinge -> dpo.loss=... (allowed: one of sigmoid, ipo)
+dpo loss_type=hinge -> dpo.loss=... (allowed: one of sigmoid, ipo, simpo, orpo)
+sft sp_size=2 -> train.sequence_parallel=2
+kto beta=0.2 -> kto.beta=0.2
+kto kto_rejected_weight=2 -> kto.undesirable_weight=2
+dpo simpo_gamma=1 -> dpo.loss=simpo dpo.simpo_gamma=1
+distill beta=0.5 -> distill.divergence=jsd distill.jsd_beta=0.5
+distill beta=0 -> distill.divergence=forward_kl
+distill lmbda=0 -> distill.responses=data
+distill teacher_model_name_or_path=org/name -> distill.teacher=org/name
+distill train.max_steps=4 -> distill.num_iterations=4
 sft train.lr=1e-4 -> optim.lr=1e-4
 sft lr=1e-4 -> optim.lr=1e-4
 sft learnig_rate=1e-4 -> optim.lr=1e-4
@@ -303,9 +312,9 @@ def test_a_trl_dpo_command_is_translated(rlhf):
         ("chat runs/sft --max-new-tokens 5", "rlhf chat runs/sft max_new_tokens=5", "generation"),
         ("sft --dry_run", "--dry-run", "run_dir"),
         ("sft --lr 1 --dry-run", "rlhf sft --dry-run optim.lr=1", "--lr 1"),
-        ("orpo", "not supported", "grpo"),
-        ("kto", "not supported", "did you mean"),
-        ("simpo", "not supported", "did you mean"),
+        ("orpo", "rlhf dpo dpo.loss=orpo", "grpo"),
+        ("bco", "rlhf kto", "did you mean"),
+        ("gkd", "rlhf distill", "did you mean"),
         ("serve", "rlhf export", "score"),
         ("train", "rlhf sft", "did you mean"),
         ("merge_lora", "did you mean merge-lora?", "not supported"),

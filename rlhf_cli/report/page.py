@@ -139,10 +139,17 @@ def describe_alarms(run: RunRecord) -> list[str]:
     return [*texts, *(f"{run.name}: {text}" for text in messages.values())]
 
 
+CHART_GROUPS = {
+    "Supervised stages": plots.SUPERVISED,
+    "Reinforcement learning": ("ppo", "raft"),
+    "Distillation": ("distill",),
+}
+
+
 def chart_groups(runs: Sequence[RunRecord]) -> list[tuple[str, list[RunRecord], list[tuple[plots.Chart, Markup]]]]:
-    """(title, runs in the order of their colours, charts with their SVG) of supervised stages and of ppo and raft."""
+    """(title, runs in the order of their colours, charts with their SVG) of each of CHART_GROUPS."""
     groups = []
-    for title, stages in (("Supervised stages", ("sft", "rm", "dpo")), ("Reinforcement learning", ("ppo", "raft"))):
+    for title, stages in CHART_GROUPS.items():
         shown = [run for run in runs if run.stage in stages and run.lines]
         calibration = plots.calibration_chart([(run.name, run.evaluation) for run in shown])
         charts = [*plots.make_charts(shown), *([calibration] if calibration.curves else [])]
@@ -332,10 +339,25 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "status": lambda run: run.status,
         "metrics": lambda run: ", ".join(f"{k} {v:.4g}" for k, v in run.final_metrics.items()) or None,
     }
-    rl, learnt = [run for run in runs if run.is_rl], [run for run in runs if run.stage in ("sft", "rm", "dpo")]
-    rest = [run for run in runs if run not in rl and run not in learnt]
+    if any(run.stage == "kto" for run in runs):
+        supervised["AUC"] = _auc
+    students = {
+        "divergence": lambda run: _value(run.config, "distill.divergence"),
+        "iterations": _progress,
+        "held-out KL to the teacher, before → after": _kl_change,
+        "held-out reward, before → after": reward_change,
+        "training loss": _last(".4f", "loss"),
+        "length": _last(".1f", *plots.LENGTH),
+        "time": _time,
+        "responses": _last(",.0f", "episode"),
+    }
+    distilled = [run for run in runs if run.stage == "distill"]
+    rl = [run for run in runs if run.is_rl and run not in distilled]
+    learnt = [run for run in runs if run.stage in plots.SUPERVISED]
+    rest = [run for run in runs if not run.is_rl and run not in learnt]
     tables = [
         _table("Policies: latest metrics (± standard error; KL in nats per response)", policies, rl, words=3),
+        _table("Students: latest metrics (± standard error; nats per token)", students, distilled, words=3),
         _table("Supervised stages: latest metrics", supervised, learnt, words=3),
         _table("Other stages", others, rest, words=4),
     ]
@@ -345,11 +367,16 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
 
 def key_metric(run: RunRecord) -> Cell:
     """The metric that stands for a run."""
+    if run.stage == "distill":
+        kls = [f"{point.y:.3f}" for point in run.series("eval_kl_per_token") or run.series("distill/reverse_kl")]
+        return f"KL {' → '.join(dict.fromkeys([kls[0], kls[-1]]))}" if kls else None
     if run.is_rl:
         rewards = [f"{point.y:.3f}" for point in run.series(*plots.EVAL_REWARD)]
         return f"reward {' → '.join(dict.fromkeys([rewards[0], rewards[-1]]))}" if rewards else None
-    if run.stage in ("rm", "dpo", "score") and (accuracy := _accuracy(run)) is not None:
+    if run.stage in ("rm", "dpo", "kto", "score") and (accuracy := _accuracy(run)) is not None:
         return f"accuracy {accuracy}"
+    if (auc := _auc(run)) is not None:
+        return f"AUC {auc}"
     for name, label in (("eval_loss", "held-out loss"), ("loss", "training loss")):
         if (loss := run.last(name)) is not None:
             return f"{label} {loss:.3f}"
@@ -360,6 +387,10 @@ def _accuracy(run: RunRecord) -> Cell:
     """On held-out rows: of a reward model, or of a policy's implicit rewards (dpo). Of `rlhf score` on all."""
     names = ("accuracy",) if run.stage == "score" else ("eval_accuracy", "eval_rewards/accuracies")
     return with_error(run.last(*names), run.last(*(f"{name}_stderr" for name in names)))
+
+
+def _auc(run: RunRecord) -> Cell:
+    return with_error(run.last("eval_rewards/auc"), run.last("eval_rewards/auc_stderr"))
 
 
 def _time(run: RunRecord) -> Cell:
@@ -374,7 +405,15 @@ def _progress(run: RunRecord) -> Cell:
 
 def reward_change(run: RunRecord) -> Cell:
     """First and newest reward on held-out prompts."""
-    shown = [with_error(point.y, point.error) for point in run.series(*plots.EVAL_REWARD)]
+    return _change(run, *plots.EVAL_REWARD)
+
+
+def _kl_change(run: RunRecord) -> Cell:
+    return _change(run, "eval_kl_per_token")
+
+
+def _change(run: RunRecord, *names: str) -> Cell:
+    shown = [with_error(point.y, point.error) for point in run.series(*names)]
     return f"{shown[0]} → {shown[-1] if len(shown) > 1 else '–'}" if shown else None
 
 

@@ -15,7 +15,7 @@ from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
-from rlhf_cli.runtime.plots import Row, RunMetrics, as_number
+from rlhf_cli.runtime.plots import ITERATED, Row, RunMetrics, as_number
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.runtime.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.schema import public
@@ -61,7 +61,7 @@ class RunRecord(RunMetrics):
 
     @property
     def is_rl(self) -> bool:
-        return self.stage in ("ppo", "raft")
+        return self.stage in ITERATED
 
     @property
     def final_metrics(self) -> dict[str, float]:

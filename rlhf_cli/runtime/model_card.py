@@ -27,18 +27,22 @@ METHODS = {
     "sft": "supervised fine-tuning",
     "rm": "reward modeling",
     "dpo": "DPO",
+    "kto": "KTO",
     "ppo": "PPO",
     "grpo": "GRPO",
     "rloo": "RLOO",
     "reinforce++": "REINFORCE++",
     "raft": "RAFT",
+    "distill": "distillation",
     "merge-lora": "LoRA merge",
 }
+DPO_VARIANTS = {"ipo": "IPO", "simpo": "SimPO", "orpo": "ORPO"}
 # Only numbers and fixed choices, which cannot hold a path or a secret.
 SETTINGS = (
     "optim.lr optim.schedule train.global_batch_size train.seed data.max_length dpo.loss dpo.beta ppo.kl_coef"
     " ppo.kl_controller ppo.rollout_batch_size ppo.samples_per_prompt raft.batch_size raft.top_fraction"
-    " raft.soft_temperature"
+    " raft.soft_temperature distill.divergence distill.temperature distill.responses distill.batch_size"
+    " kto.beta kto.desirable_weight kto.undesirable_weight"
 )
 LORA_SETTINGS = "lora.r lora.alpha"
 MERGE = "merge-lora"
@@ -63,8 +67,8 @@ class Stage(NamedTuple):
     @property
     def method_name(self) -> str:
         settings = self.settings
-        if settings.get("dpo.loss") == "ipo":
-            return "IPO"
+        if settings.get("dpo.loss") in DPO_VARIANTS:
+            return DPO_VARIANTS[settings["dpo.loss"]]
         if self.method == "rm" and _labels(self.manifest):
             return "classification"
         has_rewards = settings.get("reward.sources") or settings.get("environment.factory")
@@ -282,6 +286,10 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
             names.insert(names.index("train.seed"), "train.epochs")
         if settings.get("dpo.sft_coef"):
             names.insert(names.index("dpo.beta") + 1, "dpo.sft_coef")
+        if settings.get("dpo.loss") == "simpo":
+            names.insert(names.index("dpo.beta") + 1, "dpo.simpo_gamma")
+        if settings.get("distill.divergence") == "jsd":
+            names.insert(names.index("distill.divergence") + 1, "distill.jsd_beta")
         if settings.get("ppo.lag"):
             names.insert(names.index("ppo.samples_per_prompt") + 1, "ppo.lag")
         chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings)]
@@ -302,6 +310,8 @@ def _data_cell(stage: Stage) -> list[str]:
 
 
 def _rewards_cell(settings: Mapping[str, Any]) -> list[str]:
+    if teacher := settings.get("distill.teacher"):  # its rewards are not trained on
+        return [f"teacher {_name(teacher)}"]
     sources = settings.get("reward.sources") or []
     entries = [_describe_reward(source) + (" (weight 0)" if source.get("weight") == 0 else "") for source in sources]
     if settings.get("environment.factory") and not any(source["type"] == "environment" for source in sources):

@@ -27,6 +27,8 @@ MARKERS = "os^D"
 TOOLTIP = "tooltip:"  # begins the id of a line that has one
 STYLE = {"svg.fonttype": "none", "svg.hashsalt": "rlhf", "text.parse_math": False, "font.size": 9}
 
+SUPERVISED = ("sft", "rm", "dpo", "kto")
+ITERATED = ("ppo", "raft", "distill")  # the stages that count iterations, not steps
 # Names of one metric in ppo and in raft.
 REWARD = ("objective/scores", "raft/reward_policy")
 EVAL_REWARD = ("eval_reward", "raft/reward_eval")
@@ -102,7 +104,7 @@ class Panel(NamedTuple):
     y_label: str
     training: tuple[str, ...] = ()
     held_out: tuple[str, ...] = ()
-    stages: tuple[str, ...] = ("ppo", "raft")
+    stages: tuple[str, ...] = ITERATED
     against: str = "step"
 
 
@@ -115,7 +117,14 @@ PANELS = (
     Panel("DPO: accuracy", "accuracy", ("rewards/accuracies",), ("eval_rewards/accuracies",), ("dpo",)),
     Panel("DPO: margin", "chosen − rejected", ("rewards/margins",), ("eval_rewards/margins",), ("dpo",)),
     Panel("DPO: chosen responses", "log-probability", ("logps/chosen",), stages=("dpo",)),
-    Panel("Learning rate", "learning rate", ("learning_rate",), stages=("sft", "rm", "dpo")),
+    Panel("KTO: loss", "loss", ("loss",), ("eval_loss",), ("kto",)),
+    Panel("KTO: margin", "desirable − undesirable", ("rewards/margins",), ("eval_rewards/margins",), ("kto",)),
+    Panel("KTO: separation of the labels", "AUC", held_out=("eval_rewards/auc",), stages=("kto",)),
+    Panel("KTO: desirable responses", "implicit reward", ("rewards/chosen",), ("eval_rewards/chosen",), ("kto",)),
+    Panel("KTO: KL estimate", "nats per response", ("kl",), ("eval_kl",), ("kto",)),
+    Panel("Learning rate", "learning rate", ("learning_rate",), stages=SUPERVISED),
+    Panel("Distillation: divergence", "nats per token", ("loss",), ("eval_divergence",), ("distill",)),
+    Panel("KL to the teacher", "nats per token", ("distill/reverse_kl",), ("eval_kl_per_token",), ("distill",)),
     Panel("Reward", "reward", REWARD, EVAL_REWARD),
     Panel("Reward over time", "reward", REWARD, EVAL_REWARD, against="seconds"),
     Panel("KL to the reference", "nats per response", KL),
@@ -124,7 +133,7 @@ PANELS = (
     Panel("Responses that end with EOS", "fraction", ("text/eos_rate",)),
     Panel("Spaces, commas, periods", "fraction of tokens", ("text/separator_ratio",)),
     Panel("Loss on held-out text", "nats per token", held_out=("eval_loss",)),
-    Panel("Policy entropy", "nats per token", ("policy/entropy_avg",), stages=("ppo",)),
+    Panel("Policy entropy", "nats per token", ("policy/entropy_avg",), stages=("ppo", "distill")),
     Panel("Clip fraction", "fraction of tokens", ("policy/clipfrac_avg",), stages=("ppo",)),
     Panel("Lag: oldest token", "iterations", ("rollout/max_lag",), stages=("ppo",)),
     Panel("Lag: truncated importance weights", "fraction of tokens", ("rollout/capped_weights",), stages=("ppo",)),
@@ -154,7 +163,7 @@ def make_charts(runs: Sequence[RunMetrics]) -> list[Chart]:
                 training = run.series(*panel.training, against=panel.against)
                 held_out = run.series(*panel.held_out, against=panel.against)
                 curves += [Curve(slot, run.name, "training", training), Curve(slot, run.name, "held-out", held_out)]
-        is_rl = "ppo" in panel.stages or "raft" in panel.stages
+        is_rl = panel.stages[0] in ITERATED
         x_label = "iteration" if is_rl and panel.against == "step" else panel.against
         slots = {curve.slot for curve in curves}
         marks = [alarm for alarm in raised if alarm.slot in slots] if panel.against == "step" else []

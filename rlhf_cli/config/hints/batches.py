@@ -47,7 +47,7 @@ def batch(request: Request) -> Advice | None:
     is_rollout = "ppo.rollout_batch_size" in command.options
     if not is_rollout and request.name in ("generation_batch_size", "steps_per_generation"):
         return None
-    key = "ppo.rollout_batch_size" if is_rollout else "train.global_batch_size"
+    key = command.first("ppo.rollout_batch_size", "distill.batch_size") or "train.global_batch_size"
     if as_count(request.value) is None:
         return Advice({key: UNKNOWN}, "batch size per device x accumulation steps x GPUs")
     per_device, accumulation, gpus = _factors(request)
@@ -84,7 +84,7 @@ def train_batch_size(request: Request) -> Advice | None:
 
 
 def _iterations_key(request: Request) -> str | None:
-    return request.command.first("ppo.num_iterations", "raft.num_iterations")
+    return request.command.first("ppo.num_iterations", "raft.num_iterations", "distill.num_iterations")
 
 
 def _in_iterations(request: Request, key: str) -> Advice:

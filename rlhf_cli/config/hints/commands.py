@@ -12,12 +12,14 @@ INSTEAD = {
     "rlhf sft model.init=scratch": "pretrain pt",
     "rlhf rm": "reward reward-model reward-modeling",
     "rlhf dpo dpo.loss=ipo": "ipo",
+    "rlhf dpo dpo.loss=simpo": "simpo",
+    "rlhf dpo dpo.loss=orpo": "orpo",
     "rlhf grpo method=dapo": "dapo",
     "rlhf grpo method=gspo": "gspo",
     "rlhf grpo method=dr_grpo": "dr-grpo drgrpo",
     "rlhf grpo grpo.advantage=rloo": "rloo",
     "rlhf ppo ppo.advantage=reinforce++": "reinforce reinforce++",
-    "rlhf ppo method=distill": "distill distillation gkd",
+    "rlhf distill": "distillation gkd kd",
     "rlhf raft": "rejection-sampling best-of-n",
     "rlhf merge-lora": "merge",
     "rlhf evaluate": "eval test compare",
@@ -27,8 +29,8 @@ INSTEAD = {
     "rlhf --version": "version -v",
 }
 EXPLAINED = {
-    "is not supported; `rlhf dpo` trains on preference pairs": "orpo simpo cpo",
-    "is not supported; `rlhf dpo` needs pairs, and `rlhf rm` can train a classifier on labeled responses": "kto bco",
+    "is not supported; `rlhf dpo dpo.loss=simpo` or `dpo.loss=orpo` trains on pairs without a reference": "cpo",
+    "is not supported; `rlhf kto` trains on responses that are labeled good or bad": "bco",
     "is not supported; `rlhf raft` and `rlhf ppo` train on the policy's own responses": "online-dpo nash-md xpo",
     "is not supported; `rlhf rm` trains a model that scores whole responses": "prm",
     "is not supported; `rlhf export` prepares a model for llama.cpp, Ollama or vLLM, and `rlhf chat RUN` tries it in"

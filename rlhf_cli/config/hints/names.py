@@ -56,10 +56,13 @@ SAME = {
     "generation.vllm.memory": "vllm_gpu_memory_utilization gpu_memory_utilization",
     "generation.vllm.tensor_parallel": "vllm_tensor_parallel_size tensor_parallel_size",
     "ppo.rollout_batch_size": _BATCH,
+    "distill.batch_size": f"{_BATCH} ppo.rollout_batch_size",
     "train.global_batch_size": f"{_BATCH} ppo.rollout_batch_size",
     "train.micro_batch_size": "micro_batch_size micro_train_batch_size micro_batch",
     "generation.batch_size": f"{_BATCH} micro_batch_size local_rollout_forward_batch_size micro_rollout_batch_size",
     "reward.batch_size": f"{_BATCH} micro_batch_size",
+    "train.sequence_parallel": "ulysses_sequence_parallel_size sequence_parallel_size sp_size cp_size"
+    " context_parallel_size ring_attn_size",
     "train.early_stopping.patience": "early_stopping early_stopping_patience early_stopping_steps",
     "train.log_every": "logging_steps log_steps log_interval",
     "train.keep_checkpoints": "save_total_limit max_ckpt_num",
@@ -71,11 +74,15 @@ SAME = {
     "environment.factory": "environment_factory",
     "rm.center_coef": "center_rewards_coefficient",
     "dpo.beta": f"{_KL} pref_beta",
-    "dpo.sft_coef": "rpo_alpha pref_ftx",
+    "dpo.sft_coef": "rpo_alpha pref_ftx cpo_alpha",
+    "kto.beta": f"{_KL} pref_beta",
+    "kto.desirable_weight": "kto_chosen_weight",
+    "kto.undesirable_weight": "kto_rejected_weight",
     "ppo.kl_coef": _KL,
     "raft.kl_coef": _KL,
     "ppo.ref": f"{_REFERENCE} teacher_model_name_or_path",
     "raft.ref": _REFERENCE,
+    "distill.teacher": f"{_REFERENCE} teacher_model_name_or_path teacher_model teacher_path ppo.ref",
     "ppo.samples_per_prompt": _SAMPLES,
     "generate.samples_per_prompt": _SAMPLES,
     "evaluate.samples_per_prompt": _SAMPLES,
@@ -106,6 +113,7 @@ NEEDS = {
     "model.trainable.lisa_": {"model.trainable.mode": "lisa"},
     "generation.vllm.": {"generation.engine": "vllm"},
     "ppo.importance_cap": {"generation.engine": "vllm"},
+    "dpo.simpo_gamma": {"dpo.loss": "simpo"},
     "ppo.kl_target": {"ppo.kl_controller": "adaptive"},
     "ppo.kl_horizon": {"ppo.kl_controller": "adaptive"},
     "logging.wandb_project": {"logging.wandb": "true"},
@@ -144,7 +152,7 @@ UNSUPPORTED = {
     "": "neftune_noise_alpha torch_compile sync_ref_model ref_model_mixup_alpha ref_model_sync_steps entropy_coef delta"
     " top_entropy_quantile repetition_penalty min_p num_beams lora_modules_to_save lora_target_parameters streaming"
     " dataset_streaming use_bnb_nested_quant activation_offloading label_smoothing_factor loraplus_lr_ratio data_seed"
-    " group_by_length use_weighting ld_alpha f_divergence_type simpo_gamma metric_for_best_model"
+    " group_by_length use_weighting ld_alpha f_divergence_type metric_for_best_model"
     " load_best_model_at_end greater_is_better auto_find_batch_size truncation_mode shuffle_dataset",
     "rlhf starts its own vLLM on the training GPUs": "vllm_server_base_url vllm_server_host vllm_server_port",
     "the tokenizer's special tokens are used": "eos_token pad_token stop_token stop_token_id",

@@ -282,7 +282,7 @@ def processes(request: Request) -> Advice | None:
 
 def beta(request: Request) -> Advice | None:
     command = request.command
-    key = command.first("dpo.beta", "ppo.kl_coef", "raft.kl_coef")
+    key = command.first("dpo.beta", "kto.beta", "ppo.kl_coef", "raft.kl_coef")
     if key is None:
         return None
     advice = command.assign(key, request.value)
@@ -290,6 +290,26 @@ def beta(request: Request) -> Advice | None:
         settings = {**advice.settings, "ppo.kl_in": "loss", "ppo.kl_estimator": "k3"}
         return Advice(settings, "the KL penalty in the loss, as in TRL")
     return advice
+
+
+def divergence(request: Request) -> Advice | None:
+    """TRL's distillation trainers choose the divergence with beta."""
+    if "distill.divergence" not in request.command.options:
+        return None
+    weight = as_number(request.value)
+    if weight in (0, 1):
+        return Advice({"distill.divergence": "reverse_kl" if weight else "forward_kl"})
+    jsd_beta = request.command.assign("distill.jsd_beta", request.value)
+    return jsd_beta._replace(settings={"distill.divergence": "jsd", **jsd_beta.settings})
+
+
+def on_policy_fraction(request: Request) -> Advice | None:
+    if "distill.responses" not in request.command.options:
+        return None
+    fraction = as_number(request.value)
+    if fraction in (0, 1):
+        return Advice({"distill.responses": "student" if fraction else "data"})
+    return unsupported("distill.responses is either student or data; run one after the other")
 
 
 def epsilon(request: Request) -> Advice | None:
@@ -309,6 +329,8 @@ def loss(request: Request) -> Advice | None:
         if len(weights) != 2 or not weights[0] or weights[1] is None:
             return Advice({"dpo.sft_coef": UNKNOWN})
         return command.assign("dpo.sft_coef", f"{weights[1] / weights[0]:g}")
+    if command.name == "kto" and request.name != "loss_weights":
+        return unneeded() if request.value == "kto" else unsupported("`rlhf kto` has only the KTO loss")
     if request.name == "loss_weights":
         return None
     names = {"grpo": "responses", "dapo": "tokens", "bnpo": "tokens", "dr_grpo": "length"}
@@ -316,7 +338,7 @@ def loss(request: Request) -> Advice | None:
 
 
 def reference(request: Request) -> Advice | None:
-    return unsupported("the reference is the model in model.path") if request.command.name == "dpo" else None
+    return unsupported("the reference is the model in model.path") if request.command.name in ("dpo", "kto") else None
 
 
 def stage(request: Request) -> Advice | None:
@@ -386,6 +408,13 @@ def rewards(request: Request) -> Advice | None:
 
 
 # --- generation and outputs
+
+
+def temperature(request: Request) -> Advice | None:
+    if "distill.temperature" not in request.command.options or request.name != "temperature" or not request.is_flag:
+        return None
+    (value,) = request.command.assign("distill.temperature", request.value).settings.values()
+    return Advice({"generation.temperature": value, "distill.temperature": value}, "TRL uses one for both")
 
 
 def engine(request: Request) -> Advice | None:
@@ -488,6 +517,8 @@ RULES: dict[Callable[[Request], Advice | None], str] = {
     zero: "deepspeed zero_stage zero deepspeed_stage accelerate_config",
     processes: "launch",
     beta: "beta",
+    divergence: "beta",
+    on_policy_fraction: "lmbda",
     epsilon: "epsilon",
     loss: "loss_type loss_weights pref_loss ppo.loss",
     reference: "ref_model ref_model_name_or_path reference_model ref",
@@ -498,6 +529,7 @@ RULES: dict[Callable[[Request], Advice | None], str] = {
     truncated: "mask_truncated_completions missing_eos_penalty",
     rewards: " ".join([*REWARD_MODELS, *REWARD_FUNCTIONS, "reward rewards reward_type reward_weights"]),
     engine: "use_vllm vllm generation infer_backend",
+    temperature: "temperature",
     sampling: "do_sample greedy",
     tool_turns: "max_tool_calling_iterations",
     trackers: "report_to",
