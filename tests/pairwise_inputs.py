@@ -115,6 +115,8 @@ def write_data(path: Path, stage: str, has_calls: bool) -> Path:
             rows.append({"messages": prompt + response(), **tools})
         elif stage in ("rm", "dpo"):
             rows.append({"prompt": prompt, "chosen": response(), "rejected": response(), **tools})
+        elif stage == "kto":
+            rows.append({"prompt": prompt, "completion": response(), "label": number % 2 == 0, **tools})
         else:
             rows.append({"prompt": prompt, "reference": "3", "start": number % 3, "tests": TESTS})
     return write_rows(path, rows)

@@ -26,8 +26,9 @@ from tests.family_runs import ZERO3
 from tests.test_reward_code import why_no_sandbox
 from tests.test_reward_http import Server
 
-SUPERVISED = ("sft", "rm", "dpo")
-RL = ("ppo", "grpo", "raft")
+SUPERVISED = ("sft", "rm", "dpo", "kto")
+REWARDED = ("ppo", "grpo", "raft")
+RL = (*REWARDED, "distill")
 FIRST_DAY = "2024-01-15T12:00:00+00:00"
 RESUMING_DAY = "2025-02-15T12:00:00+00:00"
 
@@ -52,7 +53,7 @@ class Choice(NamedTuple):
 
 def reward(sources, metric, **only):
     options = (f"reward.sources=[{sources}]",)
-    return Choice(options, only={"stage": RL, **only}, rejected_as="reward.sources", value=metric)
+    return Choice(options, only={"stage": REWARDED, **only}, rejected_as="reward.sources", value=metric)
 
 
 COMMON = (
@@ -65,6 +66,7 @@ STEPS = ("train.max_steps=6", "train.save_every=2", "train.global_batch_size=4",
 ITERATIONS = ("train.save_every=1", "generation.max_new_tokens=8", "data.max_prompt_length=64")
 PPO = (*ITERATIONS, "ppo.num_iterations=3", "ppo.rollout_batch_size=8", "ppo.num_mini_batches=2", "ppo.ppo_epochs=1")
 RAFT = (*ITERATIONS, "raft.num_iterations=3", "raft.batch_size=4", "raft.top_fraction=0.5", "raft.epochs=3")
+DISTILL = ("distill.teacher=$teacher", "distill.num_iterations=3", "distill.batch_size=8", "distill.num_mini_batches=2")
 LAG = ("ppo.lag=2", "generation.batch_size=5", "generation.length_sampler=[2,8]")
 EPISODES = (
     "environment.max_turns=2",
@@ -85,6 +87,15 @@ FACTORS = {
         "sft": Choice((*STEPS, "generation.num_prompts=0")),
         "rm": Choice(STEPS),
         "dpo": Choice((*STEPS, "generation.num_prompts=2", "generation.max_new_tokens=4")),
+        "kto": Choice((*STEPS, "generation.num_prompts=0")),
+        "distill": Choice((*ITERATIONS, *DISTILL), only={"ranks": ("1", "2")}, rejected_as="train.sequence_parallel"),
+    },
+    "loss": {
+        "usual": Choice(),
+        "simpo_jsd": Choice(in_stages={("dpo",): ("dpo.loss=simpo",), ("distill",): ("distill.divergence=jsd",)}),
+        "orpo_forward": Choice(
+            in_stages={("dpo",): ("dpo.loss=orpo",), ("distill",): ("distill.divergence=forward_kl",)}
+        ),
     },
     "settings": {
         "explicit": Choice(),
@@ -108,6 +119,10 @@ FACTORS = {
         "2": Choice(),
         "2_split": Choice(("train.sequence_parallel=2",), only={"model": ("untied", "tied", "moe", "wrapper")}),
     },
+    "mlp": {
+        "whole": Choice(),
+        "tiled": Choice(("model.tiled_mlp=true",), only={"model": ("untied", "tied", "wrapper", "hybrid")}),
+    },
     "lag": {"on_policy": Choice(), "lag": Choice(LAG, only={"stage": ("ppo", "grpo")}, rejected_as="ppo.lag")},
     "tools": {
         "no_tools": Choice(),
@@ -120,7 +135,9 @@ FACTORS = {
         "dated": Choice(value=inputs.DATED),
     },
     "reward": {
-        "no_reward": Choice(only={"stage": (*SUPERVISED, "raft"), "lag": ("on_policy",)}, rejected_as="reward.sources"),
+        "no_reward": Choice(
+            only={"stage": (*SUPERVISED, "raft", "distill"), "lag": ("on_policy",)}, rejected_as="reward.sources"
+        ),
         "function": reward(FUNCTION, "reward/function"),
         "model": reward("{type: model, path: $root/reward_model}", "reward/model"),
         "math": reward("{type: math}, " + FUNCTION, "reward/math"),  # alone, it may tie a whole batch
@@ -147,7 +164,7 @@ FACTORS = {
         "checkpoint": Choice(),
         "evaluate": Choice(("train.eval_every=2",), only={"evaluation": ("eval",)}),
         "generate": Choice(only={"stage": RL}),
-        "score": Choice(only={"stage": RL, "reward": SOURCES}),
+        "score": Choice(only={"stage": REWARDED, "reward": SOURCES}),
     },
 }
 SLOW = {
@@ -206,6 +223,7 @@ def options_of(case, root, judge, folder):
     variables = {
         "root": root,
         "model": policy_of(case, root),
+        "teacher": policy_of(case | {"model": "tied" if case["model"] == "untied" else "untied"}, root),
         "data": inputs.write_data(folder / "data.jsonl", case["stage"], case["tools"] == "tools"),
         "cache": folder / "cache",
         "judge": judge.url,
@@ -286,7 +304,7 @@ def assert_features_were_used(case, run_dir, policy):
     is_derived = case["settings"] == "derived" and case["stage"] in SUPERVISED
     assert ("optim.lr" in read_manifest(run_dir)["derived"]) == is_derived
     trained = tensors(run_dir / "model")
-    has_rows = case["weights"] == "untrained_tokens" and case["stage"] in ("sft", "dpo")
+    has_rows = case["weights"] == "untrained_tokens" and case["stage"] in ("sft", "dpo", "kto")
     assert any("trainable_tokens" in name for name in trained) == has_rows
     if case["weights"] != "full":
         assert any(tensor.any() for name, tensor in trained.items() if "lora_B" in name)  # they start at 0
