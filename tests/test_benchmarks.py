@@ -103,6 +103,15 @@ def test_grpo(benchmark: Any, tmp_path: Path) -> None:
     assert float(ours["response tokens"]) == 4
 
 
+def test_distill(benchmark: Any, tmp_path: Path) -> None:
+    words = write_grpo_inputs(tmp_path)
+    teacher = words[words.index("--model") + 1]
+    (ours,) = benchmark(
+        "distill", *words, "--teacher", teacher, "--response", "4", "--steps", "2", "--variants", "ours"
+    )
+    assert 1 <= float(ours["response tokens"]) <= 4
+
+
 def test_grpo_with_heavy_tailed_lengths(benchmark: Any, tmp_path: Path) -> None:
     from _grpo_lengths import forced_lengths
 
