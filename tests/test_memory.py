@@ -21,7 +21,8 @@ from rlhf_cli.models.memory import MemoryEstimate, RowRoom, estimate_memory, row
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
-from tests.families import family_config
+from tests.families import family_config, family_model
+from tests.saved_bytes import saved_bytes
 from tests.tiny_models import ARCHS, tiny_config, tiny_model, tiny_tokenizer
 
 ROOT = Path(__file__).parent.parent
@@ -165,6 +166,17 @@ def test_activations_are_near_what_autograd_keeps(arch: str, dropout: float | No
     sizes = {"dtype": torch.float32, "world_size": 1, "micro_batch_size": 2, "length": 128, "on_cpu": True}
     planned = estimate(config, lora=lora, model=ModelConfig(tiled_mlp=tiled), **sizes).device["activations"]
     assert 0.75 < planned / measured < 1.25
+
+
+@pytest.mark.parametrize(("name", "is_packed"), [("llama", True), ("mistral", False), ("olmo3", False)])
+def test_a_dense_mask_over_a_long_row_is_in_the_plan(name, is_packed):
+    model = family_model(name, max_position_embeddings=1024).train()
+    ids = torch.full((1, 1024), 5)
+    positions = torch.arange(1024)[None] % (300 if is_packed else 1024)
+    with saved_bytes(without=model.parameters()) as sizes:
+        assert model.model(input_ids=ids, position_ids=positions, use_cache=False).last_hidden_state.requires_grad
+    plan = estimate(model.config, dtype=torch.float32, length=1024, on_cpu=True, is_packed=is_packed)
+    assert plan.device["activations"] == pytest.approx(sum(sizes.values()), rel=0.2)
 
 
 def test_a_plan_rejects_tiles_without_a_dense_mlp() -> None:

@@ -5,7 +5,8 @@ With hidden size h, head size d and MLP width I, a block keeps these for the bac
     norms, residuals    3h per norm; 4h per RMSNorm in 16 bits, which keeps its input in fp32
     attention           (2·heads + 2·kv)·d, and 3·(heads + kv)·d more if queries and keys are normalized; eager
                         attention adds 3·heads·length. Sequence parallelism repeats or pads heads until the ranks divide
-                        them, and keeps the output twice, before and after its exchange: heads·d more
+                        them, and keeps the output twice, before and after its exchange: heads·d more. Without it, SDPA
+                        needs a mask for packed rows and sliding windows: length, and keys and values for every head
     recurrent layer     a multiple of its value width (linear attention, Mamba, convolution); rough, as it depends on
                         the kernel
     MLP                 4·I if it is gated, 5·I with gelu_new (computed in five steps), else 2·I
@@ -38,19 +39,26 @@ RECURRENT_ACTIVATIONS = 42  # times the value width, in transformers' torch impl
 
 
 def activations_per_position(
-    shell: Any, dtype: torch.dtype, length: int, tiled: Collection[nn.Module] = (), sequence_parallel: int = 1
+    shell: Any,
+    dtype: torch.dtype,
+    length: int,
+    tiled: Collection[nn.Module] = (),
+    sequence_parallel: int = 1,
+    is_packed: bool = False,
 ) -> list[int]:
     """For each block, the numbers that it keeps per position of a sequence of `length` tokens.
 
     Args:
         tiled: The MLPs that are computed in tiles.
         sequence_parallel: Over how many ranks the sequence is split. The result is per position of one rank.
+        is_packed: Whether the sequence consists of several documents.
     """
     sizes = []
     layers = zip(find_blocks(shell), _layer_configs(shell.config), _layer_types(shell.config), strict=True)
     for block, config, kind in layers:
         size = _norms(block, config, dtype) + _feed_forward(block, config)
-        size += _mixing(block, config, kind, length, sequence_parallel)
+        needs_mask = is_packed or _has_window(shell.config, kind, length)
+        size += _mixing(block, config, kind, length, sequence_parallel, needs_mask)
         sizes.append(size - sum(_feed_forward(mlp, config) for mlp in block.modules() if mlp in tiled))
     return sizes
 
@@ -126,7 +134,15 @@ def _norms(block: nn.Module, config: Any, dtype: torch.dtype) -> int:
     return config.hidden_size * max(6, sum(4 if "RMS" in kind and dtype.itemsize == 2 else 3 for kind in kinds))
 
 
-def _mixing(block: nn.Module, config: Any, kind: str, length: int, sequence_parallel: int) -> int:
+def _has_window(config: PretrainedConfig, kind: str, length: int) -> bool:
+    """Whether a layer of this type sees only a part of a sequence of this length."""
+    text = architecture.text_config(config)
+    is_local = kind in ("sliding_attention", "chunked_attention") or not _first(text, "layer_types")
+    window = _first(text, "sliding_window", "attention_chunk_size")
+    return is_local and window is not None and length >= window
+
+
+def _mixing(block: nn.Module, config: Any, kind: str, length: int, sequence_parallel: int, needs_mask: bool) -> int:
     if kind in RECURRENT:
         return (6 if kind == "conv" else RECURRENT_ACTIVATIONS) * _value_width(config)
     if "attention" not in kind:  # a block that is only an MLP
@@ -136,6 +152,8 @@ def _mixing(block: nn.Module, config: Any, kind: str, length: int, sequence_para
     if sequence_parallel > 1:
         exchanged = exchanged_heads(heads, kv, sequence_parallel)
         total = 2 * (exchanged.queries + exchanged.keys) * max(key_size, value_size) + heads * value_size
+    elif needs_mask and config._attn_implementation == "sdpa":
+        total = 2 * heads * (key_size + value_size) + length
     if any(name.endswith("q_norm") for name, _ in block.named_modules()):
         total += 3 * (heads + kv) * key_size
     if config._attn_implementation == "eager":

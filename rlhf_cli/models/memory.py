@@ -74,6 +74,7 @@ def estimate_memory(
     length: int,
     on_cpu: bool,
     sequence_parallel: int = 1,
+    is_packed: bool = False,
 ) -> MemoryEstimate:
     """What one rank needs for micro-batches of (micro_batch_size, length) tokens; formulas at the top of this file."""
     kernel = None if model.attn_implementation == "auto" else model.attn_implementation
@@ -89,7 +90,7 @@ def estimate_memory(
     tiled = dense_mlps(shell) if model.tiled_mlp else []
     # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
     dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / w, tiled)
-    per_position = block_sizes.activations_per_position(shell, dtype, length, tiled, sequence_parallel)
+    per_position = block_sizes.activations_per_position(shell, dtype, length, tiled, sequence_parallel, is_packed)
     per_block = [size + dropout for size in per_position]
     positions = micro_batch_size * -(-length // sequence_parallel)
     head = _head(shell, w, positions, on_cpu, not lora.enabled)

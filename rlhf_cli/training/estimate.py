@@ -155,6 +155,7 @@ def planned_memory(
         _longest_row(config, data),
         on_cpu=not for_gpu,
         sequence_parallel=config.train.sequence_parallel,
+        is_packed=isinstance(config, SftConfig) and config.data.packing,
     )
 
 
