@@ -166,6 +166,13 @@ def test_prompts_are_shared_only_where_that_saves_tokens():
     assert not plan(5).shared
 
 
+def test_a_token_budget_counts_the_copies_of_a_prompt_in_attention():
+    samples = as_samples([(np.full(101, 3), np.ones(4)) for _ in range(25)])
+    # n responses are 100 + 4n tokens, and 100 (n - 1) more places in attention: 186 for 6, 203 for 7.
+    (batches,) = plan_micro_batches(samples, range(25), Batching(1, 200, share_prompts=True), 1).by_rank
+    assert sorted(map(len, batches)) == [1, 6, 6, 6, 6]
+
+
 def test_mini_batches_keep_groups_together():
     config = config_of(critic=False, shuffle="groups", samples_per_prompt=3)
     steps = list(mini_batches(config, 0, 12))

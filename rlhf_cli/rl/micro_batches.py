@@ -19,6 +19,8 @@ from rlhf_cli.rollout.sample import Sample
 
 # Sharing prompts has to save this fraction of the tokens. It gives up sorting by length and adds copies in attention.
 MIN_SAVING = 0.1
+# So many places in attention's copies take at most the memory of one token's activations, in Llama's proportions.
+PLACES_PER_TOKEN = 8
 
 Rows = list[int]
 CountTokens = Callable[[Rows], int]
@@ -64,11 +66,20 @@ def plan_micro_batches(samples: Sequence[Sample], rows: Iterable[int], batching:
         prefixes = {prompt_numbers[row]: len(samples[row].prompt_ids) - 1 for row in batch}
         return sum(prefixes.values()) + sum(len(samples[row].response_ids) for row in batch)
 
+    def kept_tokens(batch: Rows) -> int:
+        """What counts toward a token budget: attention joins each response with its prompt, and pads a group."""
+        by_prompt: dict[int, Rows] = {}
+        for row in batch:
+            by_prompt.setdefault(prompt_numbers[row], []).append(row)
+        places = sum(_padded_tokens(lengths, group) for group in by_prompt.values())
+        tokens = shared_tokens(batch)
+        return tokens + (places - tokens) // PLACES_PER_TOKEN
+
     pieces = []
     for group in groups:
         longest_first = sorted(group, key=lambda row: -lengths[row])
-        pieces += _fill([[row] for row in longest_first], batching, shared_tokens)
-    batches = _fill(sorted(pieces, key=shared_tokens, reverse=True), batching, shared_tokens)
+        pieces += _fill([[row] for row in longest_first], batching, kept_tokens)
+    batches = _fill(sorted(pieces, key=shared_tokens, reverse=True), batching, kept_tokens)
     shared = _deal(batches, world_size, shared_tokens)
     if _duration(shared, shared_tokens) > (1 - MIN_SAVING) * _duration(padded, partial(_padded_tokens, lengths)):
         return Plan(padded, shared=False)
