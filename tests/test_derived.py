@@ -142,6 +142,8 @@ def test_the_choice_is_the_same_on_up_to_eight_ranks(options):
         ("raft train.global_batch_size=36", 3, 6),
         ("ppo ppo.rollout_batch_size=8 ppo.num_mini_batches=2", 2, 2),
         ("grpo", 1, 8),
+        ("sft train.global_batch_size=8 train.sequence_parallel=4", 8, 1),
+        ("sft train.global_batch_size=8 train.sequence_parallel=4 train.micro_batch_size=4", 8, 4),
     ],
 )
 def test_an_unset_micro_batch_follows_the_batch(command, world_size, size):

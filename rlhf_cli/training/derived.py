@@ -131,11 +131,10 @@ def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
         assert isinstance(config, SupervisedConfig | RaftConfig)
         batch_size = config.train.global_batch_size
     size = config.train.micro_batch_size
-    data_size = config.train.data_size(world_size)
-    if isinstance(size, Unset):
-        size = defaults.micro_batch_size_for(batch_size, data_size)
+    if isinstance(size, Unset):  # as without sequence parallelism, which would otherwise save no memory
+        size = defaults.micro_batch_size_for(batch_size, world_size)
     elif isinstance(config, SupervisedConfig):  # a derived batch may have fewer rows for each rank
-        size = min(size, math.ceil(batch_size / data_size))
+        size = min(size, math.ceil(batch_size / config.train.data_size(world_size)))
     train: Any = replace(config.train, micro_batch_size=size)
     return replace(config, train=train)
 
