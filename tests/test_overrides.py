@@ -121,7 +121,7 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
         gib = just_enough(planned, f"{command} {gib}")
     words = suggested(complaint(planned(command, gib)))
     assert any(word.startswith(wanted) for word in words), words
-    others = ("deepspeed=", "model.tiled_mlp=", "reward.batch_size=", "train.global_batch_size=")
+    others = ("deepspeed=", "reward.batch_size=", "train.global_batch_size=")
     assert all(word.startswith(MAY_DIFFER + others) for word in words), "options that leave the result unchanged"
     monkeypatch.setattr(overrides, "suggest", lambda *arguments: None)  # saves time
     assert not complaint(planned(" ".join([command, *words]), gib))
