@@ -107,7 +107,20 @@ def test_distill(benchmark: Any, tmp_path: Path) -> None:
     words = write_grpo_inputs(tmp_path)
     teacher = words[words.index("--model") + 1]
     (ours,) = benchmark(
-        "distill", *words, "--teacher", teacher, "--response", "4", "--steps", "2", "--variants", "ours"
+        "distill",
+        *words,
+        "--teacher",
+        teacher,
+        "--prompts",
+        "2",
+        "--micro-batch",
+        "2",
+        "--response",
+        "4",
+        "--steps",
+        "2",
+        "--variants",
+        "ours",
     )
     assert 1 <= float(ours["response tokens"]) <= 4
 

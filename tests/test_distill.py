@@ -227,7 +227,7 @@ def test_the_dry_run_plans_the_teacher_and_its_head(root, capsys, monkeypatch):
         ("distill.num_mini_batches=4", "distill.batch_size"),
         ("train.sequence_parallel=2", "train.sequence_parallel"),
         ("reward.sources=[{type:math}]", "reward.sources"),
-        ("distill.responses=data environment.max_turns=3", "environment.max_turns"),
+        ("distill.responses=data environment.factory=my.Game", "environment.factory"),
     ],
 )
 def test_options_that_cannot_work_are_rejected(root, arguments, key):
