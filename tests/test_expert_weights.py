@@ -97,9 +97,16 @@ def test_gradients_under_zero(ranks, name, stage, lora, checkpointing):
 
 @pytest.mark.distributed
 @pytest.mark.parametrize("lora", [False, True])
-def test_zero3_frees_the_experts_of_a_finished_block(ranks, lora):
+def test_zero3_frees_the_weights_of_a_finished_block(ranks, lora):
     engine = make(ranks, 3, model=mixture("qwen3_moe", lora).train())
     used = watch_experts(engine.module)
+
+    def note(layer, _):
+        used.append(StorageWeakRef(layer.weight.untyped_storage()))
+
+    for module in engine.module.modules():
+        if type(module) is torch.nn.Linear:
+            module.register_forward_pre_hook(note)
     loss = token_loss_sum(engine.forward, own_rows(ranks, 0))
     kept = [not weight.expired() for weight in used]
     engine.backward(loss)

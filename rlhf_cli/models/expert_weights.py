@@ -57,7 +57,8 @@ class ExpertWeights:
         weight = tensor if tensor._base is None else tensor._base
         source = weight.detach if id(weight) in self._sharded else getattr(weight, REBUILD, None)
         if source is None:
-            return _Kept(tensor.detach(), tensor._version)  # an output would otherwise refer to itself
+            # An output would refer to itself unless it is detached. A sharded parameter would stay gathered if it were.
+            return _Kept(tensor if hasattr(tensor, "ds_id") else tensor.detach(), tensor._version)
         return _Reference(
             source, tensor.size(), tensor.stride(), int(tensor.storage_offset() - weight.storage_offset())
         )
