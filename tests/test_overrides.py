@@ -8,7 +8,7 @@ from contextlib import redirect_stdout
 from types import SimpleNamespace
 
 import pytest
-from transformers import LlamaConfig, MixtralConfig
+from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import conf_dir, group_config
@@ -121,7 +121,7 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
         gib = just_enough(planned, f"{command} {gib}")
     words = suggested(complaint(planned(command, gib)))
     assert any(word.startswith(wanted) for word in words), words
-    others = ("deepspeed=", "reward.batch_size=", "train.global_batch_size=")
+    others = ("deepspeed=", "train.global_batch_size=")
     assert all(word.startswith(MAY_DIFFER + others) for word in words), "options that leave the result unchanged"
     monkeypatch.setattr(overrides, "suggest", lambda *arguments: None)  # saves time
     assert not complaint(planned(" ".join([command, *words]), gib))
@@ -145,6 +145,14 @@ def test_an_option_that_the_model_rejects_is_not_suggested(planned, inputs):
     write_model(inputs / "moe", MixtralConfig(**WIDE))
     command = f"{SFT} model.path=moe lora=r16"
     assert "deepspeed=zero3" in suggested(complaint(planned(command, 40)))
+
+
+def test_checkpointing_is_not_suggested_for_a_model_without_it(planned, monkeypatch):
+    command = f"{SFT} lora=r16 train.micro_batch_size=1"
+    gib = just_enough(planned, f"{command} model.gradient_checkpointing=true")
+    monkeypatch.setattr(LlamaForCausalLM, "supports_gradient_checkpointing", False)
+    message = complaint(planned(command, gib))
+    assert "model.gradient_checkpointing=true" not in suggested(message)
 
 
 def test_quantized_weights_are_not_sharded(planned):

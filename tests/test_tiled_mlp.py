@@ -41,6 +41,14 @@ def gradients(module):
     return {name: p.grad for name, p in module.named_parameters() if p.grad is not None}
 
 
+def test_an_mlp_that_blocks_share_is_not_tiled():
+    model = build("llama", tiled=False)
+    first, second = model.model.layers
+    second.mlp.up_proj.weight = first.mlp.up_proj.weight
+    with pytest.raises(ModelError, match=r"model\.tiled_mlp"):
+        enable_tiled_mlp(model)
+
+
 @pytest.mark.parametrize("name", FAMILIES)
 def test_every_family_matches_or_is_rejected(name):
     model = build(name, tiled=False)

@@ -45,7 +45,7 @@ MAY_DIFFER = (
     "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.", "ppo.importance_cap",
     "ppo.frozen", "raft.frozen", "raft.keep_models", "ppo.ptx.data.cache_dir", "annotate.host", "annotate.port",
     "environment.timeout", "environment.max_concurrent", "export.llama_cpp", "export.python",
-    "export.verify", "export.max_kl", "distill.frozen", "train.sequence_parallel",
+    "export.verify", "export.max_kl", "distill.frozen", "train.sequence_parallel", "reward.batch_size",
 )  # fmt: skip
 MAY_GROW = ("train.max_steps", "train.epochs", "ppo.num_iterations", "raft.num_iterations", "distill.num_iterations")
 # Of evaluations and judgements by people, which keep what is done and do what is new.
@@ -177,8 +177,9 @@ def _differences(
     notes = {}
     for key in sorted(before.keys() | after.keys()):
         was, now = before.get(key), after.get(key)
-        # vLLM's arguments can change the responses, and these stages would keep the old ones.
-        is_bound = key.startswith("generation.vllm.arguments") and new["stage"] in MADE_OF_INPUTS
+        # vLLM's arguments can change the responses, and these stages would keep the old ones. They also store their
+        # scores under a name that depends on reward.batch_size.
+        is_bound = key.startswith(("generation.vllm.arguments", "reward.batch_size")) and new["stage"] in MADE_OF_INPUTS
         if was == now or (key.startswith(MAY_DIFFER) and not is_bound) or (not was and not now and {} in (was, now)):
             continue
         name = spelled(key)

@@ -91,6 +91,7 @@ def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
     cases = [Case("packed", "sft", dense), Case("resume", "sft", dense, same, "packed", is_stopped=True)]
     if num_ranks % 2 == 0:
         cases.append(Case("sequence_parallel", "sft", [*dense, "train.sequence_parallel=2"], same, "packed"))
+    cases.append(Case("tiled_mlp", "sft", [*dense, "model.tiled_mlp=true", CHECKPOINTING], same, "packed"))
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
     return [
         *cases,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+from collections import Counter
 
 from torch import nn
 
@@ -24,10 +25,13 @@ def dense_mlps(model: nn.Module) -> list[nn.Module]:
     """
     plain = plain_model(model)
     found = [mlp for block in find_blocks(plain) for mlp in _mlps_in(block)]
+    # ZeRO reduces a gradient after each tiled call, and fails on a second one of the same weight.
+    uses = Counter(id(parameter) for _, parameter in plain.named_parameters(remove_duplicate=False))
+    found = [mlp for mlp in found if all(uses[id(parameter)] == 1 for parameter in mlp.parameters())]
     if not found:
         raise ModelError(
-            f"model.tiled_mlp: {type(plain).__name__} has no dense MLP modules that can be tiled (routed experts and"
-            " remote code cannot); set model.tiled_mlp=false"
+            f"model.tiled_mlp: {type(plain).__name__} has no dense MLP modules that can be tiled (routed experts,"
+            " weights that blocks share and remote code cannot); set model.tiled_mlp=false"
         )
     return found
 

@@ -339,13 +339,18 @@ def explain_load_error(error: Exception, path: Path | str, what: str) -> ModelEr
 # --- training mode
 
 
+def check_gradient_checkpointing(model: PreTrainedModel) -> None:
+    """Raise ModelError unless the model supports it."""
+    if not model.supports_gradient_checkpointing:
+        raise ModelError(f"model.gradient_checkpointing: {type(model).__name__} does not support it; set it to false")
+
+
 def enable_gradient_checkpointing(model: PreTrainedModel) -> None:
     """Recompute the blocks' activations in the backward. Call on the plain model, before or after adding adapters.
 
     Not the re-entrant kind, which gives adapters behind frozen embeddings no gradient.
     """
-    if not model.supports_gradient_checkpointing:
-        raise ModelError(f"model.gradient_checkpointing: {type(model).__name__} does not support it; set it to false")
+    check_gradient_checkpointing(model)
     # transformers 5.20, the last one for Python 3.10, knows it by its older name.
     enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
     enable({"use_reentrant": False})

@@ -34,7 +34,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.models import architecture, block_sizes
 from rlhf_cli.models.dense_mlps import dense_mlps
-from rlhf_cli.models.load import is_classifier, meta_model
+from rlhf_cli.models.load import check_gradient_checkpointing, is_classifier, meta_model
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
@@ -97,6 +97,7 @@ def estimate_memory(
     experts = _expert_sizes(shell, lora)
     gradients = positions * block_sizes.gradients_per_position(shell, tiled)
     if model.gradient_checkpointing:
+        check_gradient_checkpointing(shell)
         kept = positions * len(per_block) * architecture.hidden_size(shell)
         working = positions * max(per_block) + experts.block + max(gradients, experts.largest)
     else:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from pathlib import Path
 
 import torch
 
@@ -68,8 +67,7 @@ def _batch_changes(config: RlConfig, length: int, has_vllm: bool, has_reward_mod
         changes.append(Change("generation.vllm.memory", "auto"))
     if config.generation.engine != "vllm" and config.generation.batch_size != "auto":
         changes.append(Change("generation.batch_size", "auto"))
-    is_resumed = config.run_dir and any(Path(config.run_dir).expanduser().glob("checkpoints/step_*"))
-    if has_reward_model and not is_resumed:  # a resumed run must keep it
+    if has_reward_model:
         changes += overrides.halved("reward.batch_size", config.reward.batch_size)
     tokens = config.train.micro_batch_tokens
     if tokens is not None:
