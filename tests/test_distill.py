@@ -15,8 +15,11 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import router
+from rlhf_cli.rl.plan.models import find_models
 from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.stages import distill
+from rlhf_cli.training.inputs import pretrained_tokenizer_bundle
 from tests.families import write_family
 from tests.family_runs import ZERO3
 from tests.report_cases import texts
@@ -219,6 +222,57 @@ def test_the_dry_run_plans_the_teacher_and_its_head(root, capsys, monkeypatch):
     assert any("2 x 6 from the data" in line for line in lines)
 
 
+@pytest.fixture
+def dry_run(root, capsys, monkeypatch):
+    def output(*more):
+        monkeypatch.setenv("COLUMNS", "300")
+        distill.dry_run(api.compose("distill", options(root, *more)), 2)
+        return capsys.readouterr().out
+
+    return output
+
+
+def test_a_quantized_teacher_is_planned_in_four_bits(root):
+    config = api.compose("distill", options(root, "lora=qlora"))
+    teacher = AutoModelForCausalLM.from_pretrained(root / "teacher")
+    linear = sum(p.numel() for name, p in teacher.named_parameters() if name.endswith("_proj.weight"))
+    planned = find_models(config, pretrained_tokenizer_bundle(config.model, config.data), torch.bfloat16).reference
+    assert planned.num_bytes == pytest.approx(2 * (teacher.num_parameters() - linear) + linear * 4.127 / 8, abs=1)
+
+
+def test_a_plan_without_generation_depends_on_the_rows_alone(dry_run):
+    def memory(max_new_tokens):
+        lines = dry_run("distill.responses=data", f"generation.max_new_tokens={max_new_tokens}").splitlines()
+        assert not any("KV cache" in line for line in lines)
+        return [" ".join(line.split()) for line in lines if "(at rest," in line]
+
+    assert memory(24) == memory(64) != []
+
+
+def test_overlong_rows_name_the_options_of_this_command(dry_run):
+    output = dry_run("distill.responses=data", "data.max_prompt_length=30", "data.overlong=truncate")
+    assert "data.max_prompt_length + generation.max_new_tokens=54" in output
+
+
+def test_template_arguments_are_no_difference_between_templates(dry_run, tmp_path):
+    model = write_family(tmp_path / "model", "llama")
+    template = model / "chat_template.jinja"
+    template.write_text("{{ 'brief:' if brief else '' }}" + template.read_text())
+    output = dry_run(f"model.path={model}", f"distill.teacher={model}", "data.chat_template_kwargs={brief:true}")
+    assert "the teacher reads prompts" not in output
+
+
+def test_held_out_rows_that_were_trained_on_are_counted(run, root, tmp_path):
+    run("distill.responses=data", f"data.eval_path={root / 'data.jsonl'}", "distill.num_iterations=1")
+    assert read_manifest(tmp_path / "run")["eval_rows_seen"] == [{"run_dir": str(tmp_path / "run"), "rows": 8}]
+
+
+def test_an_environments_own_reward_needs_no_held_out_prompts(root):
+    config = api.compose("distill", options(root, "environment.factory=my.Game"))
+    config.reward.sources = [RewardSourceConfig(type="environment")]  # as with_environment_reward adds it
+    assert not list(config.check())
+
+
 @pytest.mark.parametrize(
     ("arguments", "key"),
     [
@@ -228,6 +282,8 @@ def test_the_dry_run_plans_the_teacher_and_its_head(root, capsys, monkeypatch):
         ("train.sequence_parallel=2", "train.sequence_parallel"),
         ("reward.sources=[{type:math}]", "reward.sources"),
         ("distill.responses=data environment.factory=my.Game", "environment.factory"),
+        ("distill.responses=data generation.engine=vllm", "generation.engine"),
+        ("lora=qlora distill.frozen=offload", "distill.frozen"),
     ],
 )
 def test_options_that_cannot_work_are_rejected(root, arguments, key):

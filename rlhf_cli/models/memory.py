@@ -108,8 +108,7 @@ def estimate_memory(
     bucket = deepspeed.zero.get("reduce_bucket_size", DEFAULT_BUCKET)
     weights = w * total
     if model.quantization == "nf4":
-        linear = sum(shell.get_submodule(name).weight.numel() for name in linear_modules(shell))
-        weights -= round((w - NF4_BYTES) * linear)
+        weights -= nf4_saving(shell, dtype)
     sizes = {
         "weights": share(weights) if stage == 3 else weights,
         "gathered": w * largest_live(shell, deepspeed) if stage == 3 and world_size > 1 else 0,
@@ -130,6 +129,12 @@ def estimate_memory(
         host += sizes["weights"]
         sizes["weights"] = 0
     return MemoryEstimate(total, trained, sizes, host)
+
+
+def nf4_saving(shell: PreTrainedModel, dtype: torch.dtype) -> int:
+    """The bytes that quantizing a model's linear layers saves."""
+    linear = sum(shell.get_submodule(name).weight.numel() for name in linear_modules(shell))
+    return round((dtype.itemsize - NF4_BYTES) * linear)
 
 
 def shares_master_weights(deepspeed: DeepspeedConfig, dtype: torch.dtype) -> bool:

@@ -88,9 +88,9 @@ def preference_loss(
     sigmoid: −(1 − ε) log σ(Δ) − ε log σ(−Δ), with ε = label_smoothing (Rafailov et al., arXiv 2305.18290, eq. 7).
     ipo: (Δ/β − 1/(2β))² (Azar et al., arXiv 2310.12036, eq. 17).
     simpo: as sigmoid, of Δ − γ (Meng et al., arXiv 2405.14734, eq. 6).
-    orpo: −β log σ(log of the odds ratio), plus the best answer's mean token loss (Hong et al., arXiv 2403.07691).
+    orpo: −β log σ(log of the odds ratio), plus the best response's mean token loss (Hong et al., arXiv 2403.07691).
 
-    rewards, ranks, prompt_ids (N,). Rewards are β (log π − log π_ref) of an answer's tokens, summed for sigmoid and
+    rewards, ranks, prompt_ids (N,). Rewards are β (log π − log π_ref) of a response's tokens, summed for sigmoid and
     averaged for ipo, or β log π, averaged, for simpo and orpo.
     """
 

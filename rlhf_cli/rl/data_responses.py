@@ -14,10 +14,14 @@ from rlhf_cli.schema import DataConfig, DistillConfig, LearningSourceConfig
 from rlhf_cli.training.inputs import TokenizerBundle
 
 
+class _RowSettings(DataConfig):
+    LENGTH_KEY = "data.max_prompt_length + generation.max_new_tokens"
+
+
 def text_settings(config: DistillConfig) -> DataConfig:
     """The options with which SFT would read the data. A row may be as long as a prompt and a response together."""
     shared = [field.name for field in fields(LearningSourceConfig)] + ["weights", "deduplicate", "cache_dir"]
-    return DataConfig(
+    return _RowSettings(
         max_length=config.data.max_prompt_length + config.generation.max_new_tokens,
         overlong=config.data.overlong,
         **{name: getattr(config.data, name) for name in shared},

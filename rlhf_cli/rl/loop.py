@@ -114,7 +114,8 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
     prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
     run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
     redrawn = config.reward.discarding if config.stage == "ppo" else []
-    for option in [*config.generation.filters, *redrawn]:
+    filters = [] if config.stage == "distill" else config.generation.filters  # its KL is exact at any position
+    for option in [*filters, *redrawn]:
         run.say(f"warning: with {option}, responses are not sampled from the policy itself, so KL is biased")
     return bundle, prompts
 

@@ -50,6 +50,7 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle, say: Callable[
                 " from `rlhf generate`"
             )
         template = resolve_template("auto", found.manifest or None, tokenizer)
+        template = template._replace(arguments=bundle.template.arguments)
         if enable_loss(meta_model(policy_config(teacher, config.model))).path == "logits":
             raise ModelError(
                 f"{named} computes its logits in an unknown way, so they cannot be recovered from its hidden states;"

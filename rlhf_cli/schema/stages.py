@@ -260,6 +260,11 @@ class RlConfig(TrainingStageConfig):
         return method
 
     @property
+    def generates(self) -> bool:
+        """Whether the policy generates any responses."""
+        return True
+
+    @property
     def reference_role(self) -> str:
         """What messages call the reference model."""
         return "reference"
@@ -415,6 +420,10 @@ class DistillConfig(RlConfig):
         return RlMethodConfig(settings.num_iterations, ref=settings.teacher, frozen=settings.frozen, alarms=alarms)
 
     @property
+    def generates(self) -> bool:
+        return self.distill.responses == "student" or self.has_held_out
+
+    @property
     def reference_role(self) -> str:
         return "teacher"
 
@@ -424,7 +433,12 @@ class DistillConfig(RlConfig):
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
-        if self.reward.sources and not self.has_held_out:
+        if self.model.quantization == "nf4" and self.distill.frozen in ("shard", "offload"):
+            yield Problem("distill.frozen", "a teacher in nf4 stays whole on every GPU; leave it at auto")
+        if not self.generates:
+            yield from unread(self.generation, ("engine",), "distill.responses=student or held-out rows", "generation.")
+        # An environment's own reward is added without being asked for.
+        if any(source.type != "environment" for source in self.reward.sources) and not self.has_held_out:
             yield Problem(
                 "reward.sources",
                 "distillation trains without rewards and only reports them on held-out prompts; set"

@@ -33,7 +33,7 @@ from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import DistillConfig, RlConfig
 from rlhf_cli.training.advice import stronger_run
-from rlhf_cli.training.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
 from rlhf_cli.training.session import Run, as_rank
 from rlhf_cli.training.writer import MODEL
 
@@ -86,6 +86,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         text = load_rows(text_settings(config), bundle, run, "data")
         prompts = prompts_of(text, config, bundle)
         run.update_manifest(**bundle.template.manifest_entries, data=text.info)
+        record_rows(text, run)
     loop = DistillLoop(config, bundle, prompts, text, check_teacher(config, bundle, run.say), run)
     width = hidden_size(plain_model(loop.models.policy.module).config)
     default_lr = rate_for_size(*RL_RATE, width, config.lora.enabled)

@@ -1,4 +1,4 @@
-"""`rlhf kto`: a policy learns from responses that are marked desirable or undesirable, without pairs."""
+"""`rlhf kto`: train a policy on responses that are marked desirable or undesirable, without pairs."""
 
 from __future__ import annotations
 

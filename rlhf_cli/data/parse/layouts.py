@@ -12,7 +12,7 @@ from typing import Any
 
 from rlhf_cli.data.parse.blocks import first_object
 from rlhf_cli.data.parse.fields import ALIASES, find_column, without_nulls
-from rlhf_cli.data.parse.formats import SHAPES, normalize_columns
+from rlhf_cli.data.parse.formats import KTO_TAG, SHAPES, normalize_columns
 from rlhf_cli.data.parse.messages import ROLES, is_conversation, is_message, parse_literal
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt
 from rlhf_cli.data.rows import TOOLS, Row, RowError
@@ -64,7 +64,8 @@ def standard_row(data: SourceConfig, row: Row | RowError, file_format: str | Non
     if not isinstance(data, PromptSourceConfig):
         formats = usable_formats(data)
         if "paired" in formats:
-            values = _with_sides(values, only_compares=COMPARISONS.issuperset(formats))
+            lacks_label = isinstance(data, FeedbackDataConfig) and not {"label", KTO_TAG} & {*values, *data.columns}
+            values = _with_sides(values, only_compares=COMPARISONS.issuperset(formats) or lacks_label)
         if "text2text" in formats and file_format in (None, "text2text"):
             values = _with_messages_as_prompt(values)
     return row if values is row.values else row._replace(values=values)

@@ -128,7 +128,7 @@ def choose_held_out(rows: Sequence[tuple[int, tuple[float, ...]]], percentage: f
         for unit in units:
             counts = Counter(label for row in unit for label in rows[row][1])
             is_needed = any(taken[label] < goals[label] for label in counts)
-            # A label keeps a response to train on, and gets at most about twice its share.
+            # A label keeps a response to train on, and gets at most about twice its goal.
             fits = all(taken[label] + n < min(totals[label], 2 * goals[label] + 2) for label, n in counts.items())
             if is_needed and fits:
                 held_out.update(unit)
@@ -176,7 +176,9 @@ def _is_desirable(data: FeedbackDataConfig, source: Source, row: DialogueRow) ->
 
     Skipping those would be wrong: of ratings from 1 to 5, only the worst would remain, as desirable.
     """
-    column = KTO_TAG if KTO_TAG in row.columns and "label" not in data.columns else "label"
+    # Files that mix layouts have both columns in every row, and one of them is null.
+    has_tag = KTO_TAG in row.columns and (row.columns[KTO_TAG] is not None or "label" not in row.columns)
+    column = KTO_TAG if has_tag and "label" not in data.columns else "label"
     if column not in row.columns:
         raise RowError(row.source, "no label", LAYOUTS)
     if column in source.stats.other_columns:

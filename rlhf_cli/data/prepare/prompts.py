@@ -88,6 +88,8 @@ class PreparedPrompts(NamedTuple):
 
     def longest(self, max_new_tokens: int) -> int:
         """The prompt length that, with `max_new_tokens`, makes the longest sequence of a run."""
+        if self.longest_row and self.eval is None:  # nothing is generated, so it may be negative
+            return self.longest_row - max_new_tokens
         return max(self.longest_row - max_new_tokens, *(len(prompt.token_ids) for prompt in self.train))
 
 

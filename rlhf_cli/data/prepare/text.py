@@ -225,7 +225,7 @@ def load_tokens(
         evaluation = make_rows(columns, start, len(columns["sources"]), None)
         if not len(evaluation):
             raise nothing_left("nothing is left to evaluate on", info["eval"] or info["train"], data)
-    report_stats(infos, report, "data.max_length", sequence_limit(data))
+    report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
     for stats in infos:
         if others := stats.get("other_columns"):
             report(f"data: {stats['path']}: columns not used for training: {', '.join(others)}")

@@ -135,7 +135,8 @@ class Estimate:
         self._beside_vllm = sum(self.at_rest.values()) - self._offloaded + memory.CUDA_CONTEXT
         if self.vllm is not None and for_gpu:
             self.at_rest["sleeping vLLM"] = RESIDENT
-        self.phases = {"generate": self._generate(), "score": self._score(), "train": training}
+        self.phases = {"generate": self._generate()} if config.generates else {}
+        self.phases |= {"score": self._score(), "train": training}
         if isinstance(config, DistillConfig):
             self._add_teacher_states(config)
 
@@ -212,6 +213,8 @@ class Estimate:
 
     def describe_generation(self) -> Rows:
         """The dry run's lines about how many responses are generated concurrently."""
+        if not self.config.generates:
+            return []
         sizes = fit.PLANNED_GPUS if self.gpu_bytes is None else [self.gpu_bytes]
         responses = f"{self._num_in_flight:,} responses per rank"
         if self.vllm is not None:

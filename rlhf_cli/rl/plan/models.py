@@ -12,6 +12,7 @@ from rlhf_cli.artifacts import at_key, choose_label, has_tokenizer, locate
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.load import is_classifier, meta_model, num_positions, read_config, resolve_dtype
 from rlhf_cli.models.lora import adapter_size
+from rlhf_cli.models.memory import nf4_saving
 from rlhf_cli.models.reward_head import load_reward_config, reward_config
 from rlhf_cli.models.router import router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
@@ -98,7 +99,10 @@ def _reference(config: RlConfig, policy: PretrainedConfig, dtype: torch.dtype) -
     """A reference with weights of its own."""
     path = config.algorithm.ref
     architecture = policy if path is None else policy_config(find_start(path, None), config.model)
-    num_bytes = dtype.itemsize * count_parameters(meta_model(architecture)).total
+    shell = meta_model(architecture)
+    num_bytes = dtype.itemsize * count_parameters(shell).total
+    if config.model.quantization == "nf4":
+        num_bytes -= nf4_saving(shell, dtype)
     return PlannedFrozen(
         "reference" if path is None else f"{config.reference_role} {path}", architecture, dtype, num_bytes
     )
