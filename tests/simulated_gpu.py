@@ -22,6 +22,7 @@ import torch
 import torch.distributed as dist
 from deepspeed.accelerator import cuda_accelerator, set_accelerator
 from torch import Tensor
+from torch.nn.attention.bias import CausalBias
 from torch.overrides import TorchFunctionMode
 from torch.testing._internal.distributed import fake_pg  # noqa: F401 - registers the backend
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -337,6 +338,9 @@ def install(operations: Operations | None = None) -> None:
     tensor.pin_memory = lambda t, *a: t.clone()
     copied = tensor.__deepcopy__
     tensor.__deepcopy__ = lambda t, memo: mark(copied(t, memo), on_gpu(t))
+    # A real GPU has kernels for this bias. torch's fallback would build it where no mode moves it.
+    materialize = CausalBias._materialize
+    CausalBias._materialize = lambda bias, device=None: mark(materialize(bias), True)
     fake_nccl()
     # A function mode is off inside the call that it sees; a backward pass is such a call, and has hooks in it.
     run_backward = torch.autograd.graph._engine_run_backward

@@ -4,7 +4,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from rlhf_cli.models.shared_prefix import PrefixGroup, PrefixLayout, enable_shared_prefixes
+from rlhf_cli.models.row_layout import enable_layouts
+from rlhf_cli.models.shared_prefix import PrefixLayout
 from tests.tiny_models import noisy, small_config
 
 
@@ -17,11 +18,12 @@ def test_shared_prefixes_keep_the_attention_multiplier_of_granite(prefix_length)
     suffixes = [torch.tensor([15, 4, 9]), torch.tensor([7, 18])]
     expected = [model(torch.cat([prefix, suffix])[None]).logits[0, prefix_length:] for suffix in suffixes]
 
-    enable_shared_prefixes(model)
-    layout = PrefixLayout([PrefixGroup(prefix_length, [3, 2], torch.device("cpu"))])
+    enable_layouts(model)
+    layout = PrefixLayout([(prefix_length, [3, 2])], torch.device("cpu"))
     input_ids = torch.cat([prefix, *suffixes])[None]
     positions = torch.cat([torch.arange(prefix_length), *(prefix_length + torch.arange(len(s)) for s in suffixes)])
-    found = model(input_ids, position_ids=positions[None], use_cache=False, **layout.model_inputs(input_ids)).logits
+    inputs = layout.model_inputs(input_ids.device)
+    found = model(input_ids, position_ids=positions[None], use_cache=False, **inputs).logits
 
     assert layout.num_calls == config.num_hidden_layers
     torch.testing.assert_close(found[0, prefix_length:], torch.cat(expected))

@@ -88,10 +88,10 @@ def test_ppo(benchmark: Any) -> None:
     assert 0 < float(ours["length"]) < 12
 
 
-def write_grpo_inputs(tmp_path: Path) -> tuple[str, ...]:
+def write_grpo_inputs(tmp_path: Path, num_questions: int = 2) -> tuple[str, ...]:
     """A chat model and questions. Returns the options that name them."""
     write_chat_model(tmp_path / "chat", chat_bpe())
-    questions = [{"question": f"{number} " * 120, "answer": "1"} for number in range(2)]
+    questions = [{"question": f"{number} " * 120, "answer": "1"} for number in range(num_questions)]
     (tmp_path / "gsm8k.jsonl").write_text("".join(json.dumps(row) + "\n" for row in questions))
     return "--model", "chat", "--data", "gsm8k.jsonl"
 
@@ -104,7 +104,7 @@ def test_grpo(benchmark: Any, tmp_path: Path) -> None:
 
 
 def test_distill(benchmark: Any, tmp_path: Path) -> None:
-    words = write_grpo_inputs(tmp_path)
+    words = write_grpo_inputs(tmp_path, num_questions=4)
     teacher = words[words.index("--model") + 1]
     (ours,) = benchmark(
         "distill",

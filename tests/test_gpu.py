@@ -12,7 +12,6 @@ import numpy as np
 import pytest
 import torch
 import yaml
-from torch.nn.attention.bias import CausalBias
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
@@ -56,9 +55,6 @@ def be_rank(folder: Path) -> None:
     os.environ |= {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", STORE_VARIABLE: str(folder / "store")}
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
     simulated_gpu.install()
-    # A real GPU has kernels for this bias. torch's fallback builds it where the simulation cannot move it.
-    materialize = CausalBias._materialize
-    CausalBias._materialize = lambda bias, device: simulated_gpu.mark(materialize(bias), True)
 
 
 def run_rank(run_dir: Path) -> None:

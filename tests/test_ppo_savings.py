@@ -93,7 +93,7 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
 
     def record(name, args, kwargs):
         rows = 0 if kwargs["input_ids"].numel() == 1 else len(kwargs["input_ids"])
-        layout = kwargs.get("prefix_layout")
+        layout = kwargs.get("row_layout")
         responses = rows if layout is None else sum(group.num_suffixes for group in layout.groups)
         passes.append(("train" if torch.is_grad_enabled() else name, responses, layout is not None))
 

@@ -13,7 +13,7 @@ from rlhf_cli.config.spelling import ALIASES, aliased
 from rlhf_cli.schema import STAGES
 
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
-MAX_STAGES = 5  # a longer list of the stages that have an option helps nobody
+MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody
 
 
 def spelled(command: str, advice: Advice, written: Collection[str], name_both: bool = True) -> Advice:
