@@ -201,11 +201,11 @@ def test_the_dry_run_for_gpus_names_missing_kernels(planned, command):
 
 
 def test_a_starting_run_suggests_the_same(planned, tmp_path, monkeypatch):
-    """Its config has a number for the micro-batch size, which sequence parallelism would raise if it is auto."""
+    """Its config has a number for the micro-batch size, where the dry run has auto."""
     command = f"{SFT} lora=r16 deepspeed=zero3 train.global_batch_size=8"
     gib = just_enough(planned, f"{command} {LEAST} train.sequence_parallel=4")
     wanted = complaint(planned(command, gib))
-    assert {"train.micro_batch_size", "train.sequence_parallel"} <= {word.split("=")[0] for word in suggested(wanted)}
+    assert "train.sequence_parallel" in {word.split("=")[0] for word in suggested(wanted)}
     request = composed(command)
     freeze(tmp_path, request.values)
     said = []
