@@ -53,13 +53,18 @@ def turns(*texts):
         ({"messages": turns("p", "early", "q", "no"), "label": False}, {}),
         ({"messages": turns("q", "no", "That was useless."), "label": 0}, {}),
         ({"conversations": [{"from": "human", "value": "q"}, {"from": "gpt", "value": "no"}], "kto_tag": "false"}, {}),
-        ({"prompt": "q", "response": "no", "label": False, "kto_tag": None}, {}),
         ({"prompt": "q", "response": "no", "label": 7, "kto_tag": 0}, {}),
         ({"prompt": "q", "response": "no", "kto_tag": 1, "thumbs": "down"}, {"columns": {"label": "thumbs"}}),
     ],
 )
 def test_each_layout_gives_the_last_response_and_its_label(read, row, options):
     assert responses(read([row], **options).train) == [("no", False)]
+
+
+def test_a_missing_tag_is_not_taken_from_another_column(read):
+    rows = [{"prompt": "q", "response": f"a{tag}", "label": 1, "kto_tag": tag} for tag in (False, None)]
+    with pytest.raises(DataError, match="kto_tag"):
+        read(rows)
 
 
 def test_a_rejected_response_beside_a_conversation_makes_a_pair(read):

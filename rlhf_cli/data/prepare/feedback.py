@@ -176,9 +176,7 @@ def _is_desirable(data: FeedbackDataConfig, source: Source, row: DialogueRow) ->
 
     Skipping those would be wrong: of ratings from 1 to 5, only the worst would remain, as desirable.
     """
-    # Files that mix layouts have both columns in every row, and one of them is null.
-    has_tag = KTO_TAG in row.columns and (row.columns[KTO_TAG] is not None or "label" not in row.columns)
-    column = KTO_TAG if has_tag and "label" not in data.columns else "label"
+    column = KTO_TAG if KTO_TAG in row.columns and "label" not in data.columns else "label"
     if column not in row.columns:
         raise RowError(row.source, "no label", LAYOUTS)
     if column in source.stats.other_columns:
