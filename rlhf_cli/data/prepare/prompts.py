@@ -90,7 +90,8 @@ class PreparedPrompts(NamedTuple):
         """The prompt length that, with `max_new_tokens`, makes the longest sequence of a run."""
         if self.longest_row and self.eval is None:  # nothing is generated, so it may be negative
             return self.longest_row - max_new_tokens
-        return max(self.longest_row - max_new_tokens, *(len(prompt.token_ids) for prompt in self.train))
+        prompts = [*self.train, *(self.eval or ())]
+        return max(self.longest_row - max_new_tokens, *(len(prompt.token_ids) for prompt in prompts))
 
 
 def prepare_prompts(

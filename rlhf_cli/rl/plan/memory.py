@@ -263,9 +263,11 @@ class Estimate:
     def _add_trained(self, model: PlannedTrained) -> None:
         config = self.config
         sequences, length = self._micro_batch
+        is_packed = False
         if isinstance(config, PpoConfig) and config.ppo.ptx.coef:
             ptx = (config.train.micro_batch_size, config.ppo.ptx.data.max_length)
             sequences, length = max((sequences, length), ptx, key=math.prod)
+            is_packed = config.ppo.ptx.data.packing and (sequences, length) == ptx
         is_policy = model.name == "policy"
         needs = self.found.memo.call(
             memory.estimate_memory,
@@ -279,6 +281,7 @@ class Estimate:
             length,
             self.on_cpu,
             sequence_parallel=config.train.sequence_parallel,
+            is_packed=is_packed,
         )
         own = self.dtype.itemsize * needs.trainable_params
         own = self._share(own) if self.is_sharded else own

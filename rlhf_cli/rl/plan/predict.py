@@ -78,6 +78,7 @@ def predict_sft(config: SftConfig, length: int, world_size: int, device: Device)
         length,
         on_cpu=not on_gpu,
         sequence_parallel=config.train.sequence_parallel,
+        is_packed=config.data.packing,
     )
     peak = sum(needs.device.values())
     whole_gpu = peak + memory.CUDA_CONTEXT if on_gpu else None
