@@ -353,12 +353,12 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
     }
     distilled = [run for run in runs if run.stage == "distill"]
     rl = [run for run in runs if run.is_rl and run not in distilled]
-    learnt = [run for run in runs if run.stage in plots.SUPERVISED]
-    rest = [run for run in runs if not run.is_rl and run not in learnt]
+    trained = [run for run in runs if run.stage in plots.SUPERVISED]
+    rest = [run for run in runs if not run.is_rl and run not in trained]
     tables = [
         _table("Policies: latest metrics (± standard error; KL in nats per response)", policies, rl, words=3),
         _table("Students: latest metrics (± standard error; nats per token)", students, distilled, words=3),
-        _table("Supervised stages: latest metrics", supervised, learnt, words=3),
+        _table("Supervised stages: latest metrics", supervised, trained, words=3),
         _table("Other stages", others, rest, words=4),
     ]
     tables += [run.comparison for run in runs if run.comparison is not None]

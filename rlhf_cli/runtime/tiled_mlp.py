@@ -1,6 +1,6 @@
 """model.tiled_mlp: compute dense MLPs over a fraction of the tokens at a time (DeepSpeed's TiledMLP, arXiv 2506.13996).
 
-An MLP then keeps only its input. The backward pass recomputes one tile, differentiates it, and goes on to the next.
+An MLP then keeps only its input. The backward pass recomputes one tile and its gradient at a time.
 Passes without gradients are not tiled.
 """
 
