@@ -150,20 +150,11 @@ def test_stored_policies_are_evaluated_with_a_stored_adapter(stored, forked_rank
 # --- interrupted runs
 
 
-# The losses of steps 3 and 4, computed with the releases' layout: padded rows and an attention mask.
-RM_WITHOUT_DROPOUT = [0.724666, 0.641075]
-
-
 @pytest.mark.parametrize(("release", "name"), runs("sft", "dolly", "solution", "rm", "dpo"))
 def test_supervised_runs_resume_on_their_original_tokens(rlhf, name):
     run_dir = Path("runs", name)
     names, expected, tokens = names_in(run_dir), losses(run_dir), read_manifest(run_dir)["data"][0]["tokens"]
     rewind(run_dir)
-    if name == "rm":  # its dropout masks depend on how a batch is laid out, which releases do differently
-        config = run_dir / "config.yaml"
-        assert config.read_text().count("dropout: 0.1") == 1
-        config.write_text(config.read_text().replace("dropout: 0.1", "dropout: 0.0"))
-        expected[2:] = RM_WITHOUT_DROPOUT
 
     output = rlhf(name)
 

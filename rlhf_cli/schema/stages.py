@@ -152,6 +152,11 @@ class ComparisonConfig:
     share_prompts: Literal["auto", "never"] = opt(
         "auto", "pairs and rankings: compute a prompt once for all its responses, if supported and faster"
     )
+    layout: Literal["flat", "legacy"] = opt(
+        "flat",
+        "flat: shared prompts stand in one row without padding; legacy is for resuming older runs",
+        before="legacy",
+    )
     class_weights: Literal["none", "balanced"] = opt(
         "none", "labels: balanced = give every class the same total weight"
     )

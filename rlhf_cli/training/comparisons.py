@@ -14,12 +14,14 @@ import numpy as np
 import torch
 from torch import nn
 
+from rlhf_cli.compat import padded_prompts
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch, collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.files import write_json, write_rows
+from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.shared_prefix import PrefixLayout
 from rlhf_cli.ops import losses, ranking
 from rlhf_cli.reward.model import MEASURES, measured
@@ -130,6 +132,9 @@ class ComparisonObjective(Objective):
         if self.settings.share_prompts == "never" or self.data.kind == "labels" or saved < LEAST_SAVED:
             return False
         model = engine.module if isinstance(engine, Engine) else engine
+        if self.settings.layout == "legacy":
+            sides = [rows for rows in (self.rows, self.eval_rows) if rows is not None]
+            return self.run.ranks.sequence is None and padded_prompts.can_share(plain_model(model).config, sides)
         reason = sharing_obstacle(model, engine.forward, self.run.ranks)
         if reason is None:
             self.run.say(f"prompts are computed once for all their responses: {saved:.0%} of the tokens are saved")
@@ -167,7 +172,14 @@ class ComparisonObjective(Objective):
     def _scores(self, engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> tuple[torch.Tensor, GroupBatch]:
         """Scores (N, C) of the N sequences of these rows; N = 0 for none, but the model is called all the same."""
         batch = self._read(source, rows)
-        scores = engine.forward(**self._model_inputs(batch, "last", "rows"))
+        if self.shares_prompts and self.settings.layout == "legacy" and len(rows):
+            pad_id = self.bundle.tokenizer.pad_token_id
+            inputs = padded_prompts.padded_inputs(
+                source, rows, pad_id, plain_model(engine.module), self.run.ranks.device
+            )
+        else:
+            inputs = self._model_inputs(batch, "last", "rows")
+        scores = engine.forward(**inputs)
         return scores[: len(batch.ranks)], batch
 
     def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
