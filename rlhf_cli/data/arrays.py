@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import pairwise
@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rlhf_cli.data.images import Images
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
 
 
@@ -28,6 +29,7 @@ class TokenRows:
     a sequence, which nothing predicts. offsets (N + 1,) int64 into both.
     row_digests (N,) uint64: digest of the row's text (windows of one row share it), by which a later stage finds rows
     that an earlier one trained on. repeats (N,) int64: how often an epoch sees each sequence (data.weights).
+    images (N,): those whose tokens each sequence has; None if no sequence has any.
     """
 
     input_ids: np.ndarray
@@ -35,6 +37,7 @@ class TokenRows:
     offsets: np.ndarray
     row_digests: np.ndarray
     repeats: np.ndarray
+    images: Sequence[Images] | None = None
 
     def __len__(self) -> int:
         return len(self.offsets) - 1
@@ -43,6 +46,9 @@ class TokenRows:
         """One sequence: input_ids (T,) and trained (T,)."""
         start, end = self.offsets[index], self.offsets[index + 1]
         return Tokens(self.input_ids[start:end], self.trained[start:end])
+
+    def images_of(self, index: int) -> Images:
+        return () if self.images is None else self.images[index]
 
     def num_trained(self, rows: Iterable[int]) -> int:
         """Trained tokens of these sequences together, which is the number of targets that `collate` makes of them."""
@@ -65,7 +71,8 @@ class ComparisonRows:
     row_numbers (G,) int64, ascending: number of the row among those read. sources (G,) int32: which entry of data.path.
     repeats (G,) int64: how often an epoch sees each group (data.weights). lines (G,) int64: where the row stands in its
     file. paths: the entries of data.path (or data.eval_path) that sources numbers. trained (tokens,) bool: which tokens
-    are of an answer, its end included.
+    are of an answer, its end included. images (G,): of each group, whose sequences all have their tokens within the
+    first `prompt_lengths`; None if no group has any.
     """
 
     input_ids: np.ndarray
@@ -81,9 +88,13 @@ class ComparisonRows:
     lines: np.ndarray
     paths: tuple[str, ...]
     trained: np.ndarray
+    images: Sequence[Images] | None = None
 
     def __len__(self) -> int:
         return len(self.groups) - 1
+
+    def images_of(self, group: int) -> Images:
+        return () if self.images is None else self.images[group]
 
     def sequences(self, group: int) -> range:
         """Numbers of the sequences of a group."""
@@ -112,6 +123,7 @@ class ComparisonRows:
             groups=groups - first,
             ranks=self.ranks[first:last],
             sequence_digests=self.sequence_digests[first:last],
+            images=None if self.images is None else self.images[start:end],
             **{name: getattr(self, name)[start:end] for name in of_groups},
         )
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Literal, NamedTuple
 
+from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import FilterConfig
 
@@ -79,6 +80,13 @@ class RowError(DataError):
         return RowError, (self.source, self.reason, self.detail)
 
 
+class PlacedImage(NamedTuple):
+    """An image in a message, after the first `offset` characters of its content."""
+
+    offset: int
+    image: ImageRef
+
+
 class Message(NamedTuple):
     """One message of a conversation.
 
@@ -90,6 +98,7 @@ class Message(NamedTuple):
         extra: Any further keys, such as `name` and `tool_call_id`. The chat template receives them.
         train: The message's loss flag, None if it has none.
         is_prefill: The message is the unfinished start of a response. An assistant message after it continues it.
+        images: In order. The content has no placeholders for them.
     """
 
     role: str
@@ -99,6 +108,7 @@ class Message(NamedTuple):
     extra: dict[str, Any] | None = None
     train: bool | None = None
     is_prefill: bool = False
+    images: tuple[PlacedImage, ...] = ()
 
     def __hash__(self) -> int:
         return hash((self.role, self.content, self.reasoning))
@@ -116,9 +126,24 @@ class Message(NamedTuple):
             parts.append(f"<tool_call>\n{json.dumps(call['function'], ensure_ascii=False)}\n</tool_call>")
         return "\n\n".join(parts)
 
+    @property
+    def parts(self) -> list[str | ImageRef]:
+        """The images and the texts between them, in order."""
+        parts: list[str | ImageRef] = []
+        start = 0
+        for offset, image in self.images:
+            parts += [self.content[start:offset], image]
+            start = offset
+        return [part for part in (*parts, self.content[start:]) if part != ""]
+
     def as_dict(self) -> dict[str, Any]:
         """The message as transformers and OpenAI's API take it."""
         message: dict[str, Any] = {"role": self.role, "content": self.content}
+        if self.images:
+            message["content"] = [
+                {"type": "text", "text": part} if isinstance(part, str) else {"type": "image", "path": part.path}
+                for part in self.parts
+            ]
         if self.reasoning is not None:
             message["reasoning_content"] = self.reasoning
         if self.tool_calls:
@@ -207,6 +232,10 @@ def contents(row: TrainingRow) -> list[str]:
     return [row.text] if isinstance(row, TextRow) else [message.text for message in row.messages]
 
 
+def images_in(messages: Sequence[Message] | None) -> Images:
+    return tuple(placed.image for message in messages or () for placed in message.images)
+
+
 def split_response(row: DialogueRow) -> tuple[tuple[Message, ...], Message | None]:
     """A conversation as a prompt and the final response to it; None if it ends before the assistant has responded."""
     last = row.messages[-1]
@@ -231,7 +260,7 @@ def plain_prompt(prompt: Sequence[Message]) -> str:
 
 def prompt_value(prompt: Sequence[Message]) -> str | list[dict[str, Any]]:
     """A prompt as the value of a column that is read again as it was: text, if it is one message of the user."""
-    is_question = len(prompt) == 1 and prompt[0].role == "user" and not prompt[0].extra
+    is_question = len(prompt) == 1 and prompt[0].role == "user" and not (prompt[0].extra or prompt[0].images)
     if is_question:
         return prompt[0].content
     messages = [message.as_dict() for message in prompt]
@@ -330,6 +359,8 @@ def row_digest(row: TrainingRow) -> int:
         parts = [part for message in row.messages for part in (message.role, message.text)]
         parts += _template_inputs(row)
         parts += [f"no loss on {number}" for number, message in enumerate(row.messages) if message.train is False]
+        for number, message in enumerate(row.messages):
+            parts += [f"image {image.digest} in {number} at {offset}" for offset, image in message.images]
     canonical = "".join(f"{len(part)}:{part}" for part in parts)  # lengths keep ("a", "bc") and ("ab", "c") apart
     return int.from_bytes(blake2b(canonical.encode("utf-8", "surrogatepass"), digest_size=8).digest(), "little")
 

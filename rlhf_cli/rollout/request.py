@@ -11,6 +11,8 @@ from typing import Literal, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.data.images import Images
+
 TextEnding = Literal["eos", "stop", "length"]
 
 
@@ -44,6 +46,7 @@ class Request:
         begun: The start of the response, from before a pause. It counts toward `max_new_tokens`.
         priority: Lower values start first.
         num_read: Leading tokens of the prompt that the model has read for an earlier turn.
+        images: Those whose tokens are in the prompt, in order.
     """
 
     prompt: np.ndarray
@@ -52,6 +55,12 @@ class Request:
     begun: Sampled = NOTHING
     priority: int = 0
     num_read: int = 0
+    images: Images = ()
+
+    @property
+    def prompt_key(self) -> tuple[bytes, Images]:
+        """Equal for requests whose prompts are the same input to a model."""
+        return self.prompt.tobytes(), self.images
 
     @property
     def context(self) -> np.ndarray:
@@ -87,9 +96,9 @@ def starting_order(requests: Mapping[int, Request]) -> list[int]:
 
     Equal prompts stay next to each other.
     """
-    groups: dict[tuple[int, bytes], list[int]] = {}
+    groups: dict[tuple[int, object], list[int]] = {}
     for key, request in requests.items():
-        groups.setdefault((request.priority, request.prompt.tobytes()), []).append(key)
+        groups.setdefault((request.priority, request.prompt_key), []).append(key)
     for keys in groups.values():
         keys.sort(key=lambda key: -requests[key].max_new_tokens)
 
