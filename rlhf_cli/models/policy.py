@@ -14,6 +14,7 @@ from rlhf_cli.data.render.templates import Template, TemplateChoice, resolve_tem
 from rlhf_cli.models.load import load_config, load_policy, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.merge import merge_adapter
+from rlhf_cli.models.processor import Processor
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.schema import ReadModelConfig
 
@@ -34,6 +35,11 @@ def open_tokenizer(settings: ReadModelConfig, template: TemplateChoice) -> tuple
     tokenizer = tokenizer_of(found, settings.revision, settings.trust_remote_code)
     is_run = Path(found.path) != Path(found.named).expanduser()  # and not its model/ alone
     return tokenizer, resolve_template(template, found.manifest if is_run else None, tokenizer)
+
+
+def open_processor(settings: ReadModelConfig) -> Processor:
+    """The image processor of the policy at settings.path."""
+    return Processor(find_readable(str(settings.path), "policy", weights=False), settings.revision, settings)
 
 
 def open_policy(settings: ReadModelConfig, template: TemplateChoice, device: torch.device) -> Policy:

@@ -17,7 +17,7 @@ from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, with_columns
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
-from rlhf_cli.models.policy import open_tokenizer
+from rlhf_cli.models.policy import open_processor, open_tokenizer
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, response_format
@@ -61,9 +61,9 @@ def read_questions(
 ) -> Questions:
     """Read the prompts for the policy at model.path, which is not loaded. Raises RlhfError."""
     tokenizer, template = open_tokenizer(model, data)
-    found = prepare_prompts(
-        schema.PromptDataConfig(**vars(data)), tokenizer, template, report, tools=toolbox.tools_of if toolbox else None
-    )
+    tools = toolbox.tools_of if toolbox else None
+    options = schema.PromptDataConfig(**vars(data))
+    found = prepare_prompts(options, tokenizer, template, report, tools=tools, processor=open_processor(model))
     return Questions(found.train, response_format(tokenizer, template), found.info, found.digest)
 
 

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.options import opt, section
@@ -88,6 +88,12 @@ class ModelLoadingConfig:
     trust_remote_code: bool = opt(False, "run the model's own Python code; only for sources you trust")
     quantization: Literal["none", "nf4"] = opt(
         "none", "nf4 = frozen 4-bit weights (GPU only); training needs LoRA (QLoRA)"
+    )
+    processor_kwargs: dict[str, Any] = opt(
+        {},
+        "settings of the image processor that replace the model's, e.g. {do_image_splitting: false}; saved with the"
+        " result",
+        before={},
     )
 
 

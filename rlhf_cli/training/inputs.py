@@ -18,6 +18,7 @@ from rlhf_cli.models import reward_head
 from rlhf_cli.models.load import (
     load_config,
 )
+from rlhf_cli.models.processor import Processor
 from rlhf_cli.models.save import save_new_tokenizer
 from rlhf_cli.models.tokenizer import (
     PAD,
@@ -50,11 +51,13 @@ Dataset = PreparedText | PreparedComparisons
 
 
 class TokenizerBundle(NamedTuple):
-    """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt."""
+    """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt.
+    processor: of images; None for a model that is trained from scratch."""
 
     tokenizer: Any
     template: Template
     new_tokens: int
+    processor: Processor | None = None
 
 
 def load_tokenizer_bundle(config: SupervisedConfig, run_dir: Path, run: Run | None) -> TokenizerBundle:
@@ -96,7 +99,10 @@ def pretrained_tokenizer_bundle(
         report(f"padding: the tokenizer has no usable pad token, so {PAD} is added ({len(tokenizer)} tokens)")
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
     stored = None if Path(found.path) == Path(source).expanduser() else found.manifest  # a run's, not its model/ alone
-    return TokenizerBundle(tokenizer, resolve_template(template, stored, tokenizer), new_tokens)
+    processor = None
+    if model.path:
+        processor = Processor(find(model.path, "policy", "reward") if settings.path else found, model.revision, model)
+    return TokenizerBundle(tokenizer, resolve_template(template, stored, tokenizer), new_tokens, processor)
 
 
 def prepare_rows(
@@ -106,7 +112,8 @@ def prepare_rows(
     prepare: Any = prepare_comparisons if isinstance(data, PreferenceDataConfig) else prepare_text
     if isinstance(data, FeedbackDataConfig):
         prepare = prepare_feedback
-    return prepare(data, bundle.tokenizer, tokenizer_digest(bundle.tokenizer), bundle.template, report, entry)
+    digest = tokenizer_digest(bundle.tokenizer)
+    return prepare(data, bundle.tokenizer, digest, bundle.template, report, entry, bundle.processor)
 
 
 def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: Role | None = None) -> Any:
@@ -130,7 +137,7 @@ def load_prompts(
     """The prompts that a run trains on, read by rank 0 for all."""
 
     def prepare(options: PromptDataConfig, entry: Path | None) -> PreparedPrompts:
-        return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, entry, tools)
+        return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, entry, tools, bundle.processor)
 
     run.announce("reading and tokenizing the prompts")
     return from_main(lambda: load_on_main_rank(run, "data", data, prepare))

@@ -14,6 +14,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens, repeats_from_weights
+from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import answer_row, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
 from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, read_examples, shown
@@ -87,6 +88,7 @@ def prepare_comparisons(
     template: Template,
     report: Report,
     entry: Path | None = None,
+    processor: ImageTokens | None = None,
 ) -> PreparedComparisons:
     """Read, tokenize and cache the data, or open it from the cache. For `entry`, see `text.load_tokens`.
 
@@ -103,7 +105,9 @@ def prepare_comparisons(
             comparison_examples(data, sources, first, spellings, held_out),
             comparison_examples(data, eval_sources, first, spellings),
         )
-        tokenization = Tokenization(data, [*sources, *eval_sources], make_encoder(tokenizer), template, report, purpose)
+        tokenization = Tokenization(
+            data, [*sources, *eval_sources], make_encoder(tokenizer, processor), template, report, purpose
+        )
         chunks = tokenization.chunks(examples, partial(_fit, data))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)})
         return {
@@ -289,7 +293,7 @@ def comparison_rows(
     data: PreferenceDataConfig, columns: Columns, start: int, end: int, path_weights: list[float] | None
 ) -> ComparisonRows:
     once = np.ones(len(columns["sources"]), np.int64)
-    rows = ComparisonRows(**columns, repeats=once, paths=tuple(paths_of(data.path))).part(start, end)
+    rows = ComparisonRows(**columns, repeats=once, paths=tuple(paths_of(data.path)), images=None).part(start, end)
     if path_weights is None or not len(rows):
         return rows
     of_groups = np.add.reduceat(rows.sequence_digests, rows.groups[:-1])  # wraps around

@@ -16,6 +16,7 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
+from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import KTO_TAG, answer_row, describe_formats, to_training
 from rlhf_cli.data.parse.messages import FLAGS
 from rlhf_cli.data.prepare.comparisons import (
@@ -62,6 +63,7 @@ def prepare_feedback(
     template: Template,
     report: Report,
     entry: Path | None = None,
+    processor: ImageTokens | None = None,
 ) -> PreparedComparisons:
     """Read, tokenize and cache the data, or open it from the cache, as `prepare_comparisons` does."""
 
@@ -69,7 +71,9 @@ def prepare_feedback(
         percentage = data.validation_split_percentage
         held_out = choose_held_out(list(map(_summary, _examples(data, sources))), percentage) if percentage else set()
         examples = both_sides(_with_sides(_examples(data, sources), held_out), _examples(data, eval_sources))
-        tokenization = Tokenization(data, [*sources, *eval_sources], make_encoder(tokenizer), template, report, "dpo")
+        tokenization = Tokenization(
+            data, [*sources, *eval_sources], make_encoder(tokenizer, processor), template, report, "dpo"
+        )
         chunks = tokenization.chunks(examples, partial(_fit, data))
         return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}), percentage)}
 

@@ -21,6 +21,7 @@ import numpy as np
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens, repeats_from_weights
+from rlhf_cli.data.images import Images, ImageTokens
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
@@ -67,6 +68,11 @@ class Prompt(NamedTuple):
     row_number: int = 0
     draw: int = 0
 
+    @property
+    def images(self) -> Images:
+        """Those whose tokens are in `token_ids`, in order."""
+        return rows.images_in(self.messages)
+
 
 class PreparedPrompts(NamedTuple):
     """The training and evaluation prompts.
@@ -101,6 +107,7 @@ def prepare_prompts(
     report: Report,
     entry: Path | None = None,
     tools: ToolsOfRow | None = None,
+    processor: ImageTokens | None = None,
 ) -> PreparedPrompts:
     """Read the prompts, and tokenize them or take their tokens from the cache.
 
@@ -114,7 +121,7 @@ def prepare_prompts(
     Raises:
         DataError: A row or file cannot be used, no prompt is left, or `entry` is missing or holds other rows.
     """
-    encoder = make_encoder(tokenizer)
+    encoder = make_encoder(tokenizer, processor)
     sources = open_sources(data, data.path)
     eval_sources = open_eval_sources(data)
     report_notes([*sources, *eval_sources], report)

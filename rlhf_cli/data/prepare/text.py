@@ -18,6 +18,7 @@ import numpy as np
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows, Tokens, repeats_from_weights
+from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import refuse_misreadings, skip_reason, to_training, unread_prompt
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.cache import Columns, append_columns, load_entry, new_entry
@@ -66,6 +67,7 @@ def prepare_text(
     template: Template,
     report: Report,
     entry: Path | None = None,
+    processor: ImageTokens | None = None,
 ) -> PreparedText:
     """Read, tokenize and cache the data, or open it from the cache. For `entry`, see `load_tokens`.
 
@@ -74,7 +76,7 @@ def prepare_text(
 
     def write(folder: Path, sources: list[Source], eval_sources: list[Source]) -> dict[str, Any]:
         examples = both_sides(text_examples(data, sources), text_examples(data, eval_sources))
-        encoder = tokenize.make_encoder(tokenizer)
+        encoder = tokenize.make_encoder(tokenizer, processor)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
         chunks = tokenization.chunks(examples, partial(_fit, data))
         train_rows = write_tokens(folder, chunks, _columns, data.validation_split_percentage)

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.arrays import Tokens
+from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.render.builtin_templates import Template
 from rlhf_cli.data.render.loss_mask import (
@@ -46,6 +47,7 @@ class Encoder(NamedTuple):
         bos_id: None unless the tokenizer adds BOS itself.
         needs_context: The first tokens of a text depend on the text before it, as with SentencePiece.
         added_ids: The tokens that are matched before all others, such as the marks of a chat template.
+        processor: None where images are not supported.
     """
 
     tokenizer: Any
@@ -53,9 +55,10 @@ class Encoder(NamedTuple):
     eos_id: int
     needs_context: bool
     added_ids: frozenset[int]
+    processor: ImageTokens | None = None
 
 
-def make_encoder(tokenizer: Any) -> Encoder:
+def make_encoder(tokenizer: Any, processor: ImageTokens | None = None) -> Encoder:
     """Look at a tokenizer once. Raises ModelError if it has no EOS, which every trained sample needs."""
     if tokenizer.eos_token_id is None:
         raise ModelError("the tokenizer has no end-of-sequence token; set eos_token in its tokenizer_config.json")
@@ -69,6 +72,7 @@ def make_encoder(tokenizer: Any) -> Encoder:
         eos_id=tokenizer.eos_token_id,
         needs_context=adds_prefix or any(token.rstrip for token in added.values()),
         added_ids=frozenset(added),
+        processor=processor,
     )
 
 

@@ -47,8 +47,9 @@ def show_plan(
     """The dry run of a config whose lengths are resolved. Without `prompts`, it reads them."""
     config = with_micro_batch(requested, world_size)
     toolbox = open_toolbox(config.environment)
+    tools_of = toolbox.tools_of if toolbox else None
     prompts = prompts or prepare_prompts(
-        config.data, bundle.tokenizer, bundle.template, print, tools=toolbox.tools_of if toolbox else None
+        config.data, bundle.tokenizer, bundle.template, print, tools=tools_of, processor=bundle.processor
     )
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config.generation.max_new_tokens)
     longest = prompts.longest(config.generation.max_new_tokens)
