@@ -17,7 +17,8 @@ from tests.stage_cases import sentence, write_rows
 from tests.tool_cases import TOOLS, call
 
 NUM_ROWS = 20
-CODE = f"""{TOOLS}
+# Without numpy, which only other tools use: importing it takes as long as the rest of a tool process's start.
+CODE = f"""{TOOLS.replace("import numpy as np", "")}
 
 class Unscored:
     reset = Counter.reset
@@ -72,7 +73,7 @@ def write_policy(
     The head's row of the token `untrained` has a duplicate. With `has_code`, it also samples PROGRAM.
     """
     tokenizer = byte_bpe()
-    likely = {PROGRAM: 7.0} | LIKELY if has_code else LIKELY
+    likely = {PROGRAM: 7.7} | LIKELY if has_code else LIKELY
     tokenizer.add_tokens(list(likely)[:-1])
     tokenizer.chat_template = template
     tokens = {"pad_token_id": tokenizer.pad_token_id, "eos_token_id": tokenizer.eos_token_id}

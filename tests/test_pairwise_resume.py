@@ -167,13 +167,16 @@ FACTORS = {
         "score": Choice(only={"stage": REWARDED, "reward": SOURCES}),
     },
 }
+# How many times as long a case takes with a choice, from a regression on the durations of all cases.
 SLOW = {
-    ("ranks", "2"),
-    ("ranks", "2_split"),
-    ("zero", "zero3"),
-    ("tools", "tools"),
-    ("tools", "environment"),
-    ("evaluation", "eval"),
+    ("ranks", "2"): 1.7,
+    ("ranks", "2_split"): 2.6,
+    ("zero", "zero3"): 2.1,
+    ("tools", "tools"): 1.4,
+    ("tools", "environment"): 1.8,
+    ("mlp", "tiled"): 1.4,
+    ("weights", "lora"): 1.3,
+    ("weights", "untrained_tokens"): 1.3,
 }
 
 
@@ -235,6 +238,8 @@ def options_of(case, root, judge, folder):
         options += choice.options
         options += [option for stages, more in choice.in_stages.items() if case["stage"] in stages for option in more]
     latest = {option.partition("=")[0]: option for option in options}
+    if case["reward"] == "no_reward":  # then RAFT has no best policy
+        latest.pop("raft.result", None)
     return [Template(option).substitute(variables) for option in latest.values()]
 
 
