@@ -16,6 +16,9 @@ from tests.ranks import Pools, run_job
 
 # A shell's background job ignores Ctrl-C, and so would every program that a test starts and stops with it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
+# Inherited by every rank. Otherwise, with fewer cores than ranks, gloo's socket thread preempts the thread that it then
+# waits for, and a collective takes twice as long.
+os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 # No example fails because the machine was busy.
 hypothesis.settings.register_profile("rlhf", deadline=None)
 hypothesis.settings.load_profile("rlhf")
