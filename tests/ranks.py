@@ -29,12 +29,6 @@ from rlhf_cli.launch.worker import main
 from rlhf_cli.runtime.process import STORE_VARIABLE, clear_last_start
 
 ROOT = Path(__file__).resolve().parent.parent
-# What a rank imports sooner or later, its first run included: 8 seconds of one core.
-IMPORTED = [
-    *("deepspeed", "peft", "transformers", "hydra", "rich.live"),
-    *("matplotlib.figure", "matplotlib.backends.backend_agg", "rlhf_cli.runtime.plots"),
-    *(f"rlhf_cli.stages.{stage}" for stage in ("sft", "rm", "ppo", "raft")),
-]
 START_SECONDS = 180.0  # imports, on a machine that may be busy
 
 
@@ -68,8 +62,11 @@ class Pools:
 def fork_context() -> Any:
     """Starts processes that have imported everything."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(IMPORTED)
-    with mock.patch.dict(os.environ, OMP_NUM_THREADS="1", CUDA_VISIBLE_DEVICES=""):  # as what is imported finds it
+    context.set_forkserver_preload(["tests.preloaded"])
+    path = os.pathsep.join(filter(None, [str(ROOT), os.environ.get("PYTHONPATH")]))  # the server ignores sys.path
+    variables = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": path}
+    variables["THP_MEM_ALLOC_ENABLE"] = "1"  # huge pages for large tensors, of which simulated offloading has gigabytes
+    with mock.patch.dict(os.environ, variables):  # as what is imported finds them
         forkserver.ensure_running()
     return context
 
@@ -107,7 +104,6 @@ def _join(rank: int, world_size: int, folder: str) -> None:
     global ranks
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: a killed pytest leaves no rank behind
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    gc.freeze()  # as a rank does with what it has imported
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world_size), RLHF_STORE=f"{folder}/store")
     os.environ.update(LOCAL_WORLD_SIZE=str(world_size), MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     os.chdir(ROOT)
@@ -127,6 +123,9 @@ def _call(function: str, kwargs: dict[str, Any]) -> Any:
     except BaseException:  # as text: pytest's process may not be able to make it again
         raise RankFailed(traceback.format_exc()) from None
     finally:
+        # DeepSpeed leaves thousands of objects behind in each run, which every later collection would search.
+        gc.collect()
+        gc.freeze()
         if "COVERAGE_PROCESS_CONFIG" in os.environ:  # this process will be killed
             importlib.import_module("coverage").Coverage.current().save()
 
