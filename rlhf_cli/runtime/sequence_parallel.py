@@ -34,13 +34,20 @@ def with_sequence_groups(ranks: Ranks, size: int) -> Ranks:
     return ranks._replace(sequence=UlyssesGroup(size) if size > 1 else None)
 
 
+@cache
+def _subgroup(world: dist.ProcessGroup, size: int) -> dist.ProcessGroup:
+    """One group for all runs of a process in the same world: a group keeps its threads, and gloo's poll while idle."""
+    group: dist.ProcessGroup = dist.new_subgroups(size, world)[0]
+    return group
+
+
 class UlyssesGroup:
     """This rank's `SequenceGroup`."""
 
     def __init__(self, size: int):
         prepare_deepspeed()
         ds.init_distributed(dist.get_backend())
-        self._group, _ = dist.new_subgroups(size)
+        self._group = _subgroup(dist.group.WORLD, size)
         self.size = size
         self._exchange = cache(self._new_exchange)  # its constructor reads from the disk
         self.rank = dist.get_rank(self._group)
