@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import dataclasses
 import os
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.errors import HydraException
-from omegaconf import OmegaConf
+from omegaconf import DictConfig, OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
 
@@ -275,6 +276,12 @@ def _not_an_assignment(stage: StageInfo, word: str) -> Problem:
 # --- layers
 
 
+@cache
+def _schema_defaults(stage: StageInfo) -> DictConfig:
+    """The first layer. Built once, so it must not be changed; a merge copies it."""
+    return OmegaConf.create(to_dict(stage.config()))
+
+
 def _merge(stage: StageInfo, recipe: LoadedRecipe, choices: dict[str, str], typed: dict[str, Any]) -> Any:
     """Plain values without `${...}`. Texts remember the environment variables that they come from (FromEnv)."""
     if recipe.frozen:  # complete; a newly chosen group replaces its section
@@ -287,7 +294,7 @@ def _merge(stage: StageInfo, recipe: LoadedRecipe, choices: dict[str, str], type
     layers += [group_config(*choice) for choice in choices.items()]
 
     def resolved() -> Any:
-        config = OmegaConf.merge(to_dict(stage.config()), *layers)
+        config = OmegaConf.merge(_schema_defaults(stage), *layers)
         for key, value in typed.items():
             OmegaConf.update(config, key, value, merge=True, force_add=True)
         if stage.name in ALIASES:  # for ${grpo.NAME}
