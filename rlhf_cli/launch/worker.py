@@ -9,6 +9,8 @@ import gc
 import importlib
 import logging
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -47,10 +49,24 @@ def _imported(module: str) -> Any:
     """Import a stage without its objects in the garbage collector: 400,000 that stay, a fifth of a second each time."""
     gc.disable()
     try:
-        return importlib.import_module(module)
+        with _hidden("mlflow"):  # DeepSpeed imports it where it is installed, for its autotuner only: over a second
+            return importlib.import_module(module)
     finally:
         gc.freeze()
         gc.enable()
+
+
+@contextmanager
+def _hidden(package: str) -> Iterator[None]:
+    """Inside, importing the package raises ImportError, unless it is imported already."""
+    if package in sys.modules:
+        yield
+        return
+    sys.modules[package] = None  # type: ignore[assignment]
+    try:
+        yield
+    finally:
+        del sys.modules[package]
 
 
 if __name__ == "__main__":
