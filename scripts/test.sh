@@ -6,6 +6,8 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source scripts/setup.sh
 setup test
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
+# With PYTHONDONTWRITEBYTECODE, as in many containers, each of hundreds of processes would compile the package again.
+python -m compileall -q rlhf_cli tests
 ruff check .
 ruff format --check .
 mypy
