@@ -8,7 +8,8 @@
 
 Shapes: B sequences, T positions, N positions with a target, H width, V vocabulary. targets (B, T) are shifted already:
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
-With `sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py).
+With `sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py). For `images=`, see
+models/vision.py.
 
 All are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
 forwards are bound methods of instances: a deep copy of the model gets its own.
@@ -38,6 +39,7 @@ from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.token_rows import head_logits, rows_of
+from rlhf_cli.models.vision import take_images, vision_of
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
@@ -146,11 +148,14 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         if targets is None:
             return original(self, *args, **kwargs)
         assert temperature > 0, temperature
-        columns = own_columns(sequence_group, kwargs)
+        inputs, zero = take_images(self, kwargs)
+        columns = own_columns(sequence_group, inputs)
         all_kept = targets != IGNORED
         targets = columns.cut(targets, IGNORED)
         kept = targets != IGNORED
         transform = how.transform._replace(temperature=temperature)
+        if (vision := vision_of(self)) is not None:
+            transform = transform._replace(suppressed=vision.suppressed)
         base = plain_model(self)
         # use_cache=False is part of the maths: with a cache, packed documents attend to each other.
         router = router_arguments(base)
@@ -160,6 +165,8 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         else:
             output = backbone(base)(*args, **columns.inputs, **router, use_cache=False)
             head, hidden = base.get_output_embeddings(), output.last_hidden_state[kept]
+        if zero is not None:
+            hidden = hidden + zero
         if router:
             is_target = F.pad(all_kept[:, :-1], (1, 0))
             record_router_loss(base, output, kwargs.get("position_ids"), all_kept | is_target, columns)
@@ -224,6 +231,8 @@ def _through_module(
             logits = torch.tanh(logits / transform.softcap) * transform.softcap
         if transform.temperature != 1.0:
             logits = logits / transform.temperature
+        for token in transform.suppressed:
+            logits[:, token] = float("-inf")
         if not logprobs:
             return F.cross_entropy(logits, t, reduction="none").sum()
         log_p = torch.log_softmax(logits, -1)

@@ -54,9 +54,13 @@ class Processor:
         self.kwargs: Mapping[str, Any] = settings.processor_kwargs
         self._weights = found.weights(revision)
         has_own = found.is_adapter and any((Path(found.path) / name).is_file() for name in PROCESSOR_FILES)
-        self._files = (found.path, None) if has_own else self._weights
-        self._trust_remote_code = settings.trust_remote_code
+        self.adapter = Path(found.path) if has_own else None  # whose settings replace the base's
+        self._settings = settings
         self._expansions: dict[tuple[int, int], str] = {}
+
+    def of_model(self, found: Artifact, revision: str | None) -> Processor:
+        """That of another model, with the same `kwargs`."""
+        return Processor(found, revision, self._settings)
 
     @property
     def placeholder(self) -> str:
@@ -94,9 +98,29 @@ class Processor:
         rows = [[pixels] for pixels in images]
         return dict(self.inner(text=[self.placeholder] * len(rows), images=rows, padding=True, return_tensors="pt"))
 
+    def prompt_inputs(self, pixels: Image.Image, text: str) -> dict[str, Tensor]:
+        """What the processor returns for one text, in which `{}` stands for the image."""
+        return dict(self.inner(text=[text.format(self.placeholder)], images=[[pixels]], return_tensors="pt"))
+
+    def check_count(self, num_tokens: int, num_features: int) -> None:
+        """Raise ModelError unless the tower gave a feature for each token that the processor wrote."""
+        if num_tokens != num_features:
+            raise ModelError(
+                f"{KWARGS}: the processor of {self.name} writes {num_tokens} image tokens, but the model computes"
+                f" {num_features} features; if you changed the image size, change the number of tokens too"
+            )
+
+    def changes(self) -> tuple[dict[str, Any], dict[str, Any]]:
+        """`kwargs`, divided into settings of the processor itself and of its image processor."""
+        if not self.kwargs:
+            return {}, {}
+        own = _own_settings(type(self.inner))
+        of_images = _image_settings(self.inner.image_processor)
+        return _only(self.kwargs, own), _only(self.kwargs, of_images)
+
     @cached_property
     def config(self) -> PretrainedConfig:
-        return read_config(*self._weights, self._trust_remote_code)
+        return read_config(*self._weights, self._settings.trust_remote_code)
 
     @property
     def reads_images(self) -> bool:
@@ -118,7 +142,7 @@ class Processor:
     def inner(self) -> Any:
         """The processor of transformers, without its video and audio parts, which need torchvision."""
         self.check()
-        path, revision = self._files
+        path, revision = self._weights if self.adapter is None else (str(self.adapter), None)
         kind = _images_only(self.config.model_type)
         try:
             stored, _ = kind.get_processor_dict(path, revision=revision or "main")
@@ -126,19 +150,38 @@ class Processor:
         except Exception as error:
             raise explain_load_error(error, path, "image processor") from error
         parts: dict[str, Any] = dict.fromkeys(kind.get_attributes())
-        own = inspect.signature(kind.__init__).parameters.keys() - parts.keys() - {"self", "kwargs", "chat_template"}
-        of_images = image_processor.to_dict().keys() | type(image_processor).valid_kwargs.__annotations__.keys()
+        own = _own_settings(kind)
+        of_images = _image_settings(image_processor)
         if unknown := self.kwargs.keys() - own - of_images:
             known = ", ".join(sorted(own | image_processor.to_dict().keys() - {"image_processor_type"}))
             raise ModelError(f"{KWARGS}: the processor of {self.name} has no setting {min(unknown)!r}; it has {known}")
-        changes = {name: value for name, value in self.kwargs.items() if name in of_images}
+        changes = _only(self.kwargs, of_images)
         try:
             parts["image_processor"] = type(image_processor).from_dict(image_processor.to_dict() | changes)
         except (TypeError, ValueError) as error:
             raise ModelError(f"{KWARGS}: the image processor of {self.name} rejects them: {error}") from error
-        parts["tokenizer"] = load_tokenizer(*self._weights, self._trust_remote_code)  # some processors change theirs
+        parts["tokenizer"] = load_tokenizer(
+            *self._weights, self._settings.trust_remote_code
+        )  # some processors change theirs
         parts["tokenizer"].pad_token = parts["tokenizer"].pad_token or parts["tokenizer"].eos_token
-        return kind(**parts, **{name: value for name, value in {**stored, **self.kwargs}.items() if name in own})
+        return kind(**parts, **_only({**stored, **self.kwargs}, own))
+
+
+def _own_settings(kind: Any) -> set[str]:
+    return inspect.signature(kind.__init__).parameters.keys() - {
+        *kind.get_attributes(),
+        "self",
+        "kwargs",
+        "chat_template",
+    }
+
+
+def _image_settings(image_processor: Any) -> set[str]:
+    return {*image_processor.to_dict(), *type(image_processor).valid_kwargs.__annotations__}
+
+
+def _only(settings: Mapping[str, Any], names: set[str]) -> dict[str, Any]:
+    return {name: value for name, value in settings.items() if name in names}
 
 
 def processor_class(model_type: str) -> Any:

@@ -18,12 +18,13 @@ class LogitTransform(NamedTuple):
     """What a model does after its head: logits = cap·tanh(s·(h·Wᵀ + b)/cap)/τ.
 
     scale: s, Cohere's logit_scale or 1 / Granite's logits_scaling; softcap: cap, Gemma 2's final_logit_softcapping,
-    None for none; temperature: τ.
+    None for none; temperature: τ; suppressed: tokens whose probability is zero.
     """
 
     scale: float = 1.0
     softcap: float | None = None
     temperature: float = 1.0
+    suppressed: tuple[int, ...] = ()
 
 
 IDENTITY = LogitTransform()
@@ -273,6 +274,8 @@ def chunk_logits(
         logits = logits.div_(transform.softcap).tanh_().mul_(transform.softcap)
     if transform.temperature != 1.0:
         logits = logits.div_(transform.temperature)
+    for token in transform.suppressed:
+        logits[:, token] = float("-inf")
     return logits
 
 
@@ -281,5 +284,7 @@ def transform_backward(grad: Tensor, logits: Tensor, transform: LogitTransform) 
     if transform.softcap is not None:
         # d(cap·tanh(x/cap))/dx = 1 − tanh², and tanh = logits·τ/cap
         grad.mul_(1 - (logits * (transform.temperature / transform.softcap)).square_())
+        for token in transform.suppressed:  # 0 · inf
+            grad[:, token] = 0.0
     factor = transform.scale / transform.temperature
     return grad if factor == 1.0 else grad.mul_(factor)

@@ -25,10 +25,12 @@ from pydantic import ValidationError
 from torch import nn
 
 from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.models.architecture import tower_parameters
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.lora import shared_copy
 from rlhf_cli.models.memory import SPARE, shares_master_weights, steps_in_place
 from rlhf_cli.models.token_rows import ROWS
+from rlhf_cli.models.vision import FEATURES, IMAGES, vision_of
 from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.runtime.host_memory import release_freed_memory
@@ -75,6 +77,13 @@ class Engine:
         """Call the model. The ranks of a sequence-parallel group pass the same inputs, and get the same output."""
         if self.ranks.sequence is not None:
             kwargs.setdefault("sequence_group", self.ranks.sequence)
+        vision = vision_of(self.module)
+        if self.zero_stage == 3 and vision is not None and vision.frozen is not None:
+            # Ranks have different numbers of new images, so the tower runs without DeepSpeed's hooks.
+            images = kwargs.pop(IMAGES, ())
+            is_needed = any_rank(not vision.frozen.has_all(images))
+            with gathered(tower_parameters(self.unhooked).values() if is_needed else ()):
+                kwargs[FEATURES] = vision.features(self.unhooked, images)
         with self._experts.saving_references():
             output = self.inner(*args, **kwargs)
         if self.zero_stage == 3 and not torch.is_grad_enabled():
