@@ -20,7 +20,7 @@ from peft import PeftModel
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import CONFIG, at_key, find_adapter, find_model, run_of
+from rlhf_cli.artifacts import CONFIG, at_key, find, find_adapter, find_model, run_of
 from rlhf_cli.data.render.templates import Template, resolve_template, scored_templates
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.files import check_space, digest_tree
@@ -30,6 +30,7 @@ from rlhf_cli.models.load import DTYPES, is_dequantizable, load_policy, read_con
 from rlhf_cli.models.lora import adapted_names, load_adapter
 from rlhf_cli.models.lora.merge import adapted_layers, merge_adapter
 from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, is_adapter_tensor, without_duplicates
+from rlhf_cli.models.processor import Processor
 from rlhf_cli.models.reward_head import label_names, load_reward_model
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.token_rows import layers_with_rows
@@ -112,6 +113,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
         max_shard_size=settings.max_shard_size,
         reward=inputs.manifest.get("reward"),
         check=verify,
+        processor=Processor(find(str(inputs.adapter)), None, ReadModelConfig()),
     )
     metrics["shards"] = float(len(list((run_dir / "model").glob("*.safetensors"))))
     return MergeResult(metrics, verification, precision, is_reward_model)

@@ -43,6 +43,7 @@ from rlhf_cli.models.lora.rows import restore_rows, row_tensors, take_rows
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_settings, adapter_shapes
 from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.models.save.base import model_folder, warn_on_failure
+from rlhf_cli.models.save.processor import StoredProcessor, write_processor_files
 from rlhf_cli.schema import LoraConfig
 
 logger = logging.getLogger(__name__)
@@ -333,11 +334,12 @@ def save_adapter(
     directory: Path,
     tokenizer: PreTrainedTokenizerBase,
     base_path: str,
+    processor: StoredProcessor | None = None,
 ) -> None:
     """Write the adapter in PEFT's layout, complete or not at all.
 
     state_dict: at least the trained parameters on CPU, by the names they have in `model` (whose own weights are not
-    read, they may be sharded). base_path: the model that the adapter belongs to.
+    read, they may be sharded). base_path: the model that the adapter belongs to. processor: to save with it.
     """
     trained = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
     missing = [name for name in trained if name not in state_dict or not state_dict[name].numel()]
@@ -353,6 +355,8 @@ def save_adapter(
         with warn_on_failure("the adapter's base cannot be read"):
             base = model_folder(plain_model(model).config)
         save_tokenizer(tokenizer, aside, base)
+        if processor is not None:
+            write_processor_files(processor, plain_model(model).config, aside)
     if settings.target_parameters:
         logger.warning(
             "%s adapts the fused experts of transformers 5. Version 4 may load it without an error and compute wrong"

@@ -25,6 +25,7 @@ from rlhf_cli.models.save.base import (
 from rlhf_cli.models.save.chat_template import update_processor_templates
 from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.save.config import inherit_config, is_whole_base
+from rlhf_cli.models.save.processor import StoredProcessor, apply_processor
 from rlhf_cli.models.save.rope import add_old_rope_keys
 from rlhf_cli.models.save.shards import shards_as_in_base, write_shards
 from rlhf_cli.models.save.tensors import as_in_base, stored_files
@@ -42,6 +43,7 @@ def save_model(
     max_shard_size: str | None = None,
     reward: Mapping[str, Any] | None = None,
     check: Callable[[Path], None] | None = None,
+    processor: StoredProcessor | None = None,
 ) -> None:
     """Write weights, config, tokenizer, chat template and, of a causal LM, the generation settings.
 
@@ -57,6 +59,7 @@ def save_model(
         max_shard_size: Maximum size of a weight file. None: that of the base's files, or else 5GB.
         reward: Statistics of a reward model's scores (mean, std, labels ...), stored as config.reward.
         check: Called with the directory before it gets its final name; an exception discards it.
+        processor: Its settings replace those of the base.
     """
     config = copy.deepcopy(config)
     config.use_cache = True
@@ -82,6 +85,8 @@ def save_model(
         if base is not None:
             with warn_on_failure("some of the base's files are missing from the result"):
                 _copy_other_files(shell.config, base, aside)
+        if processor is not None:
+            apply_processor(processor, aside)
         if check is not None:
             check(aside)
 

@@ -1,0 +1,45 @@
+"""Write the settings of an image processor as a run used them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Protocol
+
+from transformers import PretrainedConfig
+
+from rlhf_cli.models.save.base import PROCESSOR_FILES, copy_files, copy_processor_files, edited
+
+OF_IMAGES = "preprocessor_config.json"
+OF_PROCESSOR = "processor_config.json"
+NESTED = "image_processor"  # in OF_PROCESSOR, where it takes precedence over OF_IMAGES
+
+
+class StoredProcessor(Protocol):
+    """See models/processor.py."""
+
+    adapter: Path | None
+
+    def changes(self) -> tuple[Mapping[str, Any], Mapping[str, Any]]: ...
+
+
+def write_processor_files(processor: StoredProcessor | None, config: PretrainedConfig, directory: Path) -> None:
+    """Write the processor files of the model that `config` was loaded from, with the processor's own changes."""
+    copy_processor_files(config, directory)
+    if processor is not None:
+        apply_processor(processor, directory)
+
+
+def apply_processor(processor: StoredProcessor, directory: Path) -> None:
+    """Change a directory that has the base's processor files to the settings of `processor`."""
+    if processor.adapter is not None:
+        copy_files(processor.adapter, directory, PROCESSOR_FILES)
+    own, of_images = processor.changes()
+    with edited(directory / OF_PROCESSOR) as settings:
+        settings |= own
+        is_nested = NESTED in settings
+        if is_nested:
+            settings[NESTED] |= of_images
+    if not is_nested or (directory / OF_IMAGES).is_file():
+        with edited(directory / OF_IMAGES) as settings:
+            settings |= of_images
