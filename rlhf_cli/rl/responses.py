@@ -25,9 +25,8 @@ from rlhf_cli.rl.generation import new_workload
 from rlhf_cli.rl.plan.inference import PolicyPlan, WritingStageConfig, response_settings
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
-from rlhf_cli.rollout.jobs import Job
+from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.policy_loader import PolicyLoader
-from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import (
     Row,
@@ -51,6 +50,10 @@ class Questions(NamedTuple):
     format: ResponseFormat
     info: list[dict[str, Any]]
     digest: str
+
+    @property
+    def has_images(self) -> bool:
+        return any(prompt.images for prompt in self.prompts)
 
 
 def read_questions(
@@ -121,7 +124,7 @@ def generate_responses(
     jobs = {}
     for i in mine:
         prompt = prompts[i // count]
-        jobs[i] = Job(prompt, Request(prompt.token_ids, (i // count) << 32 | i % count, sampling.max_new_tokens))
+        jobs[i] = Job(prompt, request_for(prompt, (i // count) << 32 | i % count, sampling.max_new_tokens))
     rollout = schema.RolloutConfig(**vars(sampling))
     length = max(len(prompt.token_ids) for prompt in prompts) + sampling.max_new_tokens
 

@@ -9,16 +9,18 @@ from __future__ import annotations
 import inspect
 import logging
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
 from torch import Tensor
 from transformers.cache_utils import Cache, DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
+from rlhf_cli.data.images import Images
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.rollout.cache import InPlaceLayer, NewRow, Prefix, Window
+from rlhf_cli.rollout.images import PromptImages
 from rlhf_cli.rollout.kernels import SINGLE_QUERY
 
 log = logging.getLogger(__name__)
@@ -48,11 +50,14 @@ class Decoder(Protocol):
     can_refill: bool
     device: torch.device
 
-    def prefill(self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = ()) -> Prefill:
+    def prefill(
+        self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = (), images: Sequence[Images] = ()
+    ) -> Prefill:
         """Read prompts (P,), all but the last token of each: new rows behind the running ones, in this order.
 
         Args:
-            prefixes: For each prompt, the cache of its beginning if there is one.
+            prefixes: For each prompt, the cache of its beginning if there is one. It covers all of its images.
+            images: For each prompt, those whose tokens it has.
         """
 
     def copy_prefix(self, row: int, length: int) -> Prefix | None:
@@ -111,13 +116,17 @@ class InPlaceDecoder:
         self.cache = Cache(layers=[InPlaceLayer(self.window) for _ in range(num_layers)])
         self._with_cache = {cache_argument(model): self.cache, "use_cache": True}
         self.starts = np.zeros(0, np.int64)  # (n,) first column of each row
+        self.shifts = np.zeros(0, np.int64)  # (n,) see `Vision.position_shift`
         self._mask_is_final, self._takes_final_mask = False, takes_final_mask(model, num_columns)
-        self._device_starts = self._columns = torch.arange(num_columns, device=self.device)
+        self._device_starts = self._device_shifts = self._columns = torch.arange(num_columns, device=self.device)
         self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
 
-    def prefill(self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = ()) -> Prefill:
+    def prefill(
+        self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = (), images: Sequence[Images] = ()
+    ) -> Prefill:
         """Equal prompts next to each other are read once."""
         window = self.window
+        seen = PromptImages(self.model, prompts, images)
         lengths = np.array([len(prompt) - 1 for prompt in prompts])
         if not window.num_rows:
             window.first = window.end = int(lengths.max())
@@ -132,7 +141,8 @@ class InPlaceDecoder:
                 start = window.end - lengths[i]
                 for buffer, tensor in zip(self._buffers(), prefix.tensors, strict=True):
                     buffer[window.num_rows + i, :, start : start + prefix.length] = tensor
-            if cached[i] or cached[original] or not np.array_equal(prompts[i], prompts[original]):
+            is_same = np.array_equal(prompts[i], prompts[original]) and seen.images[i] == seen.images[original]
+            if cached[i] or cached[original] or not is_same:
                 original = i
             copies.setdefault(original, []).append(i)
         originals = np.array(list(copies))
@@ -144,23 +154,31 @@ class InPlaceDecoder:
                 for line, i in enumerate(chunk)
                 for copy in copies[i]
             ]
-            self._read([prompts[i][cached[i] : -1] for i in chunk], cached[chunk])
+            self._read([prompts[i][cached[i] : -1] for i in chunk], cached[chunk], seen, chunk)
         window.new_rows = None
         window.num_rows += len(prompts)
+        shifts = np.zeros_like(lengths)
+        for i, filled in copies.items():
+            shifts[filled] = seen.shift(i)
+        self.shifts = np.concatenate([self.shifts, shifts])
         self._set_starts(np.concatenate([self.starts, window.end - lengths]))
         return Prefill(len(chunks), [int(cached[i] if i in copies else lengths[i]) for i in range(len(prompts))])
 
-    def _read(self, lines: Sequence[np.ndarray], cached: np.ndarray) -> None:
-        """One forward pass over these tokens, each line behind so many cached ones. The logits are not needed."""
+    def _read(self, lines: Sequence[np.ndarray], cached: np.ndarray, seen: PromptImages, chunk: list[int]) -> None:
+        """One forward pass over these tokens of the prompts `chunk`, each line behind so many cached ones."""
         longest = max(map(len, lines))
         # Padded behind, where causal attention does not look, with any token.
-        arrays = {"input_ids": np.stack([np.pad(line, (0, longest - len(line)), mode="edge") for line in lines])}
+        mode: Literal["edge", "constant"] = "edge" if seen.vision is None else "constant"  # never an image token
+        arrays = {"input_ids": np.stack([np.pad(line, (0, longest - len(line)), mode=mode) for line in lines])}
         if width := cached.max():
             arrays["attention_mask"] = np.arange(width + longest) >= width - cached[:, None]
             if self._takes_positions:
                 offsets = np.minimum(np.arange(longest), np.array([[len(line) - 1] for line in lines]))
-                arrays["position_ids"] = cached[:, None] + offsets
+                arrays["position_ids"] = (cached + [seen.shift(i) for i in chunk])[:, None] + offsets
         inputs = {name: torch.from_numpy(array.astype(np.int64)).to(self.device) for name, array in arrays.items()}
+        if not width:
+            positions = torch.arange(longest, device=self.device).expand(len(lines), -1)
+            inputs |= seen.inputs(chunk, inputs["input_ids"], positions)
         architecture.backbone(self.model)(**inputs, **self._with_cache)
 
     def copy_prefix(self, row: int, length: int) -> Prefix | None:
@@ -173,7 +191,8 @@ class InPlaceDecoder:
             self._move_columns(window.end - window.first)
         first, end = window.first, window.end
         mask = self._columns[first : end + 1] >= self._device_starts[:, None]
-        inputs: dict[str, Any] = {"position_ids": (end - self._device_starts)[:, None]} if self._takes_positions else {}
+        positions = end - self._device_starts + self._device_shifts
+        inputs: dict[str, Any] = {"position_ids": positions[:, None]} if self._takes_positions else {}
         logits = self.model(
             input_ids=tokens[:, None],
             attention_mask=mask[:, None, None] if self._mask_is_final else mask,
@@ -191,6 +210,7 @@ class InPlaceDecoder:
             for to, source in moves:
                 used[to].copy_(used[source])
         self.window.num_rows = len(order)
+        self.shifts = self.shifts[order]
         self._set_starts(self.starts[order])
 
     def _move_columns(self, end: int) -> None:
@@ -210,6 +230,7 @@ class InPlaceDecoder:
 
     def _set_starts(self, starts: np.ndarray) -> None:
         self.starts, self._device_starts = starts, torch.from_numpy(starts).to(self.device)
+        self._device_shifts = torch.from_numpy(self.shifts).to(self.device)
         self.window.first = int(starts.min(initial=self.window.end))
         # Where all columns are seen, the fused kernel is quicker without a mask: transformers finds that out by itself,
         # from a mask of two dimensions, at the price of waiting for a GPU.
@@ -231,7 +252,9 @@ class GraphDecoder(InPlaceDecoder):
 
     def __init__(self, model: Any, num_rows: int, num_columns: int):
         super().__init__(model, num_rows, _round_up(num_columns, MASK_ALIGNMENT))
-        self._tokens, self._all_starts = torch.zeros(2, num_rows, dtype=torch.int64, device=self.device)
+        self._tokens, self._all_starts, self._all_shifts = torch.zeros(
+            3, num_rows, dtype=torch.int64, device=self.device
+        )
         self._end = torch.zeros(1, dtype=torch.int64, device=self.device)
         # By (rows, columns); None after the first step of this shape.
         self._graphs: dict[tuple[int, int], torch.cuda.CUDAGraph | None] = {}
@@ -273,6 +296,8 @@ class GraphDecoder(InPlaceDecoder):
         # Rows that are not running begin with the next column: they see themselves, at positions that the model has.
         self._all_starts.fill_(self.window.end)
         self._all_starts[: len(starts)] = self._device_starts
+        self._all_shifts.fill_(0)
+        self._all_shifts[: len(starts)] = self._device_shifts
 
     def _replay(self, rows: int, columns: int) -> Tensor:
         """As _compute, by a graph from the second step of a shape on. Raises RuntimeError where there can be none."""
@@ -320,7 +345,7 @@ class GraphDecoder(InPlaceDecoder):
             logits = self.model(
                 input_ids=self._tokens[:rows, None],
                 attention_mask=mask[:, None, None],
-                position_ids=self._end - starts,
+                position_ids=self._end - starts + self._all_shifts[:rows, None],
                 **self._with_cache,
             ).logits[:, -1]
         finally:
@@ -380,8 +405,12 @@ class PaddedDecoder:
         self._parameters = inspect.signature(model.forward).parameters
         self._cache: Any = None
         self._prompts = self._mask = torch.zeros(0, 0, dtype=torch.int64, device=self.device)  # (n, C), 1 = a token
+        self._seen = PromptImages(model, (), ())
+        self._shifts = self._mask  # (n, 1), see `Vision.position_shift`
 
-    def prefill(self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = ()) -> Prefill:
+    def prefill(
+        self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = (), images: Sequence[Images] = ()
+    ) -> Prefill:
         """Begin a batch; the one before is over. The first step reads the prompts."""
         longest = max(len(prompt) for prompt in prompts)
         ids, mask = np.zeros((2, len(prompts), longest), np.int64)
@@ -389,30 +418,39 @@ class PaddedDecoder:
             ids[i, longest - len(prompt) :], mask[i, longest - len(prompt) :] = prompt, 1
         self._prompts, self._mask = (torch.from_numpy(x).to(self.device) for x in (ids, mask))
         self._cache = None
+        self._seen = PromptImages(self.model, prompts, images)
         return Prefill(0, [0] * len(prompts))
 
     def copy_prefix(self, row: int, length: int) -> Prefix | None:
         return None
 
     def step(self, tokens: Tensor) -> Tensor:
-        if self._cache is None:
+        is_first = self._cache is None
+        if is_first:
             self._cache, ids = DynamicCache(config=self.model.config), self._prompts
         else:
             ids = tokens[:, None]
             self._mask = torch.cat([self._mask, self._mask.new_ones(len(tokens), 1)], 1)
         positions = (self._mask.cumsum(1) - 1).clamp(min=0)[:, -ids.shape[1] :]
         optional = {"position_ids": positions, "logits_to_keep": 1, cache_argument(self.model): self._cache}
+        of_images = {}
+        if is_first:
+            of_images = self._seen.inputs(range(len(ids)), ids, positions)
+            self._shifts = torch.tensor([[self._seen.shift(i)] for i in range(len(ids))], device=self.device)
+        else:
+            optional["position_ids"] = positions + self._shifts
         logits = self.model(
             input_ids=ids,
             attention_mask=self._mask,
             use_cache=True,
-            **{name: value for name, value in optional.items() if name in self._parameters},
+            **{name: value for name, value in optional.items() if name in self._parameters} | of_images,
         ).logits[:, -1]
         return logits.float()
 
     def keep(self, order: np.ndarray) -> None:
         rows = torch.from_numpy(order).to(self.device)
         self._mask = self._mask[rows]
+        self._shifts = self._shifts[rows]
         self._cache.reorder_cache(rows)
 
 

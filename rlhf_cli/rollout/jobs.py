@@ -43,6 +43,10 @@ class Job(NamedTuple):
         return self.request if self.progress is None else replace(self.request, begun=self.progress.begun)
 
 
+def request_for(prompt: Prompt, sample: int, max_new_tokens: int) -> Request:
+    return Request(prompt.token_ids, sample, max_new_tokens, images=prompt.images)
+
+
 class Workload(Protocol):
     """One rank's jobs, by key. `begin`, `advance` and `pause` may be repeated with one generation after the other."""
 

@@ -11,7 +11,8 @@ import torch
 from torch import nn
 
 from rlhf_cli.models.lm_head import enable_loss
-from rlhf_cli.models.policy import open_policy, open_tokenizer
+from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
+from rlhf_cli.models.vision import enable_images
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.schema import ReadModelConfig, WritingConfig
@@ -23,13 +24,22 @@ class PolicyLoader:
 
     Args:
         generation: If vLLM is split over several GPUs, the policy may not fit on one, so `reader` shards it.
+        has_images: Whether any prompt has some.
     """
 
-    def __init__(self, settings: ReadModelConfig, template: TemplateName, generation: WritingConfig, ranks: Ranks):
+    def __init__(
+        self,
+        settings: ReadModelConfig,
+        template: TemplateName,
+        generation: WritingConfig,
+        ranks: Ranks,
+        has_images: bool = False,
+    ):
         self.settings = with_resolved_dtype(settings, ranks.device)
         self.template_name = template
         self.ranks = ranks
         self.is_sharded = generation.engine == "vllm" and generation.vllm.tensor_parallel > 1
+        self.processor = open_processor(settings) if has_images else None
         self._model: nn.Module | None = None
         self._reader: FrozenModel | None = None
 
@@ -77,4 +87,6 @@ class PolicyLoader:
             torch.cuda.empty_cache()
 
     def _load(self, device: torch.device) -> nn.Module:
-        return open_policy(self.settings, self.template_name, device).model
+        model = open_policy(self.settings, self.template_name, device).model
+        enable_images(model, self.processor, is_sampled=True)
+        return model

@@ -12,6 +12,7 @@ from typing import Literal, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.images import Images
+from rlhf_cli.errors import DataError
 
 TextEnding = Literal["eos", "stop", "length"]
 
@@ -85,9 +86,18 @@ class Response(NamedTuple):
 
 
 def fit_request(request: Request, context_length: int) -> Request:
-    """Shorten the response to what the context length allows. A prompt that leaves no room loses its beginning."""
+    """Shorten the response to what the context length allows. A prompt that leaves no room loses its beginning.
+
+    Raises:
+        DataError: Such a prompt has images.
+    """
     prompt = request.prompt[-(context_length - 1) :]
     assert len(prompt)
+    if request.images and len(prompt) < len(request.prompt):
+        raise DataError(
+            f"a prompt with images has {len(request.prompt)} tokens, which leaves no room in the context length of"
+            f" {context_length}; use smaller images (model.processor_kwargs), or set data.max_prompt_length=auto"
+        )
     return replace(request, prompt=prompt, max_new_tokens=min(request.max_new_tokens, context_length - len(prompt)))
 
 

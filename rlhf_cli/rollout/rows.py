@@ -35,6 +35,7 @@ class RunningRows:
 
     Args:
         version: See `Demand`. Without it no log-probabilities are computed.
+        suppressed: Tokens that are never sampled, and that have no part in the log-probabilities.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class RunningRows:
         sampling: SamplingConfig | RolloutConfig,
         seed: int,
         version: int | None,
+        suppressed: Sequence[int] = (),
     ):
         self.decoder = decoder
         self.stops = stops
@@ -52,6 +54,7 @@ class RunningRows:
         self.min_new_tokens = sampling.min_new_tokens if isinstance(sampling, RolloutConfig) else 0
         self.seed = seed
         self.version = version
+        self.suppressed = suppressed
         device = decoder.device
         self.table = torch.from_numpy(stops.table).to(device)
         self.hashes = token_hashes(self.table.shape[1], device)
@@ -125,6 +128,8 @@ class RunningRows:
         logprobs: list[Tensor] = []
         for step, step_keys in enumerate(torch.from_numpy(keys).to(device).split(len(self))):
             logits = self.decoder.step(self.tokens)
+            for token in self.suppressed:
+                logits[:, token] = float("-inf")
             # Before any filter, as in the trainer, so that the ratio of the two shows only the change of weights.
             log_total = None if self.version is None else (logits / (self.sampling.temperature or 1.0)).logsumexp(-1)
             too_early = self.lengths + step < self.min_new_tokens

@@ -103,7 +103,8 @@ class Sample:
     @property
     def prompt_key(self) -> bytes:
         """Equal for samples whose prompts are the same input to a model, which then needs to compute it only once."""
-        return self.prompt_ids.astype(np.int32).tobytes()
+        digests = "".join(image.digest for image in self.prompt.images)
+        return self.prompt_ids.astype(np.int32).tobytes() + digests.encode()
 
     @property
     def sampled_ids(self) -> np.ndarray:

@@ -26,6 +26,7 @@ from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.policy import Policy as Policy
 from rlhf_cli.models.policy import open_policy as open_policy
 from rlhf_cli.models.policy import open_tokenizer as open_tokenizer
+from rlhf_cli.models.vision import vision_of
 from rlhf_cli.rollout.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.kernels import fast_decoding_attention, merged_adapters
@@ -108,6 +109,8 @@ def open_slots(
     max_kept_tokens = max_rows * num_columns if has_turns else 0
     shape = max_rows, max((request.max_new_tokens for request in requests), default=0)
     stops = find_stops(base, tokenizer, (*stop, *sampling.stop))
+    vision = vision_of(base)
+    suppressed = () if vision is None else vision.reserved
     if refill:
         num_columns = memory.refilled_columns(num_columns)
     with (
@@ -116,7 +119,9 @@ def open_slots(
         merged_adapters(base, max_rows, num_columns + max_kept_tokens // max(1, max_rows)),
         told_when_out_of_memory(max_rows),
     ):
-        rows = RunningRows(open_decoder(base, max_rows, num_columns), stops, shape, sampling, seed, demand.version)
+        rows = RunningRows(
+            open_decoder(base, max_rows, num_columns), stops, shape, sampling, seed, demand.version, suppressed
+        )
         with closing(Slots(rows, max_rows, context_length, refill, max_kept_tokens)) as slots:
             yield slots
 

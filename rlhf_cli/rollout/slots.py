@@ -100,7 +100,7 @@ class Slots:
         prefixes = [self._take_prefix(row.key, context) for row, context in zip(starting, contexts, strict=True)]
         shared = self._read_shared_prompts([row for row, prefix in zip(starting, prefixes, strict=True) if not prefix])
         prefixes = [prefix or shared.get(row.key) for row, prefix in zip(starting, prefixes, strict=True)]
-        prefill = self.decoder.prefill(contexts, prefixes)
+        prefill = self.decoder.prefill(contexts, prefixes, [row.request.images for row in starting])
         self.counts.prefill_passes += prefill.num_passes
         for row, context, num_cached in zip(starting, contexts, prefill.num_cached, strict=True):
             self.counts.add_prefill(row.request, len(context) - 1, num_cached)
@@ -108,17 +108,18 @@ class Slots:
 
     def _read_shared_prompts(self, starting: list[Row]) -> dict[int, Prefix | None]:
         """Read a prompt once for the paused responses to it, whose contexts differ. Returns its cache for each key."""
-        by_prompt: dict[bytes, list[Row]] = {}
+        by_prompt: dict[object, list[Row]] = {}
         for row in starting:
             if len(row.request.begun.token_ids) and len(row.request.prompt) > 1:
-                by_prompt.setdefault(row.request.prompt.tobytes(), []).append(row)
+                by_prompt.setdefault(row.request.prompt_key, []).append(row)
         groups = [rows for rows in by_prompt.values() if len(rows) > 1]
         while sum(len(rows[0].request.prompt) for rows in groups) > MAX_SHARED_TOKENS:
             groups.pop()
         if not (groups and self.decoder.can_refill):
             return {}
         prompts = [rows[0].request.prompt for rows in groups]
-        self.counts.prefill_passes += self.decoder.prefill(prompts).num_passes
+        images = [rows[0].request.images for rows in groups]
+        self.counts.prefill_passes += self.decoder.prefill(prompts, (), images).num_passes
         prefixes: dict[int, Prefix | None] = {}
         for number, (rows, prompt) in enumerate(zip(groups, prompts, strict=True), len(self.rows)):
             self.counts.add_prefill(rows[0].request, len(prompt) - 1, 0)

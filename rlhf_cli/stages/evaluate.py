@@ -232,7 +232,7 @@ def write_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     own: dict[str, np.ndarray] = {}
     for writer in [*candidates[1:], first]:
         run.say(f"policy {writer.name}, template {writer.questions.format.template.name}")
-        policy = PolicyLoader(writer.model, config.data.template, sampling, run.ranks)
+        policy = PolicyLoader(writer.model, config.data.template, sampling, run.ranks, writer.questions.has_images)
         prompts = writer.questions.prompts
         generate_responses(run, policy, writer.questions, sampling, writer.folder)
         writer.samples = read_samples(writer.folder, prompts, per_prompt)

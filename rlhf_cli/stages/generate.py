@@ -44,7 +44,7 @@ def generate(config: GenerateConfig, run: Run[GenerateConfig]) -> dict[str, floa
     run.say(f"template: {describe(template)}")
     sampling = replace(config.generation, engine=agree_on_engine(config, ranks, run.say))
     folder = broadcast_object(responses_folder(run, config.model, questions) if ranks.is_main else Path())
-    policy = PolicyLoader(config.model, config.data.template, sampling, ranks)
+    policy = PolicyLoader(config.model, config.data.template, sampling, ranks, questions.has_images)
     run.watch.loop_started()
     try:
         generate_responses(run, policy, questions, sampling, folder)

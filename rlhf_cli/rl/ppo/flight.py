@@ -16,8 +16,7 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.rl.generation import SampleGenerator, deal_requests, response_limits
 from rlhf_cli.rollout import storage
-from rlhf_cli.rollout.jobs import Job, Progress
-from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.jobs import Job, Progress, request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.schema import PpoConfig
@@ -123,7 +122,7 @@ class Flight:
             limits = response_limits(config.generation, size, (config.train.seed, batch, attempt))
             ids = [ResponseId(batch * size + index, attempt) for index in range(size)]
             prompts = [self._prompt(response_id) for response_id in ids]
-            requests = {i: Request(prompts[i].token_ids, self._key(ids[i]), int(limits[i])) for i in range(size)}
+            requests = {i: request_for(prompts[i], self._key(ids[i]), int(limits[i])) for i in range(size)}
             for i in deal_requests(requests, self.ranks.world_size)[self.ranks.rank]:
                 if ids[i] in priorities:
                     jobs[requests[i].sample] = Job(prompts[i], replace(requests[i], priority=priorities[ids[i]]))

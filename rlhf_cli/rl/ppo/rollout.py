@@ -22,7 +22,7 @@ from rlhf_cli.rl.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.rl.ppo.measure import reuses_logprobs
 from rlhf_cli.rl.scoring import CollectingFailed, ScoredResponses, rule_hits
 from rlhf_cli.rollout.generation import Counts
-from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
 
@@ -114,7 +114,7 @@ def generate_batch(
             prompts = [early.prompt_of(i) for i in range(size)]
             limits = response_limits(config.generation, size, (config.train.seed, iteration, attempt))
             requests = {
-                i: Request(prompts[i].token_ids, sample_number(iteration, attempt, i), int(limits[i])) for i in missing
+                i: request_for(prompts[i], sample_number(iteration, attempt, i), int(limits[i])) for i in missing
             }
             newest = loop.generator.generate(prompts, requests, config.generation, on_sample, early.poll, version)
         else:

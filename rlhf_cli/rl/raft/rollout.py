@@ -24,6 +24,7 @@ from rlhf_cli.rl.raft.state import RaftState
 from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout import storage
+from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.sampler import Request
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
@@ -73,9 +74,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             f" newest checkpoint in {run.run_dir / 'checkpoints'}"
         )
     limits = response_limits(config.generation, settings.num_samples, (config.train.seed, state.iteration))
-    requests = {
-        i: Request(prompt.token_ids, state.iteration << 32 | i, int(limits[i])) for i, prompt in enumerate(prompts)
-    }
+    requests = {i: request_for(prompt, state.iteration << 32 | i, int(limits[i])) for i, prompt in enumerate(prompts)}
     samples = in_groups(_generate(loop, store, prompts, requests))
     loop.clock.lap("generate")
     run.phase("scoring")
