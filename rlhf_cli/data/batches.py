@@ -12,12 +12,13 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
 from itertools import accumulate, chain
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.data.images import Images
 from rlhf_cli.schema.data import DEFAULT_WINDOW, TextDataConfig
 from rlhf_cli.schema.options import AutoLength
 
@@ -218,13 +219,23 @@ class Batch(NamedTuple):
     There is no attention mask. Padding stands behind the tokens, where causal attention never looks, and without a mask
     the kernels that need none can run. In packed batches position_ids that start again at 0 part the documents
     (transformers keeps attention inside them with use_cache=False and no mask). num_targets: targets that count, in the
-    whole batch.
+    whole batch. images: of all rows, in order.
     """
 
     input_ids: torch.Tensor
     position_ids: torch.Tensor
     targets: torch.Tensor
     num_targets: int
+    images: Images = ()
+
+    def to(self, device: torch.device) -> Batch:
+        input_ids, position_ids, targets = (tensor.to(device, non_blocking=True) for tensor in self[:3])
+        return self._replace(input_ids=input_ids, position_ids=position_ids, targets=targets)
+
+    @property
+    def model_inputs(self) -> dict[str, Any]:
+        """See models/lm_head.py."""
+        return {name: getattr(self, name) for name in ("input_ids", "position_ids", "targets", "images")}
 
 
 def collate(
@@ -257,7 +268,9 @@ def collate(
         lines.append((input_ids, position_ids, targets))
     input_ids, position_ids, targets = (np.stack(tensor) for tensor in zip(*lines, strict=True))
     num_targets = int((targets != IGNORED).sum())
-    return Batch(torch.from_numpy(input_ids), torch.from_numpy(position_ids), torch.from_numpy(targets), num_targets)
+    images = tuple(image for rows in micro_batch for index in rows for image in source.images_of(index))
+    tensor = torch.from_numpy
+    return Batch(tensor(input_ids), tensor(position_ids), tensor(targets), num_targets, images)
 
 
 class GroupBatch(NamedTuple):
@@ -271,6 +284,7 @@ class GroupBatch(NamedTuple):
     targets are the tokens of answers, behind what is shared; counts (N): how many a sequence has, one after the other.
     sequences (N,): its number among all. ranks (N,) float64, prompt_ids (N,) int64: number of the group in this batch;
     the sequences of a group stand together, those of a pair chosen first. margins (n,) float64, labels (n,) int64.
+    images: in the order of their tokens.
 
     A batch without groups still has one row, of one padding token, which rows and last name. So in every batch
     scores[: len(ranks)] are the scores that count.
@@ -284,6 +298,7 @@ class GroupBatch(NamedTuple):
     last: torch.Tensor
     counts: list[int]
     sequences: np.ndarray
+    images: Images
     ranks: torch.Tensor
     prompt_ids: torch.Tensor
     margins: torch.Tensor
@@ -319,10 +334,12 @@ def collate_groups(
     rows, last = np.array(places or [(0, 0)], np.int64).T
     prompt_ids = np.repeat(np.arange(len(groups)), source.counts[chosen])
     arrays = source.ranks[sequences], prompt_ids, source.margins[chosen], source.labels[chosen]
+    owners = source.owners[sequences] if shared is None else chosen
+    images = tuple(image for group in owners.tolist() for image in source.images_of(group))
     tensor = torch.from_numpy
     return GroupBatch(
         tensor(input_ids), tensor(position_ids), tensor(targets), shared,
-        tensor(rows), tensor(last), counts, sequences, *map(tensor, arrays),
+        tensor(rows), tensor(last), counts, sequences, images, *map(tensor, arrays),
     )  # fmt: skip
 
 

@@ -57,6 +57,9 @@ class Mismatches:
             trained=np.concatenate([trained for _, trained in joined]),
             offsets=np.cumsum([0, *(len(ids) for ids, _ in joined)]),
             groups=np.cumsum([0, *source.counts[owners]]),
+            images=None
+            if source.images is None
+            else [source.images_of(row) for row in self._prompts[numbers].tolist()],
             ranks=source.ranks[sequences],
             sequence_digests=source.sequence_digests[sequences],
             **{name: getattr(source, name)[owners] for name in of_rows},

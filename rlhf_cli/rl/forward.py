@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED, Batch
+from rlhf_cli.data.images import Images
 from rlhf_cli.models.shared_prefix import PrefixLayout
 from rlhf_cli.rl.micro_batches import Batching, group_by_prompt, plan_micro_batches
 from rlhf_cli.rollout.sample import Sample
@@ -29,6 +30,7 @@ class ResponseBatch(NamedTuple):
     targets: the response token that a position predicts, IGNORED where it predicts none that counts. response_rows,
     response_columns (N,) int64: where in (R, T) each target belongs, in the order of the targets, row by row; they stay
     on the CPU, where the (R, T) tensors are. layout: of a single row that holds each prompt once, None for padded rows.
+    images: in the order of their tokens.
     """
 
     input_ids: Tensor
@@ -37,6 +39,7 @@ class ResponseBatch(NamedTuple):
     response_rows: Tensor
     response_columns: Tensor
     layout: PrefixLayout | None = None
+    images: Images = ()
 
     @property
     def counts(self) -> list[int]:
@@ -74,7 +77,7 @@ def collate_responses(
         targets[line, len(prompt) - 1 : len(prompt) + len(response) - 1] = _targets(samples, i, keep_mask)
     position_ids = np.tile(np.arange(width), (len(input_ids), 1))
     inputs = _to_device([input_ids, position_ids, targets], device)
-    return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), None])
+    return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), None, _images(samples, rows)])
 
 
 def collate_shared(
@@ -103,7 +106,12 @@ def collate_shared(
         layout.append((prefix_length, [len(samples[i].response_ids) for i in group]))
     inputs = _to_device([np.concatenate(parts)[None] for parts in (input_ids, position_ids, targets)], device)
     places = _places(samples, [i for group in groups for i in group], keep_mask)
-    return ResponseBatch._make([*inputs, *places, PrefixLayout(layout, device)])
+    images = _images(samples, [group[0] for group in groups])
+    return ResponseBatch._make([*inputs, *places, PrefixLayout(layout, device), images])
+
+
+def _images(samples: Sequence[Sample], rows: Sequence[int]) -> Images:
+    return tuple(image for row in rows for image in samples[row].prompt.images)
 
 
 def _targets(samples: Sequence[Sample], row: int, keep_mask: Tensor | None) -> np.ndarray:
@@ -146,7 +154,7 @@ def response_batches(
 
 
 def _model_inputs(batch: ResponseBatch | Batch) -> dict[str, Any]:
-    inputs = {"input_ids": batch.input_ids, "position_ids": batch.position_ids}
+    inputs = {"input_ids": batch.input_ids, "position_ids": batch.position_ids, "images": batch.images}
     if isinstance(batch, ResponseBatch) and batch.layout is not None:
         return inputs | batch.layout.model_inputs(batch.input_ids.device)
     return inputs

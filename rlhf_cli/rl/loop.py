@@ -38,15 +38,15 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.plan.dry_run import check_memory
 from rlhf_cli.rl.samples import sample_row
 from rlhf_cli.rl.scoring import CollectingFailed, SampleScorer, crashed
-from rlhf_cli.rollout.jobs import JobFailed
+from rlhf_cli.rollout.jobs import JobFailed, request_for
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.rollout.sampler import Request
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import any_rank
 from rlhf_cli.runtime.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.training.advice import Alarm, few_steps
+from rlhf_cli.training.images import for_data
 from rlhf_cli.training.inputs import TokenizerBundle, load_prompts, load_rows, pretrained_tokenizer_bundle
 from rlhf_cli.training.language_model import TextReader
 from rlhf_cli.training.movement import check_movement, kept_too_early, policy_movement
@@ -117,7 +117,7 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
     filters = [] if config.stage == "distill" else config.generation.filters  # its KL is exact at any position
     for option in [*filters, *redrawn]:
         run.say(f"warning: with {option}, responses are not sampled from the policy itself, so KL is biased")
-    return bundle, prompts
+    return for_data(bundle, prompts, config), prompts
 
 
 class IterationLoop(Generic[StateT]):
@@ -155,12 +155,16 @@ class IterationLoop(Generic[StateT]):
                 path=self.config.eval.tax_path, limit=self.config.eval.tax_rows, template=self.config.data.template,
                 max_length=min(models.positions, TAX_LENGTH), overlong="truncate",
             )  # fmt: skip
-            self.tax_text = TextReader(load_rows(data, bundle, run).train, models.pad_id, config.train.micro_batch_size)
+            text = load_rows(data, bundle._replace(processor=None), run)
+            self.tax_text = TextReader(text.train, models.pad_id, config.train.micro_batch_size)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
         self.log = run.open_log(last_written if begun else -1)
         self.peak = PeakFlops(lambda: measured_peak_flops(run.ranks.device, models.dtype))
         self.clock = Clock()
+
+    def _measure_probe(self) -> list[float]:
+        return measure_probe(self.passes, self.state.probe, self.generator.prompts)
 
     def add_part(self, name: str, part: CheckpointPart) -> None:
         """Keep a further directory in every checkpoint, and read it now if the run has resumed."""
@@ -223,7 +227,7 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         if state.iteration == 0 and not state.probe:
             state.probe = make_probe(samples)
-            state.first_probe = measure_probe(self.passes, state.probe)
+            state.first_probe = self._measure_probe()
 
     def finish_iteration(
         self, samples: Sequence[Sample], rewards: Tensor, steps: int, work: Work, watched: dict[str, float]
@@ -345,7 +349,7 @@ class IterationLoop(Generic[StateT]):
         if config.eval.temperature is not None:
             sampling = replace(sampling, temperature=config.eval.temperature)
         requests = {
-            i: Request(prompt.token_ids, EVALUATION + i, sampling.max_new_tokens)
+            i: request_for(prompt, EVALUATION + i, sampling.max_new_tokens)
             for i, prompt in enumerate(self.eval_prompts)
         }
         samples = list(self.generator.generate(self.eval_prompts, requests, sampling).values())
@@ -402,7 +406,7 @@ class IterationLoop(Generic[StateT]):
         else:
             state.best_eval, state.best_step = metrics, state.iteration
             state.best_lowest_reward = state.lowest_reward
-            state.best_probe = measure_probe(self.passes, state.probe) if state.probe else []
+            state.best_probe = self._measure_probe() if state.probe else []
             run.save_best(self.models.policy, state.iteration, only_trainable=True)
 
     # --- the end
@@ -450,7 +454,7 @@ class IterationLoop(Generic[StateT]):
         if not state.probe:  # an earlier release started the run
             return []
         before = np.array(state.first_probe)
-        kept = last = policy_movement(before, np.array(measure_probe(self.passes, state.probe)), len(state.probe))
+        kept = last = policy_movement(before, np.array(self._measure_probe()), len(state.probe))
         if iteration != state.iteration:
             kept = policy_movement(before, np.array(state.best_probe) if iteration else before, len(state.probe))
         if not last.is_small or state.halted:

@@ -33,6 +33,7 @@ from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
 from rlhf_cli.models.reward_head import ScoreScale
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
+from rlhf_cli.models.vision import enable_images
 from rlhf_cli.reward.model import RewardModelInfo, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rl.plan.memory import agree_on_training_engine
@@ -82,6 +83,7 @@ class Models:
         Raises ModelError for models that are missing, of the wrong kind, or do not fit each other.
         """
         self.config, self.bundle, self.run, self.num_read = config, bundle, run, 0
+        self.processor = bundle.used_processor
         self._handed_over = run.run_dir / ".vllm"
         if run.ranks.is_main:  # a start that was killed may have left it
             shutil.rmtree(self._handed_over, ignore_errors=True)
@@ -245,6 +247,7 @@ class Models:
         if config.model.tiled_mlp:
             enable_tiled_mlp(model)
         (enable_loss if name == POLICY else reward_head.enable_scores)(model)
+        enable_images(model, self.processor, config.model.train_vision != "none", is_sampled=True)
         saved_config = turn_off_dropout(model)
         self.writers[name] = ModelWriter(self.bundle, path if config.lora.enabled else None, saved_config)
         steps = None if self._checkpoint is None else zero_state.saved_steps(self._checkpoint / name)
@@ -262,6 +265,7 @@ class Models:
         if path is None:
             assert self._initial_policy is not None
             enable_loss(self._initial_policy)
+            enable_images(self._initial_policy, self.processor, is_sampled=True)
             self.num_read += multiplied_parameters(self._initial_policy).total
             adapter = "without the adapter" if start.adapter is None else f"with the adapter {start.adapter}"
             self.run.say(f"reference: the policy's base, {adapter}")
@@ -274,6 +278,7 @@ class Models:
         def load(device: torch.device) -> nn.Module:
             model = load_reference(start, settings, self.dtype, device, len(self.bundle.tokenizer))
             enable_loss(model)
+            enable_images(model, self.processor, is_sampled=True)
             self.num_read += multiplied_parameters(model).total
             return model
 

@@ -11,6 +11,7 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.training.movement import PROBE_TOKENS, probe_rows
@@ -23,16 +24,23 @@ def make_probe(samples: Sequence[Sample]) -> list[dict[str, Any]]:
             "prompt_ids": samples[i].prompt_ids.tolist(),
             "response_ids": samples[i].response_ids[:PROBE_TOKENS].tolist(),
             "tool_results": np.flatnonzero(~samples[i].loss_mask[:PROBE_TOKENS]).tolist(),
+            **({"row_number": samples[i].prompt.row_number} if samples[i].prompt.images else {}),
         }
         for i in probe_rows(np.ones(len(samples)))
     ]
 
 
-def measure_probe(passes: ForwardPasses, probe: Sequence[Mapping[str, Any]]) -> list[float]:
-    """The policy's log-probabilities of the probe's sampled tokens. All ranks call it."""
+def measure_probe(passes: ForwardPasses, probe: Sequence[Mapping[str, Any]], prompts: Sequence[Prompt]) -> list[float]:
+    """The policy's log-probabilities of the probe's sampled tokens. All ranks call it.
+
+    Args:
+        prompts: Those of training, which have the images.
+    """
     samples = []
     for row in probe:
         sample = Sample.from_tokens(np.array(row["prompt_ids"], np.int32), np.array(row["response_ids"], np.int32))
+        if "row_number" in row:
+            sample = replace(sample, prompt=next(found for found in prompts if found.row_number == row["row_number"]))
         is_sampled = ~np.isin(np.arange(len(sample.response_ids)), row["tool_results"])
         samples.append(replace(sample, loss_mask=is_sampled))
     logprobs = passes.logprobs(passes.models.policy.forward, samples, passes.config.generation.temperature)

@@ -17,6 +17,7 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import check_splitting, choose_batching
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import RaftConfig, RlConfig
+from rlhf_cli.training.images import check_image_inputs
 
 RESPONSES_PER_KL_SAMPLE = 16
 MIN_KL_SAMPLES = 4
@@ -29,6 +30,7 @@ class ForwardPasses:
         self.models = models
         self.config = models.config
         self.run = models.run
+        check_image_inputs(models.policy.module, models.policy.forward, self.run.ranks)
         check_splitting(models)
         self.batching = choose_batching(models)
 

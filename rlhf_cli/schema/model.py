@@ -113,6 +113,9 @@ class LoadedModelConfig(ReadModelConfig):
         False, "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows"
     )
     trainable: TrainableConfig = section(TrainableConfig, "which parameters are trained")
+    train_vision: Literal["none", "connector", "all"] = opt(
+        "none", "with images, also train the connector, or it and the vision tower; with LoRA, adapters on them"
+    )
     untrained_tokens: Literal["train", "warn", "legacy"] = opt(
         "train",
         "special tokens that a policy's frozen head cannot tell from others: train their rows (sft, dpo; RL stages"

@@ -29,10 +29,11 @@ from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.plan.distill import dry_run as dry_run
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rl.teacher import EndTokens, check_teacher
-from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import DistillConfig, RlConfig
 from rlhf_cli.training.advice import stronger_run
+from rlhf_cli.training.images import for_data
 from rlhf_cli.training.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
 from rlhf_cli.training.session import Run, as_rank
 from rlhf_cli.training.writer import MODEL
@@ -84,6 +85,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         run.announce("reading and tokenizing the data")
         bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
         text = load_rows(text_settings(config), bundle, run, "data")
+        bundle = for_data(bundle, text, config)
         prompts = prompts_of(text, config, bundle)
         run.update_manifest(**bundle.template.manifest_entries, data=text.info)
         record_rows(text, run)
@@ -152,7 +154,7 @@ def next_samples(config: DistillConfig, loop: DistillLoop) -> list[Sample]:
     if loop.text is not None:
         return [sample_of(loop.text.train, prompt.row_number) for prompt in prompts]
     limits = response_limits(config.generation, size, (config.train.seed, state.iteration))
-    requests = {i: Request(prompt.token_ids, state.cursor + i, int(limits[i])) for i, prompt in enumerate(prompts)}
+    requests = {i: request_for(prompt, state.cursor + i, int(limits[i])) for i, prompt in enumerate(prompts)}
     return list(loop.generator.generate(prompts, requests, config.generation).values())
 
 

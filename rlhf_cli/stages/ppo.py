@@ -71,7 +71,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     if not config.reward.sources:
         run.say(f"no reward.sources: distilling from the teacher {config.ppo.ref}")
     if settings.coef:
-        text = load_rows(DataConfig(**vars(settings.data)), bundle, run, "ptx")
+        text = load_rows(DataConfig(**vars(settings.data)), bundle._replace(processor=None), run, "ptx")
         flatten = settings.data.packing and config.model.attn_implementation.startswith("flash")
         digest, ptx = digest + text.digest, PtxTerm(text.train, settings, config.train.seed, flatten)
     new = PpoState(digest, kl_coef=config.ppo.kl_coef)

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.data.batches import IGNORED, Batch, MicroBatch, collate
+from rlhf_cli.data.batches import IGNORED, MicroBatch, collate
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.models import router
 from rlhf_cli.ops.defaults import SFT_RATE
@@ -185,8 +185,7 @@ class SelectedObjective(TextObjective):
         read, device = collate(self.text.rows, batch, self.text.pad_id), engine.ranks.device
         lines = (read.targets != IGNORED).nonzero(as_tuple=True)[0]  # (N,) the row of each target
         weights = torch.tensor([float(self.weights[row]) for (row,) in batch] or [0.0])[lines].to(device)
-        read = Batch._make([*(tensor.to(device, non_blocking=True) for tensor in read[:3]), read.num_targets])
-        return {"loss": -(predict_tokens(engine.forward, read, 1.0).logprobs * weights).sum()}
+        return {"loss": -(predict_tokens(engine.forward, read.to(device), 1.0).logprobs * weights).sum()}
 
 
 def tune_on_selected(
@@ -264,4 +263,5 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
         trained.append(np.concatenate([is_trained, np.ones(len(tokens), np.bool_)])[:max_length])
     offsets = np.concatenate([[0], np.cumsum([len(s) for s in sequences])]).astype(np.int64)
     digests, repeats = np.zeros(len(sequences), np.uint64), np.ones(len(sequences), np.int64)
-    return TokenRows(np.concatenate(sequences), np.concatenate(trained), offsets, digests, repeats)
+    images = [sample.prompt.images for sample in samples]
+    return TokenRows(np.concatenate(sequences), np.concatenate(trained), offsets, digests, repeats, images)

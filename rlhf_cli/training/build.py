@@ -16,6 +16,7 @@ from rlhf_cli.models.lm_head import check_packing, enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, make_config, new_model, resolve_dtype
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.models.vision import enable_images
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import RmConfig, SupervisedConfig
 from rlhf_cli.schema.data import TextDataConfig, TokenSourceConfig
@@ -98,6 +99,7 @@ def build_model(
         enable_tiled_mlp(model)
     enable_router_loss(model, settings.router_aux_loss_coef, run.say)
     (reward_head.enable_scores if is_reward_model else enable_loss)(model)
+    enable_images(model, bundle.used_processor, settings.train_vision != "none")
     trainable, total = count_parameters(model)
     precision = str(dtype).removeprefix("torch.")
     run.say(f"model: {trainable:,} of {total:,} parameters are trained ({trainable / total:.2%}), {precision}")

@@ -31,6 +31,7 @@ from rlhf_cli.schema import ComparisonConfig, TrainConfig
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.layout_probes import sharing_obstacle
 from rlhf_cli.training.movement import Movement, probe_rows, score_movement
+from rlhf_cli.training.samples import image_column
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.trainer import Objective, StepData, plan_steps
 
@@ -134,7 +135,8 @@ class ComparisonObjective(Objective):
         model = engine.module if isinstance(engine, Engine) else engine
         if self.settings.layout == "legacy":
             sides = [rows for rows in (self.rows, self.eval_rows) if rows is not None]
-            return self.run.ranks.sequence is None and padded_prompts.can_share(plain_model(model).config, sides)
+            is_plain = self.run.ranks.sequence is None and not self.bundle.has_images
+            return is_plain and padded_prompts.can_share(plain_model(model).config, sides)
         reason = sharing_obstacle(model, engine.forward, self.run.ranks)
         if reason is None:
             self.run.say(f"prompts are computed once for all their responses: {saved:.0%} of the tokens are saved")
@@ -157,7 +159,7 @@ class ComparisonObjective(Objective):
         inputs = {name: getattr(batch, name).to(ranks.device, non_blocking=True) for name in names}
         if batch.shared is not None:
             inputs |= PrefixLayout(batch.shared, ranks.device).model_inputs(ranks.device)
-        return inputs | {"sequence_group": ranks.sequence}
+        return inputs | {"sequence_group": ranks.sequence, "images": batch.images}
 
     def _micro_batches(self, source: ComparisonRows, rows: np.ndarray) -> list[list[int]]:
         """This rank's part of these rows."""
@@ -315,7 +317,7 @@ def evaluate_comparisons(
             "chosen_score": float(scores[a]),
             "rejected_score": float(scores[b]),
         }
-        worst.append(rows.place(row) | told | texts)
+        worst.append(rows.place(row) | told | texts | image_column(rows.images_of(row)))
     return RewardEvaluation(_report(metrics, reward, bins, {"chosen": chosen, "rejected": rejected}), lines, worst)
 
 

@@ -24,6 +24,7 @@ from rlhf_cli.training.comparisons import RewardEvaluation
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.training.preference import PreferenceObjective
+from rlhf_cli.training.samples import image_column
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.trainer import StepData, plan_steps
 
@@ -121,7 +122,8 @@ class FeedbackObjective(PreferenceObjective):
         errors = np.where(is_desirable, -1, 1) * (rewards - self.kto.beta * kl)
         for sequence in np.argsort(-errors, kind="stable")[: self.kto.num_worst]:
             prompt = source.prompt_ids(source.owners[sequence])
-            worst.append(lines[sequence] | {"prompt": prompt, "response": source.ids(sequence)[len(prompt) :]})
+            texts = {"prompt": prompt, "response": source.ids(sequence)[len(prompt) :]}
+            worst.append(lines[sequence] | texts | image_column(source.images_of(source.owners[sequence])))
         return RewardEvaluation({"figures": metrics}, lines, worst)
 
 
@@ -135,7 +137,7 @@ def _reward_metrics(rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.
     metrics["rewards/auc"], metrics["rewards/auc_stderr"] = ranking.area_under_curve(*sides.values())
     by_prompt = defaultdict(list)
     for sequence, row in enumerate(rows.owners):
-        by_prompt[rows.prompt_ids(row).tobytes()].append(sequence)
+        by_prompt[rows.prompt_ids(row).tobytes(), rows.images_of(row)].append(sequence)
     groups = [(rewards[group], is_desirable[group]) for group in by_prompt.values()]
     correct = [ranking.area_under_curve(own[good], own[~good])[0] for own, good in groups if 0 < good.mean() < 1]
     if correct:

@@ -52,12 +52,18 @@ Dataset = PreparedText | PreparedComparisons
 
 class TokenizerBundle(NamedTuple):
     """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt.
-    processor: of images; None for a model that is trained from scratch."""
+    processor: of images; None for a model that is trained from scratch. has_images: see `training.images.for_data`."""
 
     tokenizer: Any
     template: Template
     new_tokens: int
     processor: Processor | None = None
+    has_images: bool = False
+
+    @property
+    def used_processor(self) -> Processor | None:
+        """None unless the run's data has images."""
+        return self.processor if self.has_images else None
 
 
 def load_tokenizer_bundle(config: SupervisedConfig, run_dir: Path, run: Run | None) -> TokenizerBundle:

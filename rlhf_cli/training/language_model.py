@@ -43,8 +43,7 @@ class TextReader:
         """Sum of the losses of all trained tokens, with its graph."""
         packed, device = self.pack_length is not None, engine.ranks.device
         batch = collate(self.rows, micro_batch, self.pad_id, packed=packed, flatten=self.flatten)
-        input_ids, position_ids, targets = (tensor.to(device, non_blocking=True) for tensor in batch[:3])
-        loss_sum: torch.Tensor = engine.forward(input_ids=input_ids, position_ids=position_ids, targets=targets)
+        loss_sum: torch.Tensor = engine.forward(**batch.to(device).model_inputs)
         return loss_sum
 
     @torch.no_grad()
@@ -70,8 +69,7 @@ class TextReader:
         mine = {}
         for micro_batch in replace(self, pack_length=None).micro_batches(rows, engine.ranks):
             batch = collate(self.rows, micro_batch, self.pad_id)
-            input_ids, position_ids, targets = (tensor.to(engine.ranks.device) for tensor in batch[:3])
-            found = engine.forward(input_ids=input_ids, position_ids=position_ids, targets=targets, logprobs=True)
+            found = engine.forward(**batch.to(engine.ranks.device).model_inputs, logprobs=True)
             counts = [self.rows.num_trained(row) for row in micro_batch]
             for (row,), values in zip(micro_batch, found.logprobs.split(counts) if counts else (), strict=True):
                 mine[row] = values.tolist()
@@ -116,7 +114,7 @@ class LanguageModelObjective(TextObjective):
         super().__init__(TextReader(data.train, pad_id, size, pack_length, flatten), config.train, run)
         self.held_out = None if data.eval is None else replace(self.text, rows=data.eval)
         source = (self.held_out or self.text).rows
-        sequences = map(source.row, range(len(source)))
+        sequences = ((source.row(index), source.images_of(index)) for index in range(len(source)))
         self.samples: SampleWriter = SampleWriter(config, bundle, run, sequences, self.held_out is not None)
 
     def evaluate(self, engine: Engine, step: int) -> dict[str, float]:

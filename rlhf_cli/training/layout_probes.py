@@ -20,6 +20,7 @@ from rlhf_cli.models import architecture, router
 from rlhf_cli.models.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
 from rlhf_cli.models.shared_prefix import PrefixLayout
+from rlhf_cli.models.vision import has_bidirectional_images, vision_of
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # A prefix's length and the lengths of its suffixes. Attention treats short and long prefixes differently.
@@ -53,6 +54,8 @@ def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | 
         return reason
     if router.has_router_loss(model):
         return "has a router loss, which is computed per sequence"
+    if vision_of(model) is not None and has_bidirectional_images(model):
+        return "lets the tokens of an image attend in both directions"
     probe = _Probe(model, call, device, SHARED_GROUPS)
     row = probe.flat_row()
     layout = PrefixLayout(SHARED_GROUPS, device)
@@ -84,6 +87,27 @@ def _probe_splitting(model: nn.Module, call: Call, device: torch.device, group: 
 
 def _first(reason: str | None) -> str | None:
     return next((found for found in gather_objects(reason) if found is not None), None)
+
+
+@torch.no_grad()
+def decoder_output(model: nn.Module, call: Call, inputs: dict[str, Any]) -> Tensor:
+    """The hidden states (B, T, H). The model's own output would not do: a new critic returns zero for everything."""
+    found: list[Tensor] = []
+
+    def record(module: nn.Module, inputs: Any, output: Any) -> None:
+        found.append(output.last_hidden_state)
+
+    inputs = inputs | {"sequence_group": None}
+    if architecture.head(model) is None:
+        inputs["last"] = torch.zeros_like(inputs["input_ids"][:, 0])
+    else:
+        inputs["targets"] = torch.full_like(inputs["input_ids"], IGNORED)
+    was_training = model.training
+    model.eval()
+    with architecture.decoder(model).register_forward_hook(record):
+        call(**inputs)
+    model.train(was_training)
+    return found[0]
 
 
 class _Probe:
@@ -121,25 +145,8 @@ class _Probe:
         effect = (contrast.float() - expected.float()).abs().mean().item()
         return None if error < tolerance * effect else f"computes other hidden states {how}"
 
-    @torch.no_grad()
     def hidden_states(self, input_ids: Tensor, position_ids: Tensor, more: dict[str, Any]) -> Tensor:
-        """The decoder's output. The model's own would not do: a new critic returns zero for everything."""
-        found: list[Tensor] = []
-
-        def record(module: nn.Module, inputs: Any, output: Any) -> None:
-            found.append(output.last_hidden_state)
-
-        inputs = more | {"input_ids": input_ids, "position_ids": position_ids, "sequence_group": None}
-        if architecture.head(self.model) is None:
-            inputs["last"] = torch.zeros_like(input_ids[:, 0])
-        else:
-            inputs["targets"] = torch.full_like(input_ids, IGNORED)
-        was_training = self.model.training
-        self.model.eval()
-        with architecture.decoder(self.model).register_forward_hook(record):
-            self.call(**inputs)
-        self.model.train(was_training)
-        return found[0]
+        return decoder_output(self.model, self.call, more | {"input_ids": input_ids, "position_ids": position_ids})
 
     def _of_padded_rows(self, prefix_seed: int) -> Tensor:
         """(N, H) with one sequence in each row."""

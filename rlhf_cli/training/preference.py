@@ -15,6 +15,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.batches import GroupBatch
+from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import ComparisonStats, best_and_worst, preference_loss
 from rlhf_cli.runtime.engine import Engine
@@ -137,8 +138,8 @@ class PreferenceObjective(ComparisonObjective):
         return torch.stack(sums) if sums else found, read
 
 
-def _best_sequences(rows: ComparisonRows) -> Iterator[Tokens]:
+def _best_sequences(rows: ComparisonRows) -> Iterator[tuple[Tokens, Images]]:
     """Each row's prompt with its best response."""
     for row in range(len(rows)):
         best = min(rows.sequences(row), key=lambda sequence: rows.ranks[sequence])
-        yield Tokens(rows.ids(best), rows.trained[rows.offsets[best] : rows.offsets[best + 1]])
+        yield rows.tokens_of(best), rows.images_of(row)

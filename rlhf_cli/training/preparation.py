@@ -8,6 +8,7 @@ from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.training.build import model_config
 from rlhf_cli.training.derived import SupervisedT, resolve_run_options
 from rlhf_cli.training.estimate import check_memory
+from rlhf_cli.training.images import for_data
 from rlhf_cli.training.inputs import TokenizerBundle, load_data
 from rlhf_cli.training.session import Run
 
@@ -18,6 +19,7 @@ def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT
     `run.config` becomes that config too, so that trackers get the numbers.
     """
     bundle, data = load_data(config, run)
+    bundle = for_data(bundle, data, config)
     num_rows = int(data.train.repeats.sum())
     width = hidden_size(model_config(config, bundle))
     config = resolve_run_options(config, num_rows, width, run.ranks.world_size, run.run_dir, run.say)

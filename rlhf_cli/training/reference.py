@@ -26,6 +26,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.files import digest_tree
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import resolve_dtype
+from rlhf_cli.models.vision import enable_images
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.schema import PreferenceConfig
@@ -94,6 +95,7 @@ def _measure_reference(
     def load(place: torch.device) -> nn.Module:
         loaded = load_reference(start, config.model, dtype, place, len(bundle.tokenizer), not config.lora.enabled)
         enable_loss(loaded)
+        enable_images(loaded, bundle.used_processor)
         return loaded
 
     is_sharded = config.deepspeed.zero_stage == 3 and ranks.world_size > 1

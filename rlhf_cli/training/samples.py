@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.arrays import Tokens
+from rlhf_cli.data.images import Images
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import read_rows, write_rows
@@ -35,6 +36,7 @@ class SamplePrompt(NamedTuple):
 
     token_ids: np.ndarray
     response_length: int = 0
+    images: Images = ()
 
 
 class SampleWriter:
@@ -48,7 +50,7 @@ class SampleWriter:
         config: SftConfig | PreferenceConfig,
         bundle: TokenizerBundle,
         run: Run,
-        sequences: Iterable[Tokens],
+        sequences: Iterable[tuple[Tokens, Images]],
         is_held_out: bool,
     ):
         """sequences: the data whose first prompts are used if generation.prompts is empty."""
@@ -62,7 +64,7 @@ class SampleWriter:
             self.prompts = [SamplePrompt(encode_prompt(encoder, bundle.template, chat)) for chat in chats]
             self.source = "generation.prompts"
         else:
-            self.prompts = _first_prompts(sequences, settings.num_prompts)
+            self.prompts = _first_prompts(sequences, settings.num_prompts, bundle)
             self.source = "held-out prompts" if is_held_out else "training prompts"
 
     def write(self, engine: Engine, step: int) -> dict[str, float]:
@@ -79,7 +81,8 @@ class SampleWriter:
         rows = [
             {
                 "step": step,
-                "prompt": self.bundle.tokenizer.decode(self.prompts[i].token_ids.tolist()),
+                "prompt": decode_prompt(self.bundle, self.prompts[i].token_ids),
+                **image_column(self.prompts[i].images),
                 "response": response.text,
                 "ending": response.ending,
                 "tokens": len(response.token_ids),
@@ -94,8 +97,8 @@ class SampleWriter:
 
     def pairs(self, step: int) -> list[tuple[Row | None, Row]]:
         """Each sample of this step, after the one from before training if the run has it. Rank 0 only."""
-        before = {row["prompt"]: row for row in self._read(0)}
-        return [(before.get(row["prompt"]), row) for row in self._read(step)]
+        before = {_key(row): row for row in self._read(0)}
+        return [(before.get(_key(row)), row) for row in self._read(step)]
 
     def comparison(self, step: int) -> list[str]:
         """Lines for the terminal with the first few of `pairs`. Rank 0 only."""
@@ -103,6 +106,7 @@ class SampleWriter:
         for before, after in self.pairs(step)[:NUM_SHOWN]:
             prompt = last_user_message(after["prompt"], self.bundle.template, self.bundle.tokenizer)
             lines += ["", f"  prompt: {_on_one_line(prompt)}"]
+            lines += [f"  image:  {path}" for path in after.get("images", ())]
             if before is not None:
                 lines.append(f"  before: {_shown_response(before)}")
             is_same = before is not None and before["response"] == after["response"]
@@ -115,7 +119,10 @@ class SampleWriter:
         """Responses by prompt number, on every rank. limits: the maximum length of each."""
         ranks = self.run.ranks
         mine = list(limits)[ranks.rank :: ranks.world_size]
-        requests = [Request(self.prompts[i].token_ids.astype(np.int32), i, limits[i]) for i in mine]
+        prompts = self.prompts
+        requests = [
+            Request(prompts[i].token_ids.astype(np.int32), i, limits[i], images=prompts[i].images) for i in mine
+        ]
         seed = self.config.train.seed * 1_000_003
         stop = self.bundle.template.stop
         with gathered_for_generation(engine) as model:
@@ -129,12 +136,12 @@ class SampleWriter:
         Training may just have made it longer, so it gets twice the length that it had, or that the data's response has.
         """
         before = broadcast_object(self._read(0) if self.run.ranks.is_main else [])
-        lengths = {row["prompt"]: row["tokens"] for row in before if has_ended(row)}
+        lengths = {_key(row): row["tokens"] for row in before if has_ended(row)}
         retries = {}
         for i, row in enumerate(rows):
-            if has_ended(row) or row["prompt"] not in lengths:
+            if has_ended(row) or _key(row) not in lengths:
                 continue
-            room = 2 * max(lengths[row["prompt"]], self.prompts[i].response_length)
+            room = 2 * max(lengths[_key(row)], self.prompts[i].response_length)
             if room <= row["tokens"]:
                 row[RUNS_ON] = True
             elif room <= LONGEST_RETRY:
@@ -154,19 +161,40 @@ class SampleWriter:
         return read_rows(path, is_sample)[0] if self.prompts and path.is_file() else []
 
 
+def image_column(images: Images) -> dict[str, list[str]]:
+    return {"images": [image.path for image in images]} if images else {}
+
+
+def decode_prompt(bundle: TokenizerBundle, token_ids: np.ndarray) -> str:
+    """The text of tokens, with one image token in place of each run of them."""
+    if (processor := bundle.used_processor) is not None:
+        is_image = token_ids == processor.token_id
+        token_ids = token_ids[~(is_image & np.append(False, is_image[:-1]))]
+    return str(bundle.tokenizer.decode(token_ids.tolist()))
+
+
+def _key(row: Row) -> tuple[str, ...]:
+    """Identifies the prompt of a row."""
+    return row["prompt"], *row.get("images", ())
+
+
 def has_ended(row: Row) -> bool:
     return row.get("ending") in ("eos", "stop")
 
 
-def _first_prompts(sequences: Iterable[Tokens], count: int) -> list[SamplePrompt]:
+def _first_prompts(
+    sequences: Iterable[tuple[Tokens, Images]], count: int, bundle: TokenizerBundle
+) -> list[SamplePrompt]:
     """The first distinct prompts; of plain text, its beginning."""
-    prompts: dict[bytes, SamplePrompt] = {}
-    for number, (ids, trained) in enumerate(sequences):
+    prompts: dict[tuple[bytes, Images], SamplePrompt] = {}
+    for number, ((ids, trained), images) in enumerate(sequences):
         if len(prompts) == count or number == 100 * count:
             break
         first = int(trained.argmax())
+        if bundle.used_processor is not None and bundle.used_processor.token_id in ids[first:]:
+            continue  # the prompt would lack some of the row's images
         prompt = np.array(ids[: first if first > 1 else max(1, min(TEXT_PROMPT_TOKENS, len(ids) // 2))])
-        prompts.setdefault(prompt.tobytes(), SamplePrompt(prompt, int(trained.sum())))
+        prompts.setdefault((prompt.tobytes(), images), SamplePrompt(prompt, int(trained.sum()), images))
     return list(prompts.values())
 
 

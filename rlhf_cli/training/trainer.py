@@ -35,6 +35,7 @@ from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RmConfig, SupervisedConfig, TrainConfig
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.build import WEIGHTS, build_model, model_path
+from rlhf_cli.training.images import check_image_inputs
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle
 from rlhf_cli.training.layout_probes import require_splitting
 from rlhf_cli.training.movement import Movement
@@ -98,6 +99,7 @@ def train_model(
     if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
+    check_image_inputs(engine.module, engine.forward, run.ranks)
     require_splitting(engine.module, engine.forward, run.ranks)
     objective = make_objective(engine)
     loop = Loop(

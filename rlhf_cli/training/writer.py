@@ -38,15 +38,18 @@ class ModelWriter:
         check_space(directory.parent, sum(t.nbytes for t in weights.values()), f"{directory.name}/")
         tokenizer, stop = self.bundle.tokenizer, self.bundle.template.stop
         tokenizer.chat_template = self._chat_template()
+        processor = self.bundle.processor
         if self.base is not None:
             # An absolute path is found from anywhere; a hub id stays one.
             base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
-            save_adapter(model, weights, directory, tokenizer, base)
+            has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
+            save_adapter(model, weights, directory, tokenizer, base, processor if has_settings else None)
             return
         plain = plain_model(model)
         weights = with_rows_written(plain, weights)
         generation = getattr(plain, "generation_config", None)  # a critic cannot generate
-        save_model(self.config or plain.config, weights, directory, tokenizer, generation, stop, reward=reward)
+        config = self.config or plain.config
+        save_model(config, weights, directory, tokenizer, generation, stop, reward=reward, processor=processor)
 
     def output(self) -> dict[str, str]:
         """The manifest's entry of a policy or reward model."""

@@ -21,6 +21,7 @@ from rlhf_cli.reward.model import head_rows
 from rlhf_cli.runtime.frozen import Placement
 from rlhf_cli.schema import DistillConfig, PpoConfig, RaftConfig, RlConfig
 from rlhf_cli.training.build import check_rows
+from rlhf_cli.training.images import image_mismatch
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.start import find_start
 
@@ -105,7 +106,7 @@ def token_mismatch(
             f"was trained with the template {template.name}, but the policy uses {ours}; train it again with"
             f" data.template={ours}"
         )
-    return None
+    return image_mismatch(bundle, path, revision)
 
 
 class CriticSource(NamedTuple):

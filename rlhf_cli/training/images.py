@@ -1,0 +1,106 @@
+"""Decide whether a run has images, and check that its settings and models can handle them."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import torch
+import transformers
+from torch import nn
+
+from rlhf_cli.artifacts import find
+from rlhf_cli.data.images import image_ref
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.models.image_features import probe_image
+from rlhf_cli.models.vision import IMAGES, vision_of
+from rlhf_cli.runtime.distributed import Ranks, any_rank
+from rlhf_cli.schema import DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
+from rlhf_cli.training.inputs import Dataset, TokenizerBundle
+from rlhf_cli.training.layout_probes import Call, decoder_output
+
+PROBE_TEXT = "Look: {} What is this?"
+# Of the hidden states' norm. Both paths run the same kernels, unless one of them builds an attention mask.
+TOLERANCE = 1e-3
+LOW_PRECISION_TOLERANCE = 0.1
+
+
+def has_images(data: Dataset | PreparedPrompts) -> bool:
+    if isinstance(data, PreparedPrompts):
+        return any(prompt.images for prompt in (*data.train, *(data.eval or ())))
+    return any(side is not None and side.images is not None for side in (data.train, data.eval))
+
+
+def for_data(
+    bundle: TokenizerBundle, data: Dataset | PreparedPrompts, config: SupervisedConfig | RlConfig
+) -> TokenizerBundle:
+    """The bundle of a run on this data. Only if the data has images are the models prepared for them.
+
+    Raises:
+        ConfigError: A setting does not work with images, or needs them.
+    """
+    found = has_images(data)
+    if problems := list(_problems_with_images(config) if found else _problems_without_images(config.model)):
+        raise ConfigError(problems)
+    return bundle._replace(has_images=found)
+
+
+def _problems_with_images(config: SupervisedConfig | RlConfig) -> Iterator[Problem]:
+    if isinstance(config, DistillConfig):
+        yield Problem("data.path", "has images, which rlhf distill does not support; use rlhf grpo method=distill")
+    if config.train.sequence_parallel > 1:
+        yield Problem("train.sequence_parallel", "does not support images; set it to 1")
+
+
+def _problems_without_images(model: LoadedModelConfig) -> Iterator[Problem]:
+    unused = "is set, but the data has no images; remove it, or put the images into a column `images`"
+    if model.processor_kwargs:
+        yield Problem("model.processor_kwargs", unused)
+    if model.train_vision != "none":
+        yield Problem("model.train_vision", unused)
+
+
+def image_mismatch(bundle: TokenizerBundle, path: str, revision: str | None) -> str | None:
+    """Why another model cannot read the policy's image tokens and pixels; None if it can, or if the run has none."""
+    if (ours := bundle.used_processor) is None:
+        return None
+    theirs = ours.of_model(find(path), revision)
+    if not theirs.reads_images:
+        return "cannot read images"
+    if (theirs.token_id, theirs.digest) != (ours.token_id, ours.digest):
+        return "has other image processor settings than the policy (model.processor_kwargs applies to both)"
+    return None
+
+
+def check_image_inputs(model: nn.Module, call: Call, ranks: Ranks) -> None:
+    """Check that a model computes the same from our image inputs as from its processor's. All ranks call it.
+
+    transformers ignores arguments that it does not know, so another version could drop the images without an error.
+
+    Raises:
+        ModelError: The hidden states differ.
+    """
+    if (vision := vision_of(model)) is None:
+        return
+    processor = vision.processor
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "probe.png"
+        probe_image().save(path)
+        theirs = processor.prompt_inputs(probe_image(), PROBE_TEXT)
+        theirs = {name: tensor.to(ranks.device) for name, tensor in theirs.items() if name != "attention_mask"}
+        input_ids = theirs.pop("input_ids")
+        positions = torch.arange(input_ids.shape[1], device=ranks.device)[None]
+        found = decoder_output(
+            model, call, {"input_ids": input_ids, "position_ids": positions, IMAGES: (image_ref(path),)}
+        )
+    dtype = found.dtype
+    theirs["pixel_values"] = theirs["pixel_values"].to(dtype)
+    expected = decoder_output(model, call, {"input_ids": input_ids, **theirs}).float()
+    error = ((found.float() - expected).norm() / expected.norm()).item()
+    if any_rank(not error < (TOLERANCE if dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE)):
+        raise ModelError(
+            f"{processor.name}: with transformers {transformers.__version__}, the model's output for an image differs"
+            f" by {error:.1%} from that for its processor's inputs; install the version in scripts/tested-versions.txt"
+        )
