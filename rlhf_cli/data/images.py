@@ -6,14 +6,35 @@ Rows, token caches and requests hold references. Pixels are read when a model ne
 from __future__ import annotations
 
 import io
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
-from typing import Protocol
+from typing import Any, Protocol
 
-from PIL import Image, ImageOps
+from PIL import ExifTags, Image, UnidentifiedImageError
 
 from rlhf_cli.errors import DataError
+
+PLACEHOLDER = "<image>"  # marks the place of an image in the text of a row, whatever the model
+# Raster formats only: pillow would hand EPS to Ghostscript.
+FORMATS = ("PNG", "JPEG", "WEBP", "GIF", "BMP", "TIFF", "AVIF", "PPM")
+DECODER_ERRORS = (OSError, ValueError, SyntaxError, EOFError, TypeError, LookupError, RuntimeError, struct.error)
+TURNS = {  # by EXIF orientation
+    2: Image.Transpose.FLIP_LEFT_RIGHT,
+    3: Image.Transpose.ROTATE_180,
+    4: Image.Transpose.FLIP_TOP_BOTTOM,
+    5: Image.Transpose.TRANSPOSE,
+    6: Image.Transpose.ROTATE_270,
+    7: Image.Transpose.TRANSVERSE,
+    8: Image.Transpose.ROTATE_90,
+}
+
+
+class BadImage(Exception):
+    """The arguments are a reason that can be counted, such as "a corrupt image", and the details."""
 
 
 @dataclass(frozen=True)
@@ -25,6 +46,29 @@ class ImageRef:
 
 
 Images = tuple[ImageRef, ...]
+
+
+class ImagePath(str):
+    """The absolute path of an image among the columns of a row. Digests take `image` in its place."""
+
+    image: ImageRef
+
+    def __new__(cls, image: ImageRef) -> ImagePath:
+        path = super().__new__(cls, image.path)
+        path.image = image
+        return path
+
+    def __getnewargs__(self) -> tuple[Any, ...]:
+        return (self.image,)
+
+
+def without_paths(value: Any) -> Any:
+    """Return a value, such as the columns of a row, with the digest of each image in place of its path."""
+    if isinstance(value, dict):
+        return {key: without_paths(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [without_paths(item) for item in value]
+    return value.image.digest if isinstance(value, ImagePath) else value
 
 
 class ImageTokens(Protocol):
@@ -74,8 +118,66 @@ def image_bytes(image: ImageRef) -> bytes:
 
 
 def load_image(image: ImageRef) -> Image.Image:
-    """The upright RGB pixels of an image, on white where it is transparent. Raises DataError as `image_bytes`."""
-    pixels = ImageOps.exif_transpose(Image.open(io.BytesIO(image_bytes(image))))
-    if not pixels.has_transparency_data:
-        return pixels.convert("RGB")
-    return Image.alpha_composite(Image.new("RGBA", pixels.size, "white"), pixels.convert("RGBA")).convert("RGB")
+    """The upright RGB pixels of an image, on white where it is transparent. Raises DataError."""
+    try:
+        return decode_image(image_bytes(image), image.path)
+    except BadImage as error:
+        raise DataError(": ".join(error.args)) from None
+
+
+def open_image(content: bytes, name: str) -> Image.Image:
+    """Read only the header. Raises BadImage."""
+    Image.init()
+    with _decoding(name):
+        return Image.open(io.BytesIO(content), formats=[kind for kind in FORMATS if kind in Image.OPEN])
+
+
+def decode_image(content: bytes, name: str) -> Image.Image:
+    """`load_image` for the bytes of a file; of an animation, the first frame. Raises BadImage."""
+    pixels = open_image(content, name)
+    with _decoding(name):
+        pixels.load()
+        pixels = _in_8_bits(_upright(pixels))
+        if not pixels.has_transparency_data:
+            return pixels.convert("RGB")
+        return Image.alpha_composite(Image.new("RGBA", pixels.size, "white"), pixels.convert("RGBA")).convert("RGB")
+
+
+@contextmanager
+def _decoding(name: str) -> Iterator[None]:
+    """Pillow's own pixel limit is lifted, since data.max_image_megapixels is checked when the row is read."""
+    limit = Image.MAX_IMAGE_PIXELS
+    Image.MAX_IMAGE_PIXELS = None
+    try:
+        yield
+    except UnidentifiedImageError:
+        raise BadImage("an image of an unknown format", f"{name} is none of {', '.join(FORMATS)}") from None
+    except DECODER_ERRORS as error:
+        raise BadImage("a corrupt image", f"{name}: {error}") from None
+    finally:
+        Image.MAX_IMAGE_PIXELS = limit
+
+
+def _upright(pixels: Image.Image) -> Image.Image:
+    """Unlike `ImageOps.exif_transpose`, this tolerates corrupt EXIF data, as image viewers do."""
+    try:
+        turn = TURNS.get(pixels.getexif().get(ExifTags.Base.Orientation, 1))
+    except DECODER_ERRORS:
+        return pixels
+    return pixels if turn is None else pixels.transpose(turn)
+
+
+def _in_8_bits(pixels: Image.Image) -> Image.Image:
+    """Scale 16-bit and floating-point gray, which `convert` would clip."""
+    if not pixels.mode.startswith(("I", "F")):
+        return pixels
+    import numpy as np  # the command line imports this module and must start fast
+
+    values = np.nan_to_num(np.asarray(pixels, np.float32))
+    white = 65535
+    if pixels.mode == "F":  # it has no fixed range
+        white = next((level for level in (1, 255) if values.max() <= level), white)
+    gray = Image.fromarray((values * (255 / white)).round().clip(0, 255).astype(np.uint8))
+    if "transparency" in pixels.info:
+        gray.putalpha(Image.fromarray(values != pixels.info["transparency"]).convert("L"))
+    return gray

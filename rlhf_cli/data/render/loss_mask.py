@@ -41,10 +41,14 @@ class Segment(NamedTuple):
 
 
 class Rendered(NamedTuple):
-    """The sequences of a row, the one that ends the conversation last, and warnings for the user."""
+    """The sequences of a row, the one that ends the conversation last, and warnings for the user.
+
+    `ends` has the number of messages in each sequence, or is empty if there is one sequence with all of them.
+    """
 
     sequences: list[list[Segment]]
     notes: tuple[str, ...]
+    ends: tuple[int, ...] = ()
 
 
 BoundaryCheck = Callable[[str, int], bool]  # whether a token of the text ends at this position
@@ -83,6 +87,7 @@ def training_segments(
     if not train_all and any(message.train for message in messages if message.role != "assistant"):
         conversation.notes.append(FLAG_IGNORED)
     sequences: list[list[Segment]] = []
+    ends: tuple[int, ...] = ()
     remaining = conversation.trained
     while remaining:
         *earlier, last = remaining
@@ -99,6 +104,7 @@ def training_segments(
         if is_token_boundary is not None and not (conversation.cuts or train_all):
             spans = {i: span for i, span in spans.items() if all(is_token_boundary(text, at) for at in span)}
         spans[last] = (len(turn.prompt), len(text))
+        ends = (last + 1, *ends)
         remaining = [index for index in earlier if index not in spans]
         if train_all and not sequences:
             sequences.append(conversation.all_trained(text, spans, last))
@@ -106,7 +112,7 @@ def training_segments(
             sequences.append(_segments(text, spans, {*earlier, last}))
     if len(sequences) > 1:
         conversation.notes.append(SEVERAL)
-    return conversation.rendered(sequences[::-1])
+    return conversation.rendered(sequences[::-1])._replace(ends=ends)
 
 
 def scored_segments(
@@ -154,7 +160,7 @@ class Conversation:
         self.messages = messages
         self.tools = tools
         self.notes = renderer.check(messages, tools)
-        if messages and not any(m.content.strip() for m in messages if m.role != "assistant"):
+        if messages and not any(m.content.strip() or m.images for m in messages if m.role != "assistant"):
             self.notes.append(EMPTY_PROMPT)
         self.trained = [index for index in range(num_context, len(messages)) if is_trained(messages[index])]
         self.responses = [i for i, m in enumerate(messages) if m.role == "assistant" and not m.is_prefill]

@@ -17,9 +17,10 @@ from typing import Any, NamedTuple
 import jinja2
 from transformers.utils.chat_template_utils import render_jinja_template
 
+from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.render.builtin_templates import TEMPLATES, Template
 from rlhf_cli.data.render.clock import at_time, template_time
-from rlhf_cli.data.rows import Message
+from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import DataError, ModelError
 
 Tools = Sequence[Mapping[str, Any]] | None
@@ -197,7 +198,9 @@ class Renderer:
                 entry = {"thinking": message.reasoning, "reasoning": message.reasoning} | entry
             if message.role == "developer" and "developer" not in self.template.jinja:
                 entry["role"] = "system"
-            if self._needs_parts:
+            if message.images:  # without their paths, on which no token may depend
+                entry["content"] = [part if "text" in part else {"type": "image"} for part in entry["content"]]
+            elif self._needs_parts:
                 entry["content"] = [{"type": "text", "text": message.content}]
             if message.tool_calls and self.call_style is not None:
                 entry["tool_calls"] = [_styled_call(call, self.call_style) for call in message.tool_calls]
@@ -227,6 +230,13 @@ class Renderer:
         if QUESTION in self._try([ASKED.as_dict()]):
             return False
         return QUESTION in self._try([{"role": "user", "content": [{"type": "text", "text": QUESTION}]}])
+
+    @cached_property
+    def image_text(self) -> str:
+        """What the template renders for an image between two texts, or the whole probe if it moves the image."""
+        message = Message("user", QUESTION + ANSWER, images=(PlacedImage(len(QUESTION), ImageRef("", "")),))
+        text = self._try(self._chat([message]))
+        return text.partition(QUESTION)[2].partition(ANSWER)[0].strip() or text
 
     @cached_property
     def call_style(self) -> CallStyle | None:

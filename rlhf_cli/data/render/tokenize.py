@@ -9,9 +9,18 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.arrays import Tokens
-from rlhf_cli.data.images import ImageTokens
+from rlhf_cli.data.images import PLACEHOLDER, ImageTokens
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.render.builtin_templates import Template
+from rlhf_cli.data.render.images import (
+    RESERVED,
+    WITHOUT_IMAGE,
+    ImageExpander,
+    ImageSpans,
+    has_placeholder,
+    sequence_images,
+    without_image_loss,
+)
 from rlhf_cli.data.render.loss_mask import (
     BoundaryCheck,
     Rendered,
@@ -24,7 +33,7 @@ from rlhf_cli.data.render.pieces import CONTEXT_CHARS, boundary_check, cut_long_
 from rlhf_cli.data.render.renderer import TemplateRefusal, renderer_for
 from rlhf_cli.data.render.templates import reply_frame
 from rlhf_cli.data.render.turns import join_prefills, rendered_prompt
-from rlhf_cli.data.rows import DialogueRow, Message, RowError, TextRow, TrainingRow
+from rlhf_cli.data.rows import DialogueRow, Message, RowError, TextRow, TrainingRow, images_in
 from rlhf_cli.errors import DataError, ModelError
 
 OVERLONG, NOTHING_TRAINED = "overlong", "no trained token left"
@@ -34,10 +43,14 @@ Part = tuple[np.ndarray, bool]  # the tokens of a segment, and whether they are 
 
 
 class EncodedRow(NamedTuple):
-    """The token sequences of one row, and warnings about it in fixed words, so that they can be counted."""
+    """The token sequences of one row, and warnings about it in fixed words, so that they can be counted.
+
+    `spans` has the images of each sequence, or is empty for a row without images.
+    """
 
     sequences: list[Tokens]
     notes: tuple[str, ...] = ()
+    spans: tuple[ImageSpans, ...] = ()
 
 
 class Encoder(NamedTuple):
@@ -48,6 +61,7 @@ class Encoder(NamedTuple):
         needs_context: The first tokens of a text depend on the text before it, as with SentencePiece.
         added_ids: The tokens that are matched before all others, such as the marks of a chat template.
         processor: None where images are not supported.
+        has_images: Some row of the data has images, so the text of no row may have an image token.
     """
 
     tokenizer: Any
@@ -56,9 +70,10 @@ class Encoder(NamedTuple):
     needs_context: bool
     added_ids: frozenset[int]
     processor: ImageTokens | None = None
+    has_images: bool = False
 
 
-def make_encoder(tokenizer: Any, processor: ImageTokens | None = None) -> Encoder:
+def make_encoder(tokenizer: Any, processor: ImageTokens | None = None, has_images: bool = False) -> Encoder:
     """Look at a tokenizer once. Raises ModelError if it has no EOS, which every trained sample needs."""
     if tokenizer.eos_token_id is None:
         raise ModelError("the tokenizer has no end-of-sequence token; set eos_token in its tokenizer_config.json")
@@ -73,6 +88,7 @@ def make_encoder(tokenizer: Any, processor: ImageTokens | None = None) -> Encode
         needs_context=adds_prefix or any(token.rstrip for token in added.values()),
         added_ids=frozenset(added),
         processor=processor,
+        has_images=has_images,
     )
 
 
@@ -89,10 +105,20 @@ def tokenize_rows(
     """
     special_tokens = encoder.tokenizer.special_tokens_map
     is_token_boundary = boundary_check(encoder.tokenizer, template.jinja) if purpose == "sft" else None
+    expander = None if encoder.processor is None else ImageExpander(encoder.processor, text_encoder(encoder.tokenizer))
+
+    def render(row: TrainingRow) -> Rendered:
+        if not (isinstance(row, DialogueRow) and images_in(row.messages)):
+            return row_sequences(row, template, special_tokens, purpose, loss_on, is_token_boundary)
+        if expander is None:
+            raise DataError(f"{row.source}: has images, which are not supported here")
+        expander.prepare(row, renderer_for(template, special_tokens, template_inputs(row.columns, row.source)[1]))
+        return expander.expand(row, row_sequences(row, template, special_tokens, purpose, loss_on, is_token_boundary))
+
     rendered: list[Rendered | RowError] = []
     for row in rows:
         try:
-            rendered.append(row_sequences(row, template, special_tokens, purpose, loss_on, is_token_boundary))
+            rendered.append(render(row))
         except RowError as error:
             rendered.append(error)
     sequences = [sequence for found in rendered if not isinstance(found, RowError) for sequence in found.sequences]
@@ -113,8 +139,56 @@ def tokenize_rows(
             if purpose in ("sft", "dpo") and _ends_turn(encoder, template, sequence[-1].text, parts[-1][0]):
                 eos = False
             tokens.append(_join(encoder, parts, bos=template.add_special_tokens or not is_conversation, eos=eos))
-        results.append(EncodedRow(tokens, found.notes))
+        try:
+            if expander is not None and isinstance(row, DialogueRow) and images_in(row.messages):
+                results.append(_with_images(encoder, expander, row, found, tokens, purpose))
+            else:
+                results.append(EncodedRow(tokens, found.notes + _stray_image_notes(encoder, row, tokens)))
+        except RowError as error:
+            results.append(error)
     return results
+
+
+def _with_images(
+    encoder: Encoder,
+    expander: ImageExpander,
+    row: DialogueRow,
+    rendered: Rendered,
+    sequences: list[Tokens],
+    purpose: Purpose,
+) -> EncodedRow:
+    """Locate the images in the sequences of a row, and take them out of the loss. Raises RowError."""
+    assert encoder.processor is not None
+    masked = []
+    spans = []
+    for tokens, images in zip(sequences, sequence_images(row, rendered), strict=True):
+        own = expander.locate(tokens.input_ids, images, row.source)
+        ids, trained = without_image_loss(tokens, own)
+        if purpose != "sft":  # the sides of a comparison share all tokens up to their last image
+            if purpose == "dpo" and trained[: own[-1].end].any():
+                raise RowError(row.source, "an image in a response", "only the prompt may have images")
+            trained[: own[-1].end] = False
+            last = len(ids) - 1 if purpose == "prompt" else int(trained.argmax()) - 1
+            if ids[last] == encoder.processor.token_id:
+                raise RowError(row.source, "a prompt that ends with an image token", "add text after the image")
+        masked.append(Tokens(ids, trained))
+        spans.append(own)
+    return EncodedRow(masked, rendered.notes, tuple(spans))
+
+
+def _stray_image_notes(encoder: Encoder, row: TrainingRow, sequences: list[Tokens]) -> tuple[str, ...]:
+    """Warn of image tokens in a row without images. Raises RowError instead if other rows have images."""
+    reserved = () if encoder.processor is None else encoder.processor.reserved_ids()
+    if not reserved:
+        return ()
+    is_missing = has_placeholder(row)
+    if not (is_missing or any((ids == token).any() for ids, _ in sequences for token in reserved)):
+        return ()
+    if not encoder.has_images:
+        return (WITHOUT_IMAGE,)
+    if is_missing:
+        raise RowError(row.source, "a placeholder without an image", f"add the image, or remove {PLACEHOLDER}")
+    raise RowError(row.source, RESERVED, "remove it")
 
 
 def row_sequences(
