@@ -27,6 +27,8 @@ BASE_OPTIONS = {
 GRADING = 3
 # Options of a reward source that release 0.1.0 did not have.
 SECOND_RELEASE_OPTIONS = ("headers_env", "sandbox", "time_limit", "memory_limit", "workers")
+# Images enter a digest by their content, so that the keys of text stay the same.
+IMAGE_OPTIONS = ("images", "image_dir", "max_image_megapixels")
 
 
 def result_keys(made_from: Any) -> list[str]:
@@ -35,9 +37,9 @@ def result_keys(made_from: Any) -> list[str]:
     made_from: plain values, with sections of the config as mappings.
     """
     forms = [
-        schema.public(_essential(made_from, omitted=(*CALL_OPTIONS, "max_row_mb"))),
-        schema.public(_essential(made_from, omitted=())),
-        _essential(made_from, omitted=SECOND_RELEASE_OPTIONS),
+        schema.public(_essential(made_from, omitted=(*CALL_OPTIONS, "max_row_mb", *IMAGE_OPTIONS))),
+        schema.public(_essential(made_from, omitted=IMAGE_OPTIONS)),
+        _essential(made_from, omitted=(*SECOND_RELEASE_OPTIONS, *IMAGE_OPTIONS)),
     ]
     return [hashlib.sha256(json.dumps(form, sort_keys=True).encode()).hexdigest()[:16] for form in forms]
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.data.images import ImageRef, Images
@@ -25,6 +26,8 @@ TEMPLATE_ARGUMENTS = "chat_template_kwargs"
 PROMPT_ROW = "prompt_row"  # in files of responses: the number of the prompt's row, which identifies the problem
 NO_FILTERS = FilterConfig()
 
+ImageReader = Callable[[Mapping[str, Any]], ImageRef]  # from a content part to its image
+
 
 class Row(NamedTuple):
     """A row as a reader found it.
@@ -37,6 +40,8 @@ class Row(NamedTuple):
         storage: "table" if every cell is a string (CSV, TSV, Excel); "arrow" if the objects of a column are padded
             with nulls to the same keys (Parquet, Hub datasets).
         unnamed: The cells of a table's columns without a name, which are not read.
+        folder: Where the relative paths of its images start.
+        read_image: Reads the image parts of its messages. None rejects them.
     """
 
     values: dict[str, Any]
@@ -45,6 +50,8 @@ class Row(NamedTuple):
     line: int = 1
     storage: Literal["plain", "table", "arrow"] = "plain"
     unnamed: tuple[str, ...] = ()
+    folder: Path = Path()
+    read_image: ImageReader | None = None
 
 
 class RowColumns(dict[str, Any]):

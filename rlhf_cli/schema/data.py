@@ -58,6 +58,11 @@ class SourceConfig:
     max_row_mb: float | None = opt(
         32.0, "a row larger than this, in MB, is invalid; null = no limit", before=None, gt=0
     )
+    images: Literal["auto", "ignore"] = opt(
+        "auto", "auto = read the column images or image, and image parts; ignore = skip that column", before="ignore"
+    )
+    image_dir: str | None = opt(None, "folder at which relative image paths start; null = that of the data file")
+    max_image_megapixels: float = opt(100.0, "an image with more pixels than this, in millions, is invalid", gt=0)
 
     def check(self) -> Iterator[Problem]:
         if not self.path:

@@ -2,7 +2,7 @@
 
 Gemini has `{"role", "parts": [{"text"}, {"functionCall"}, {"functionResponse"}]}`, in camel or snake case. Bedrock has
 `{"role", "content": [{"text"}, {"toolUse"}, {"toolResult"}, {"reasoningContent"}]}`. Any other block, such as an image,
-is left as it is, so that the message parser rejects it.
+is left as it is for the message parser.
 """
 
 from __future__ import annotations
@@ -10,6 +10,9 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any
+
+MEDIA = ("image", "video", "audio")
+GEMINI_MEDIA = ("inlineData", "inline_data", "fileData", "file_data")
 
 
 def with_typed_parts(message: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -24,6 +27,17 @@ def with_typed_parts(message: Mapping[str, Any]) -> Mapping[str, Any]:
     if not isinstance(content, list) or message.get("role") not in ("user", "assistant"):  # a tool may return any list
         return message
     return {**message, "content": _typed_parts(content)}
+
+
+def media_kind(part: Mapping[str, Any]) -> str | None:
+    """Return "image", "video" or "audio" if a content part or a block is one of these."""
+    if isinstance(part.get("type"), str):
+        kind = part["type"].removeprefix("input_").removesuffix("_url")
+    elif blob := first_object(part, *GEMINI_MEDIA):
+        kind = str(blob.get("mimeType") or blob.get("mime_type")).partition("/")[0]
+    else:
+        kind = next((kind for kind in MEDIA if part.get(kind) or part.get(f"{kind}_url")), "")
+    return kind if kind in MEDIA else None
 
 
 def first_object(values: Mapping[str, Any], *keys: str) -> dict[str, Any] | None:

@@ -198,7 +198,7 @@ class Fields(rows.Row):
                 items.append(item)
             else:
                 raise self._wrong("history", "not a list of [question, response] pairs or of messages", item)
-        return parse_messages(items, self.source, "history") if items else ()
+        return parse_messages(items, self.source, "history", self.read_image) if items else ()
 
     @property
     def has_hh_prompt(self) -> bool:
@@ -230,7 +230,8 @@ class Fields(rows.Row):
         if not isinstance(value, list) or not value:
             raise self._wrong(name, "not a list of messages", value)
         parse = parse_prompt if name == "prompt" else parse_messages
-        messages = parse(self._without_padding(value), self.source, find_column(self.values, name) or name)
+        column = find_column(self.values, name) or name
+        messages = parse(self._without_padding(value), self.source, column, self.read_image)
         if not messages:
             raise self._wrong(name, "empty", value)
         return system + messages
@@ -274,7 +275,7 @@ class Fields(rows.Row):
         return tuple(answers), ranks
 
     def _ranked_messages(self, items: list[Any]) -> tuple[Message, ...]:
-        messages = parse_messages(items, self.source, "responses")
+        messages = parse_messages(items, self.source, "responses", self.read_image)
         if messages[0].role != "assistant":
             raise self._wrong("responses", "not all responses: a list of messages must start with the assistant", items)
         return messages

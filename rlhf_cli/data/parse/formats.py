@@ -361,10 +361,10 @@ def _pair_of_dialogues(fields: Fields, chosen: tuple[Message, ...], rejected: tu
     for i, (one, other) in enumerate(zip(chosen, rejected, strict=False)):
         if one.role == other.role == "assistant":
             end = i
-        if (one.role, one.text) != (other.role, other.text):
+        if (one.role, one.text, one.images) != (other.role, other.text, other.images):
             break
     if end is None:
-        expected = "both must be the same up to a response of the assistant"
+        expected = "both must be the same up to a response of the assistant, with the same images"
         raise RowError(fields.source, "fields 'chosen' and 'rejected' share no prompt", expected)
     return _pair(fields, chosen[:end], chosen[end:], rejected[end:])
 

@@ -8,8 +8,8 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.data.parse.blocks import with_typed_parts
-from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, Message, RowError
+from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
+from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError
 
 ROLES = {
     "user": "user",
@@ -58,8 +58,13 @@ class BadMessage(ValueError):
     """The arguments are a reason that can be counted, such as "an unknown role", and the details."""
 
 
-def parse_messages(items: Sequence[Any], source: str, field: str = "messages") -> tuple[Message, ...]:
+def parse_messages(
+    items: Sequence[Any], source: str, field: str = "messages", read_image: ImageReader | None = None
+) -> tuple[Message, ...]:
     """Messages from OpenAI's `{"role", "content"}`, ShareGPT's `{"from", "value"}` or `{"human", "assistant"}` pairs.
+
+    Args:
+        read_image: Without it, image parts are rejected.
 
     Raises:
         RowError: It names the source, the field and the message.
@@ -68,7 +73,7 @@ def parse_messages(items: Sequence[Any], source: str, field: str = "messages") -
     for number, item in enumerate(items, start=1):
         try:
             for entry in _entries(item):
-                message = _message(entry)
+                message = _message(entry, read_image)
                 is_call = bool(message.tool_calls) and _role(entry) in CALLING_ROLES
                 if is_call and messages and _can_join(messages[-1], message):
                     before = messages.pop()
@@ -82,14 +87,16 @@ def parse_messages(items: Sequence[Any], source: str, field: str = "messages") -
     return tuple(messages)
 
 
-def parse_prompt(items: Sequence[Any], source: str, field: str = "prompt") -> tuple[Message, ...]:
+def parse_prompt(
+    items: Sequence[Any], source: str, field: str = "prompt", read_image: ImageReader | None = None
+) -> tuple[Message, ...]:
     """`parse_messages` for a prompt: a last message of the assistant is a prefill, which the response continues."""
-    messages = parse_messages(items, source, field)
+    messages = parse_messages(items, source, field, read_image)
     if not messages or messages[-1].role != "assistant" or messages[-1].tool_calls:
         return messages
     if any(items[-1].get(key) is False for key in PREFILL_KEYS):
         return messages
-    if not messages[-1].text:
+    if not (messages[-1].text or messages[-1].images):
         return messages[:-1]
     return (*messages[:-1], messages[-1]._replace(is_prefill=True))
 
@@ -216,7 +223,7 @@ def _can_join(before: Message, call: Message) -> bool:
     return before.role == "assistant" and call.reasoning is None and (before.train is False) == (call.train is False)
 
 
-def _message(item: Mapping[str, Any]) -> Message:
+def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message:
     given_role = _role(item)
     role = ROLES.get(given_role)
     if role is None:
@@ -238,8 +245,9 @@ def _message(item: Mapping[str, Any]) -> Message:
             content = content[thought.end() :]
         calls += _calls(content)
         content = ""
+    images: tuple[PlacedImage, ...] = ()
     if _are_parts(content, role):
-        content, part_reasoning, part_calls = _parts(content)
+        content, part_reasoning, part_calls, images = _parts(content, read_image)
         reasoning = reasoning or part_reasoning
         calls += part_calls
     if content is None and (calls or reasoning):
@@ -248,7 +256,7 @@ def _message(item: Mapping[str, Any]) -> Message:
         raise BadMessage("tool calls or reasoning outside the assistant's messages", f"its role is {role!r}")
     extra = {key: value for key, value in item.items() if key not in READ_KEYS and _is_json(value)}
     is_prefill = role == "assistant" and any(item.get(key) is True for key in PREFILL_KEYS)
-    return Message(role, _text(content, role), reasoning, calls, extra or None, _loss_flag(item), is_prefill)
+    return Message(role, _text(content, role), reasoning, calls, extra or None, _loss_flag(item), is_prefill, images)
 
 
 def _is_json(value: Any) -> bool:
@@ -284,9 +292,12 @@ def _are_parts(content: Any, role: str) -> bool:
     return role != "tool" or (bool(content) and all(isinstance(p, dict) and p.get("type") in kinds for p in content))
 
 
-def _parts(parts: list[Any]) -> tuple[str, str | None, tuple[dict[str, Any], ...]]:
-    """The text, the reasoning and the tool calls in a list of typed parts."""
-    texts = []
+def _parts(
+    parts: list[Any], read_image: ImageReader | None = None
+) -> tuple[str, str | None, tuple[dict[str, Any], ...], tuple[PlacedImage, ...]]:
+    """The text, the reasoning, the tool calls and the images in a list of typed parts."""
+    texts: list[str] = []
+    images = []
     thoughts = []
     calls: tuple[dict[str, Any], ...] = ()
     for part in parts:
@@ -302,11 +313,16 @@ def _parts(parts: list[Any]) -> tuple[str, str | None, tuple[dict[str, Any], ...
             thoughts.append(value)
         elif kind in ("tool_call", "tool_use", "function_call"):
             calls += _calls(part if value is None else value)
+        elif read_image is not None and media_kind(part) == "image":
+            images.append(PlacedImage(sum(map(len, texts)), read_image(part)))
         else:
-            raise BadMessage("a content part that is not text", f"got {part!r:.60}; images and audio are not supported")
+            problem = "video and audio are not supported"
+            if media_kind(part) == "image":
+                problem = "images are read only from data files, with data.images=auto"
+            raise BadMessage("a content part that is not text", f"got {part!r:.60}; {problem}")
         if any(parse_flag(part.get(key)) is False for key in LOSS_KEYS):
             raise BadMessage("loss flags for parts of a message", "only whole messages can be excluded from the loss")
-    return "".join(texts), "".join(thoughts) or None, calls
+    return "".join(texts), "".join(thoughts) or None, calls, tuple(images)
 
 
 def _calls(value: Any) -> tuple[dict[str, Any], ...]:

@@ -23,15 +23,16 @@ from rlhf_cli.schema import SourceConfig
 
 INFO = "info.json"
 # Columns of end positions, which begin with a 0, and the column that they index.
-ENDS_IN = {"offsets": "input_ids", "groups": "ranks"}
+ENDS_IN = {"offsets": "input_ids", "groups": "ranks", "image_offsets": "image_digests"}
 # The parser version, part of every entry's name. Raise it when the same files and settings give other tokens.
 READING = 4
 COMPARABLE_READING = 3  # of release 0.3.0, whose digests are computed as today
-# Options that are not in an entry's digest by name. Files, template and filters enter it by content, and the others
-# do not change the tokens. Every other option of `data` is in it.
+# Options that are not in an entry's digest by name. Files, images, template and filters enter it by content, and the
+# others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {
     *("path", "eval_path", "split", "eval_split", "revision", "filters", "weights", "packing", "cache_dir"),
     *("template", "chat_template_kwargs", "add_special_tokens", "max_row_mb"),
+    *("images", "image_dir", "max_image_megapixels"),
 }
 
 Columns = dict[str, np.ndarray]
@@ -95,7 +96,8 @@ def load_entry(entry: Path) -> Entry | None:
             file = entry / name
             if file.stat().st_size != size or _checksum(file) != checksum:
                 return None
-            parts.setdefault(file.parent.name, {})[file.stem] = np.memmap(file, file.suffix[1:], "r")
+            column = np.memmap(file, file.suffix[1:], "r") if size else np.zeros(0, file.suffix[1:])
+            parts.setdefault(file.parent.name, {})[file.stem] = column
         return info["info"], parts
     except (OSError, ValueError, KeyError, TypeError):
         return None

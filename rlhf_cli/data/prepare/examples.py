@@ -8,13 +8,18 @@ from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
 from itertools import islice
+from typing import Any
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
+from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
+from rlhf_cli.data.parse.images import RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
+from rlhf_cli.data.read.image_files import ImageFiles
 from rlhf_cli.data.read.sources import Source, SourceStats, read_files
+from rlhf_cli.data.render.images import ImageSpans
 from rlhf_cli.data.render.templates import Template, render
 from rlhf_cli.data.rows import RowColumns, RowError
 from rlhf_cli.schema import PromptDataConfig, SourceConfig
@@ -29,6 +34,7 @@ class Example:
     line: of a comparison's row in its file.
     held_out: whether it is for evaluation, None = if it is one of the last. number: among the examples of all sources;
     sequences: the tokens of each text, and then what is used of them, none if the example is left out.
+    spans: the images in each of the sequences, or empty for a row without images.
     """
 
     source: Source
@@ -40,6 +46,13 @@ class Example:
     held_out: bool | None = None
     number: int = 0
     sequences: list[Tokens] = field(default_factory=list)
+    spans: list[ImageSpans] = field(default_factory=list)
+
+    @property
+    def images(self) -> Images:
+        """Those of the row. The texts of a comparison share them."""
+        text = self.texts[0]
+        return rows.images_in(text.messages) if isinstance(text, rows.DialogueRow) else ()
 
     @cached_property
     def digests(self) -> tuple[int, ...]:
@@ -69,6 +82,7 @@ def parsed_rows(
     if isinstance(data, TokenSourceConfig) and not data.allow_missing_prompt:
         missing_prompts = MissingPrompts(data)
     only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
+    image_files = ImageFiles(data) if data.images == "auto" else None
     formats: dict[tuple[int, int, str | None], str] = {}
     found = (
         (source, file_number, row)
@@ -89,14 +103,15 @@ def parsed_rows(
             formats[key] = detect_format(row, usable) if chosen == "auto" else chosen
             _add_new(source.stats.formats, [formats[key]])
         try:
-            parsed = parse_row(row, formats[key], row_format)
+            parsed, values, image_columns = _parse(source, row, formats[key], row_format, image_files)
             if isinstance(parsed, rows.PairRow) and parsed.prompt is None:
                 if missing_prompts:
                     missing_prompts.check(source, file_number, parsed)
                 elif only_scores:
                     source.warn(f"{source.path}: {SCORED_AS_TEXT}")
             if parsed.columns and not row_format and (is_first or not source.stats.other_columns):
-                _add_new(source.stats.other_columns, other_columns(row, formats[key], parsed))
+                unread = other_columns(row, formats[key], parsed)
+                _add_new(source.stats.other_columns, (name for name in unread if name not in image_columns))
         except RowError as error:
             source.bad_row(error, data.on_bad_row)
             continue
@@ -106,7 +121,25 @@ def parsed_rows(
             and math.isnan(margin)
         ):
             source.warn(f"{source.path}: a margin of NaN is read as no margin; write null if that is intended")
-        yield source, replace(parsed, columns=RowColumns(parsed.columns, row.values), line=row.line)
+        yield source, replace(parsed, columns=RowColumns(parsed.columns, values), line=row.line)
+
+
+def _parse(
+    source: Source, row: rows.Row, format: str, row_format: str | None, files: ImageFiles | None
+) -> tuple[rows.ParsedRow, dict[str, Any], list[str]]:
+    """Return a row with its images, its raw values, and the names of its image columns. Raises RowError."""
+    if files is None:
+        return parse_row(row, format, row_format), row.values, []
+    images = RowImages(files, row)
+    try:
+        parsed, values = images.attach(parse_row(row._replace(read_image=images.of_part), format, row_format))
+    except RowError as error:
+        if images.has_media and source.on_media:
+            source.on_media(source, (), error.reason)
+        raise
+    if images.has_media and source.on_media:
+        source.on_media(source, tuple(images.found.values()), "")
+    return parsed, values, images.read_columns
 
 
 def _add_new(names: list[str], more: Iterable[str]) -> None:

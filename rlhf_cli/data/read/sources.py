@@ -17,6 +17,7 @@ from typing import Any
 
 from rlhf_cli.artifacts import MANIFEST, near, read_manifest
 from rlhf_cli.bundled import or_bundled
+from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
 from rlhf_cli.data.read.json_files import read_json
@@ -60,6 +61,7 @@ class SourceStats:
         other_columns: Columns that no format uses.
         rows: Rows read.
         kept: Rows left after all filters, which have `sequences`, `tokens` and `trained_tokens` (those with a loss).
+        images: Of these rows. `image_tokens` of the `tokens` hold their features.
         dropped: Number of rows for each reason.
         overlong: Number of rows that were kept with "truncate" or "split".
         longest: Tokens of the longest row, if it exceeds the length limit.
@@ -76,6 +78,8 @@ class SourceStats:
     sequences: int = 0
     tokens: int = 0
     trained_tokens: int = 0
+    images: int = 0
+    image_tokens: int = 0
     longest: int = 0
     warnings: list[str] = field(default_factory=list)
     template_notes: Counter[str] = field(default_factory=Counter)
@@ -93,6 +97,7 @@ class Source:
         splits: The files of each split of a folder, if `split` is an expression such as "train[:100]".
         notes: Remarks on which files were chosen.
         stats: Statistics of the last pass over the rows.
+        on_media: Is called for each row that refers to an image, a video or audio, with its images or its fault.
     """
 
     data: SourceConfig
@@ -107,6 +112,7 @@ class Source:
     hub_id: hub.HubDataset | None = None
     notes: list[str] = field(default_factory=list)
     stats: SourceStats = field(default_factory=SourceStats)
+    on_media: Callable[[Source, Images, str], None] | None = None
 
     @cached_property
     def hub(self) -> Any:
@@ -142,7 +148,7 @@ class Source:
         info = {"path": self.path, "digest": self.digest, **vars(self.stats)}
         if not trained:
             del info["trained_tokens"]
-        for name in ("longest", "warnings", "template_notes"):
+        for name in ("images", "image_tokens", "longest", "warnings", "template_notes"):
             if not info[name]:
                 del info[name]
         if self.hub_id is not None and (commit := hub.commit_of(self.hub)):
@@ -343,10 +349,11 @@ def read_files(source: Source, columns: Mapping[str, str]) -> Iterator[Rows]:
     options = _read_options(source, columns)
 
     def rows_of(file: Path) -> Rows:
-        return _checked(READERS[file_type(file)](file, options), str(file), columns)
+        return _checked(READERS[file_type(file)](file, options), str(file), columns, file.parent)
 
     if source.hub is not None:
-        yield _checked(_dataset_rows(source, options), source.path, columns)
+        folder = Path() if source.hub_id else Path(source.path).expanduser()
+        yield _checked(_dataset_rows(source, options), source.path, columns, folder)
     elif source.splits:
         lengths = {name: sum(1 for file in files for _ in rows_of(file)) for name, files in source.splits.items()}
         for name, numbers in hub.split_ranges(source.split, lengths):
@@ -385,14 +392,14 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
     )
 
 
-def _checked(rows: Rows, name: str, columns: Mapping[str, str]) -> Rows:
+def _checked(rows: Rows, name: str, columns: Mapping[str, str], folder: Path) -> Rows:
     """Rename the columns of one file's rows. Raises DataError if the file is corrupt or has no rows."""
     last = ""
     is_first = True
     try:
         for row in rows:
-            if columns and isinstance(row, Row):
-                yield _rename_columns(row, columns, is_first)
+            if isinstance(row, Row):
+                yield (_rename_columns(row, columns, is_first) if columns else row)._replace(folder=folder)
                 is_first = False
             else:
                 yield row
