@@ -18,6 +18,7 @@ from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import answer_row, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
 from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, read_examples, shown
+from rlhf_cli.data.prepare.images import image_columns
 from rlhf_cli.data.prepare.labels import (
     Spellings,
     label_of,
@@ -26,7 +27,7 @@ from rlhf_cli.data.prepare.labels import (
     report_labels,
     stratified_draw,
 )
-from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
+from rlhf_cli.data.prepare.parallel import Tokenization, cuts_images, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left
 from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
@@ -98,18 +99,17 @@ def prepare_comparisons(
     """
     purpose: Purpose = "reward" if isinstance(data, ComparisonDataConfig) else "dpo"
 
-    def write(folder: Path, sources: list[Source], eval_sources: list[Source]) -> dict[str, Any]:
+    def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         first = first_row(data, [*sources, *eval_sources])
         labels, spellings, held_out = survey_labels(data, sources, eval_sources, first)
         examples = both_sides(
             comparison_examples(data, sources, first, spellings, held_out),
             comparison_examples(data, eval_sources, first, spellings),
         )
-        tokenization = Tokenization(
-            data, [*sources, *eval_sources], make_encoder(tokenizer, processor), template, report, purpose
-        )
+        encoder = make_encoder(tokenizer, processor, has_images)
+        tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, purpose)
         chunks = tokenization.chunks(examples, partial(_fit, data))
-        to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)})
+        to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
         return {
             "kind": _kind(first),
             "labels": labels,
@@ -119,7 +119,7 @@ def prepare_comparisons(
         }
 
     identity = {"comparisons": CACHE_VERSION, "tokenizer": tokenizer_digest, "purpose": purpose}
-    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry)
+    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry, processor)
     train, evaluation, info, entry = found
     if evaluation is not None and eval_paths(data):
         evaluation = replace(evaluation, paths=tuple(eval_paths(data)))
@@ -134,7 +134,7 @@ def prepare_comparisons(
 def _fit(data: PreferenceDataConfig, example: Example) -> list[Tokens] | str:
     limit = sequence_limit(data)
     is_long = exceeds(example, limit)
-    if is_long and data.overlong == "drop":
+    if is_long and (data.overlong == "drop" or cuts_images(example, limit)):
         return OVERLONG
     fitted = [Tokens(ids[:limit], trained[:limit]) for ids, trained in example.sequences]
     if example.label is None and _are_identical(fitted):
@@ -272,9 +272,10 @@ def survey_labels(
 # --- tokens
 
 
-def comparison_columns(label_numbers: dict[str, int], examples: list[Example]) -> Columns:
+def comparison_columns(label_numbers: dict[str, int], has_images: bool, examples: list[Example]) -> Columns:
     sequences = [ids for example in examples for ids, _ in example.sequences]
-    return {
+    of_images = image_columns(example.images for example in examples) if has_images else {}
+    return of_images | {
         "input_ids": np.concatenate(sequences),
         "trained": np.concatenate([trained for example in examples for _, trained in example.sequences]),
         "offsets": np.cumsum([len(ids) for ids in sequences]),

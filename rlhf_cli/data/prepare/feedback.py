@@ -28,7 +28,7 @@ from rlhf_cli.data.prepare.comparisons import (
 )
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples
 from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
-from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
+from rlhf_cli.data.prepare.parallel import Tokenization, cuts_images, exceeds
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths
@@ -67,18 +67,17 @@ def prepare_feedback(
 ) -> PreparedComparisons:
     """Read, tokenize and cache the data, or open it from the cache, as `prepare_comparisons` does."""
 
-    def write(folder: Path, sources: list[Source], eval_sources: list[Source]) -> dict[str, Any]:
+    def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         percentage = data.validation_split_percentage
         held_out = choose_held_out(list(map(_summary, _examples(data, sources))), percentage) if percentage else set()
         examples = both_sides(_with_sides(_examples(data, sources), held_out), _examples(data, eval_sources))
-        tokenization = Tokenization(
-            data, [*sources, *eval_sources], make_encoder(tokenizer, processor), template, report, "dpo"
-        )
+        encoder = make_encoder(tokenizer, processor, has_images)
+        tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "dpo")
         chunks = tokenization.chunks(examples, partial(_fit, data))
-        return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}), percentage)}
+        return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}, has_images), percentage)}
 
     identity = {"feedback": CACHE_VERSION, "tokenizer": tokenizer_digest}
-    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry)
+    found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry, processor)
     evaluation = found.eval
     if evaluation is not None and eval_paths(data):
         evaluation = replace(evaluation, paths=tuple(eval_paths(data)))
@@ -215,7 +214,7 @@ def _last_turn(row: DialogueRow) -> DialogueRow:
 def _fit(data: FeedbackDataConfig, example: Example) -> list[Tokens] | str:
     limit = sequence_limit(data)
     is_long = exceeds(example, limit)
-    if is_long and data.overlong == "drop":
+    if is_long and (data.overlong == "drop" or cuts_images(example, limit)):
         return OVERLONG
     fitted = [Tokens(ids[:limit], trained[:limit]) for ids, trained in example.sequences]
     if not all(trained[1:].any() for _, trained in fitted):

@@ -25,6 +25,7 @@ from rlhf_cli.schema import SourceConfig
 
 CHUNK_SIZE = 1 << 18  # characters that a worker receives at a time
 EXAMPLE_SIZE = 1 << 11  # what an example counts in addition to its characters
+IMAGE_SIZE = 1 << 14  # and for each image, which the worker decodes
 FIRST_REPORT_SECONDS = 5.0
 MAX_REPORT_SECONDS = 60.0
 
@@ -81,6 +82,7 @@ class Tokenization:
                 raise_unless_skipped(found, self._on_bad_row)
                 return found.reason
             example.sequences += found.sequences
+            example.spans += found.spans
             notes |= dict.fromkeys(found.notes)
         fitted = fit(example)
         if isinstance(fitted, str):
@@ -92,6 +94,9 @@ class Tokenization:
         for input_ids, trained in fitted:
             stats.tokens += len(input_ids)
             stats.trained_tokens += int(np.count_nonzero(trained))
+        if example.spans:
+            stats.images += max(map(len, example.spans))
+            stats.image_tokens += sum(span.num_tokens for spans in example.spans for span in spans)
         for note in notes:
             stats.template_notes[note] += 1
         return None
@@ -105,6 +110,11 @@ def exceeds(example: Example, limit: int) -> bool:
     return longest > limit
 
 
+def cuts_images(example: Example, limit: int) -> bool:
+    """Whether the first `limit` tokens of a comparison's sequence would not reach past its last image."""
+    return any(spans[-1].end >= limit for spans in example.spans)
+
+
 def _in_chunks(examples: Iterable[Example]) -> Iterator[list[Example]]:
     """Group examples by size. If reading fails, the examples before the error are still yielded."""
     chunk: list[Example] = []
@@ -112,7 +122,7 @@ def _in_chunks(examples: Iterable[Example]) -> Iterator[list[Example]]:
     try:
         for example in examples:
             chunk.append(example)
-            size += example.size + EXAMPLE_SIZE
+            size += example.size + EXAMPLE_SIZE + IMAGE_SIZE * len(example.images)
             if size >= CHUNK_SIZE:
                 yield chunk
                 chunk = []

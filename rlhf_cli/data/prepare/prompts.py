@@ -21,10 +21,11 @@ import numpy as np
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens, repeats_from_weights
-from rlhf_cli.data.images import Images, ImageTokens
+from rlhf_cli.data.images import Images, ImageTokens, without_paths
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
+from rlhf_cli.data.prepare.images import require_processor
 from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_notes, report_stats
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
@@ -128,7 +129,11 @@ def prepare_prompts(
     examples = list(prompt_examples(data, sources, encoder, report, tools))
     boundary = len(examples) - eval_count(len(examples), data.validation_split_percentage)
     examples += prompt_examples(data, eval_sources, encoder, report, tools)
-    tokens = PromptTokens(data, [*sources, *eval_sources], examples, encoder, template, report)
+    of_images = {}
+    if first := next((example for example in examples if example.images), None):
+        of_images = {"processor": require_processor(processor, first.texts[0].source).digest}
+        encoder = encoder._replace(has_images=True)
+    tokens = PromptTokens(data, [*sources, *eval_sources], examples, encoder, template, report, of_images)
     entry, infos, found = tokens.load(entry)
 
     kept = [number for number in found if number < boundary]
@@ -142,7 +147,7 @@ def prepare_prompts(
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
     report_stats(infos, report, "data.max_prompt_length", tokens.limit)
     _report_leakage(examples[:boundary], examples[boundary:], bool(eval_sources), report)
-    digest = _digest(data, prompts, eval_prompts)
+    digest = _digest(data, of_images, prompts, eval_prompts)
     return PreparedPrompts(prompts, eval_prompts if has_evaluation else None, infos, digest, entry)
 
 
@@ -165,9 +170,9 @@ def _report_leakage(train: Sequence[Example], evaluation: Sequence[Example], is_
         )
 
 
-def _digest(data: PromptDataConfig, *sides: list[Prompt]) -> str:
+def _digest(data: PromptDataConfig, of_images: dict[str, str], *sides: list[Prompt]) -> str:
     """Digest of the settings and of everything that a run takes from the files: tokens, messages and columns."""
-    settings = cache.token_settings(data)
+    settings = cache.token_settings(data) | of_images
     if isinstance(data.max_prompt_length, AutoLength):  # evaluating one more policy may change the number
         settings["max_prompt_length"] = AUTO
     digest = blake2b(json.dumps(settings, sort_keys=True).encode(), digest_size=16)
@@ -175,7 +180,8 @@ def _digest(data: PromptDataConfig, *sides: list[Prompt]) -> str:
         digest.update(f"{len(side)}:".encode())
         for prompt in side:
             digest.update(f"{len(prompt.token_ids)}:".encode() + prompt.token_ids.tobytes())
-            digest.update(repr((prompt.messages, prompt.text, dict(prompt.columns))).encode("utf-8", "surrogatepass"))
+            columns = without_paths(dict(prompt.columns)) if of_images else dict(prompt.columns)
+            digest.update(repr((prompt.messages, prompt.text, columns)).encode("utf-8", "surrogatepass"))
     return digest.hexdigest()
 
 
@@ -214,7 +220,8 @@ def prompt_examples(
         known = [Tokens(row.token_ids, np.zeros(len(row.token_ids), np.bool_))] if isinstance(row, CutText) else []
         text = open_row(row) if tools is None else with_tools(open_row(row), tools)
         may_be_empty = tools is not None  # an environment can supply the whole prompt
-        return Example(source, (text,), sequences=known) if may_be_empty or any(rows.contents(text)) else EMPTY
+        example = Example(source, (text,), sequences=known)
+        return example if may_be_empty or any(rows.contents(text)) or example.images else EMPTY
 
     return read_examples(data, islice(prompt_rows(), data.limit), to_example)
 
@@ -248,6 +255,8 @@ def with_tools(row: rows.TrainingRow, tools: ToolsOfRow) -> rows.DialogueRow:
     """The prompt with the environment's tools. Raises DataError for a prompt that cannot start an episode."""
     if isinstance(row, rows.TextRow):
         raise DataError(f"{row.source}: tools need a conversation, but this is raw text; use a column `prompt`")
+    if rows.images_in(row.messages):
+        raise DataError(f"{row.source}: has images, which are not supported with tools or an environment")
     if row.messages[-1].is_prefill:
         raise RowError(row.source, "a prefill with tools", "end the prompt with a message that is not the assistant's")
     definitions = tools(row.columns, row.source)
@@ -303,7 +312,7 @@ def _tokens_from(text: str, starts: list[int], encoder: Encoder, length: int) ->
 
 @dataclass
 class PromptTokens:
-    """The tokens of all `examples`, from the cache if possible."""
+    """The tokens of all `examples`, from the cache if possible. `of_images`: settings that only images depend on."""
 
     data: PromptDataConfig
     sources: Sequence[Source]
@@ -311,6 +320,7 @@ class PromptTokens:
     encoder: Encoder
     template: Template
     report: Report
+    of_images: dict[str, str] = field(default_factory=dict)
 
     @property
     def limit(self) -> int:
@@ -345,7 +355,7 @@ class PromptTokens:
             "prompts": CACHE_VERSION,
             "sources": [(source.key, source.digest) for source in self.sources],
             "rows": self._rows_digest,
-            "settings": cache.token_settings(self.data) | {"max_prompt_length": self.limit},
+            "settings": cache.token_settings(self.data) | {"max_prompt_length": self.limit} | self.of_images,
             "template": self.template,
             "tokenizer": blake2b(definition.encode()).hexdigest(),
             "special_tokens": [self.encoder.bos_id, repr(sorted(tokenizer.special_tokens_map.items()))],
@@ -368,7 +378,7 @@ class PromptTokens:
     def _fit(self, truncated: set[int], example: Example) -> list[Tokens] | str:
         ((ids, trained),) = example.sequences
         if exceeds(example, self.limit):
-            if self.data.overlong == "drop":
+            if self.data.overlong == "drop" or example.spans:
                 return OVERLONG
             example.source.stats.overlong["truncate"] += 1
             truncated.add(example.number)

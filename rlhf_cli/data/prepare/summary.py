@@ -45,6 +45,8 @@ def report_stats(infos: Sequence[Info], report: Report, key: str, limit: int) ->
         line += f" {info['tokens']} tokens"
         if "trained_tokens" in info:
             line += f" ({info['trained_tokens']} in the loss)"
+        if "images" in info:
+            line += f", {info['images']} images ({info['image_tokens']} of the tokens)"
         counts = chain(info["dropped"].items(), info["overlong"].items())
         report(line + "".join(f"; {SHOWN_REASONS.get(reason, reason)}: {count}" for reason, count in counts))
         for note, count in info.get("template_notes", {}).items():

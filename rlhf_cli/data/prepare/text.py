@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, islice
@@ -20,13 +21,14 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows, Tokens, repeats_from_weights
 from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import refuse_misreadings, skip_reason, to_training, unread_prompt
-from rlhf_cli.data.prepare import cache
+from rlhf_cli.data.prepare import cache, images
 from rlhf_cli.data.prepare.cache import Columns, append_columns, load_entry, new_entry
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples, shown
 from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_notes, report_stats
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render import tokenize
+from rlhf_cli.data.render.images import truncated
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import DataConfig, TrainingSourceConfig
@@ -36,7 +38,7 @@ from rlhf_cli.schema.options import AutoLength, known_length
 CACHE_VERSION = 1  # of the columns in an entry
 
 RowsT = TypeVar("RowsT", TokenRows, ComparisonRows)
-Writer = Callable[[Path, list[Source], list[Source]], dict[str, Any]]
+Writer = Callable[[Path, list[Source], list[Source], bool], dict[str, Any]]
 
 
 class PreparedText(NamedTuple):
@@ -74,12 +76,12 @@ def prepare_text(
     Raises DataError for rows and files that cannot be used, or if nothing is left to train or to evaluate on.
     """
 
-    def write(folder: Path, sources: list[Source], eval_sources: list[Source]) -> dict[str, Any]:
+    def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         examples = both_sides(text_examples(data, sources), text_examples(data, eval_sources))
-        encoder = tokenize.make_encoder(tokenizer, processor)
+        encoder = tokenize.make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
         chunks = tokenization.chunks(examples, partial(_fit, data))
-        train_rows = write_tokens(folder, chunks, _columns, data.validation_split_percentage)
+        train_rows = write_tokens(folder, chunks, partial(_columns, has_images), data.validation_split_percentage)
         for stats in (source.stats for source in sources):
             if stats.kept > stats.rows:  # a single document in two parts is still one row
                 stats.kept = stats.rows
@@ -87,7 +89,7 @@ def prepare_text(
         return {"train_rows": train_rows}
 
     identity = {"version": CACHE_VERSION, "filters": vars(data.filters), "tokenizer": tokenizer_digest}
-    found = load_tokens(data, identity, template, write, _token_rows, report, entry)
+    found = load_tokens(data, identity, template, write, _token_rows, report, entry, processor)
     return PreparedText(found.train, found.eval, found.info["sources"], found.digest, found.entry)
 
 
@@ -103,11 +105,22 @@ def _fit(data: DataConfig, example: Example) -> list[Tokens] | str:
     is_long = exceeds(example, limit)
     if is_long and overlong == "drop":
         return tokenize.OVERLONG
+    if example.spans:
+        return _fit_with_images(example, limit, is_long)
     fitted = [tokenize.fit_length(tokens, limit, overlong) for tokens in example.sequences]
     kept = [tokens for found in fitted if not isinstance(found, str) for tokens in found]
     if is_long and kept:
         example.source.stats.overlong[overlong] += 1
     return kept or tokenize.NOTHING_TRAINED
+
+
+def _fit_with_images(example: Example, limit: int, is_long: bool) -> list[Tokens] | str:
+    """Rows with images are never split, since a later window would train a response without its images."""
+    cut = [truncated(tokens, spans, limit) for tokens, spans in zip(example.sequences, example.spans, strict=True)]
+    example.spans = [spans for _, spans in filter(None, cut)]
+    if is_long and example.spans:
+        example.source.stats.overlong["truncate"] += 1
+    return [tokens for tokens, _ in filter(None, cut)] or tokenize.NOTHING_TRAINED
 
 
 def train_texts(data: DataConfig, template: Template) -> Iterator[str]:
@@ -155,9 +168,11 @@ def cut_lone_document(examples: Iterator[Example], percentage: float) -> Iterato
         yield Example(start[0].source, (replace(text, text=part),), held_out=held_out)
 
 
-def _columns(examples: list[Example]) -> Columns:
+def _columns(has_images: bool, examples: list[Example]) -> Columns:
     sequences = [(example, *tokens) for example in examples for tokens in example.sequences]
-    return {
+    spans = (own for example in examples for own in example.spans or [()] * len(example.sequences))
+    of_images = images.image_columns(tuple(span.image for span in own) for own in spans) if has_images else {}
+    return of_images | {
         "input_ids": np.concatenate([ids for _, ids, _ in sequences]),
         "trained": np.concatenate([trained for _, _, trained in sequences]),
         "offsets": np.cumsum([len(ids) for _, ids, _ in sequences]),
@@ -196,21 +211,31 @@ def load_tokens(
     make_rows: Callable[[Columns, int, int, list[float] | None], RowsT],
     report: Report,
     entry: Path | None = None,
+    processor: ImageTokens | None = None,
 ) -> Loaded:
     """Open the cache entry of the data, after calling `write` if there is none, and report its statistics.
 
     Args:
         identity: What determines the tokens besides files, options and template.
-        write: Fills a folder from the training and the evaluation sources. Returns facts to store with the entry, at
-            least "train_rows" (see `write_tokens`).
+        write: Fills a folder from the training and the evaluation sources, given whether they have images. Returns
+            facts to store with the entry, at least "train_rows" (see `write_tokens`).
         make_rows: Builds the rows from the columns, a start, an end and `data.weights`.
-        entry: Open exactly this entry, without looking at any data file. Raises DataError if it is missing or corrupt.
+        entry: Open exactly this entry, reading the data files only to find its images. Raises DataError if it is
+            missing or corrupt.
     """
     if entry is None:
-        entry, found = _find_or_write(data, identity, template, write, report)
+        entry, found, survey = _find_or_write(data, identity, template, processor, write, report)
     else:
         found = cache.require_entry(entry)
         report(f"data: tokens from the cache {entry}")
+        survey = None
+        if any("image_offsets" in part for part in found[1].values()):
+            survey = images.survey_images(data, open_sources(data, data.path), open_eval_sources(data))
+
+    def part_of(columns: Columns, start: int, end: int, weights: list[float] | None) -> RowsT:
+        of_text = {name: column for name, column in columns.items() if name not in images.COLUMNS}
+        return replace(make_rows(of_text, start, end, weights), images=images.image_table(columns, survey, start, end))
+
     info: dict[str, Any] = found[0]
     parts = found[1]
     # An entry knows only contents; the files may have other names now.
@@ -218,13 +243,13 @@ def load_tokens(
     infos = [stats | {"path": path} for stats, path in zip([*info["train"], *info["eval"]], paths, strict=True)]
     columns = parts.get("train", {})
     end = int(np.searchsorted(columns["row_numbers"], info["train_rows"])) if columns else 0
-    train = make_rows(columns, 0, end, data.weights) if columns else None
+    train = part_of(columns, 0, end, data.weights) if columns else None
     if train is None or not train.repeats.sum():
         raise nothing_left("nothing is left to train on", info["train"], data)
     evaluation = None
     if eval_paths(data) or data.validation_split_percentage:
         columns, start = (parts["eval"], 0) if "eval" in parts else (columns, end)
-        evaluation = make_rows(columns, start, len(columns["sources"]), None)
+        evaluation = part_of(columns, start, len(columns["sources"]), None)
         if not len(evaluation):
             raise nothing_left("nothing is left to evaluate on", info["eval"] or info["train"], data)
     report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
@@ -235,8 +260,13 @@ def load_tokens(
 
 
 def _find_or_write(
-    data: TrainingSourceConfig, identity: dict[str, Any], template: Template, write: Writer, report: Report
-) -> tuple[Path, cache.Entry]:
+    data: TrainingSourceConfig,
+    identity: dict[str, Any],
+    template: Template,
+    processor: ImageTokens | None,
+    write: Writer,
+    report: Report,
+) -> tuple[Path, cache.Entry, images.Survey | None]:
     sources = open_sources(data, data.path)
     eval_sources = open_eval_sources(data)
     report_notes([*sources, *eval_sources], report)
@@ -248,15 +278,36 @@ def _find_or_write(
         "train": [source.digest for source in sources],
         "eval": [source.digest for source in eval_sources],
     }
+
+    def load_or_write(entry: Path, has_images: bool = False) -> cache.Entry:
+        if (found := load_entry(entry)) is not None:
+            report(f"data: tokens from the cache {entry}")
+            return found
+        with new_entry(entry) as (folder, info):
+            info |= write(folder, sources, eval_sources, has_images)
+            for name, side in (("train", sources), ("eval", eval_sources)):
+                info[name] = [source.as_info(trained=isinstance(data, DataConfig)) for source in side]
+        return cache.require_entry(entry)
+
     entry = cache.entry_path(data.cache_dir, content, template)
-    if (found := load_entry(entry)) is not None:
-        report(f"data: tokens from the cache {entry}")
-        return entry, found
-    with new_entry(entry) as (folder, info):
-        info |= write(folder, sources, eval_sources)
-        for name, side in (("train", sources), ("eval", eval_sources)):
-            info[name] = [source.as_info(trained=isinstance(data, DataConfig)) for source in side]
-    return entry, cache.require_entry(entry)
+    if data.images == "ignore":
+        return entry, load_or_write(entry), None
+    # An entry without the mark may have been written with the images ignored.
+    survey = None
+    if entry.exists() and not (entry / images.TEXT_ONLY).exists():
+        survey = images.survey_images(data, sources, eval_sources)
+    if survey is None:
+        with suppress(images.FoundMedia), images.watching([*sources, *eval_sources], images.raise_found_media):
+            found = load_or_write(entry)
+            images.mark_text_only(entry)
+            return entry, found, None
+        survey = images.survey_images(data, sources, eval_sources)
+        assert survey is not None
+    content["images"] = survey.digest
+    if survey.places:
+        content["processor"] = images.require_processor(processor, "data.path").digest
+    entry = cache.entry_path(data.cache_dir, content, template)
+    return entry, load_or_write(entry, bool(survey.places)), survey
 
 
 def write_tokens(

@@ -8,6 +8,7 @@ import math
 import multiprocessing
 import os
 import signal
+import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
@@ -108,6 +109,8 @@ def _start_worker(function: Callable[[Any], Any]) -> None:
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, int(signal.SIGKILL))
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     os.environ["TOKENIZERS_PARALLELISM"] = "false"  # the library's threads do not survive a fork
+    if torch := sys.modules.get("torch"):  # nor do those of torch, which an image processor may use
+        torch.set_num_threads(1)
     gc.freeze()  # a collection would copy every inherited page
     gc.set_threshold(GC_THRESHOLD)
 

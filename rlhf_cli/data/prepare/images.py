@@ -1,0 +1,165 @@
+"""The images of a cached dataset.
+
+A cache entry holds only the digests of its images, so it stays valid when the data moves. Where the files are now is
+found by a survey of the rows at each start, which also extracts embedded images again if they were deleted.
+"""
+
+from __future__ import annotations
+
+import os
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from hashlib import blake2b
+from pathlib import Path
+from typing import Any, NamedTuple, overload
+
+import numpy as np
+
+from rlhf_cli.data.images import ImageRef, Images, ImageTokens
+from rlhf_cli.data.prepare import cache
+from rlhf_cli.data.prepare.examples import parsed_rows
+from rlhf_cli.data.read.sources import Source
+from rlhf_cli.errors import DataError
+from rlhf_cli.schema.data import TokenSourceConfig
+
+DIGEST = np.dtype("S32")  # hexadecimal
+COLUMNS = ("image_digests", "image_offsets")
+TEXT_ONLY = "text-only"  # a file in an entry whose data is known to have no images
+
+
+class FoundMedia(Exception):
+    """Data that was taken for text has an image, a video or audio."""
+
+
+class Survey(NamedTuple):
+    """The images of a dataset.
+
+    Attributes:
+        digest: Of their contents in row order, and of the faults of the rows that cannot be used.
+        places: The sorted digests (N,) with the `starts` and `ends` (N,) of their paths in `paths` (bytes,); empty
+            without a usable image.
+    """
+
+    digest: str
+    places: cache.Columns
+
+
+@contextmanager
+def watching(sources: Sequence[Source], on_media: Callable[[Source, Images, str], None]) -> Iterator[None]:
+    for source in sources:
+        source.on_media = on_media
+    try:
+        yield
+    finally:
+        for source in sources:
+            source.on_media = None
+
+
+def raise_found_media(source: Source, images: Images, fault: str) -> None:
+    raise FoundMedia
+
+
+def mark_text_only(entry: Path) -> None:
+    with suppress(OSError):  # a read-only cache costs a survey at each start
+        (entry / TEXT_ONLY).touch()
+
+
+def survey_images(data: TokenSourceConfig, *sides: Sequence[Source]) -> Survey | None:
+    """Read all rows without tokenizing them. Returns None if none refers to an image, a video or audio."""
+    digest = blake2b(digest_size=16)
+    nothing = digest.hexdigest()
+    digests = bytearray()
+    paths = bytearray()
+    offsets = array("q", [0])
+
+    def add(source: Source, images: Images, fault: str) -> None:
+        digest.update(repr((source.key, source.number, source.stats.rows, images, fault)).encode())
+        for image in images:
+            digests.extend(image.digest.encode())
+            paths.extend(os.fsencode(image.path))
+            offsets.append(len(paths))
+
+    for sources in sides:
+        with watching(sources, add):
+            for _ in parsed_rows(data, sources, getattr(data, "row_format", None)):
+                pass
+    if digest.hexdigest() == nothing:
+        return None
+    places = _stored_places(data.cache_dir, digests, paths, np.array(offsets)) if digests else {}
+    return Survey(digest.hexdigest(), places)
+
+
+def _stored_places(cache_dir: str | None, digests: bytearray, paths: bytearray, offsets: np.ndarray) -> cache.Columns:
+    """The table is memory-mapped, so that the ranks of a node share it."""
+    name = blake2b(digests, digest_size=16)
+    name.update(paths)
+    entry = cache.cache_root(cache_dir) / "images" / f"paths-{name.hexdigest()}"
+    if (found := cache.load_entry(entry)) is None:
+        distinct, first = np.unique(np.frombuffer(digests, DIGEST), return_index=True)
+        columns = {"digests": distinct.view(np.uint8), "starts": offsets[first], "ends": offsets[first + 1]}
+        with cache.new_entry(entry) as (folder, _):
+            cache.append_columns(folder / "places", columns | {"paths": np.frombuffer(paths, np.uint8)})
+        found = cache.require_entry(entry)
+    return found[1]["places"]
+
+
+def require_processor(processor: ImageTokens | None, source: str) -> ImageTokens:
+    if processor is None:
+        raise DataError(
+            f"{source}: the data has images, which are not supported here: they need a pretrained model that reads"
+            " images. data.images=ignore reads the text alone"
+        )
+    return processor
+
+
+def image_columns(images: Iterable[Images]) -> cache.Columns:
+    """The columns of a cache entry for the images of each sequence or group."""
+    digests = ["".join(image.digest for image in own).encode() for own in images]
+    ends = np.cumsum([len(own) for own in digests])
+    return dict(zip(COLUMNS, (np.frombuffer(b"".join(digests), np.uint8), ends), strict=True))
+
+
+def image_table(columns: cache.Columns, survey: Survey | None, start: int, end: int) -> ImageTable | None:
+    """The images of the sequences or groups `start` to `end` - 1 of an entry; None if they have none."""
+    if "image_offsets" not in columns:
+        return None
+    if survey is None or not survey.places:
+        raise DataError("the images in data.path are gone since the data was tokenized; restore them")
+    offsets = columns["image_offsets"][start : end + 1]
+    return ImageTable(columns["image_digests"], offsets, survey.places) if offsets[-1] > offsets[0] else None
+
+
+@dataclass(frozen=True, eq=False)
+class ImageTable(Sequence[Images]):
+    """The images of N sequences or groups: `offsets` (N + 1,) into the bytes of `digests`. `places`: see `Survey`."""
+
+    digests: np.ndarray
+    offsets: np.ndarray
+    places: cache.Columns
+
+    def __len__(self) -> int:
+        return len(self.offsets) - 1
+
+    @overload
+    def __getitem__(self, index: int) -> Images: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> Sequence[Images]: ...
+
+    def __getitem__(self, index: Any) -> Any:
+        found = range(len(self))[index]
+        if isinstance(found, int):
+            return tuple(map(self._image, self.digests[self.offsets[found] : self.offsets[found + 1]].view(DIGEST)))
+        if found.step != 1 or not found:
+            return [self[number] for number in found]
+        return replace(self, offsets=self.offsets[found.start : found.stop + 1])
+
+    def _image(self, digest: bytes) -> ImageRef:
+        known = self.places["digests"].view(DIGEST)
+        at = int(np.searchsorted(known, digest))
+        if at == len(known) or known[at] != digest:
+            raise DataError("an image in data.path has changed since the data was tokenized; restore it")
+        path = self.places["paths"][self.places["starts"][at] : self.places["ends"][at]]
+        return ImageRef(digest.decode(), os.fsdecode(path.tobytes()))
