@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping
+from functools import lru_cache
 from hashlib import blake2b
 from typing import Any
 
+from rlhf_cli.data.images import image_ref
+from rlhf_cli.data.kept_images import with_paths
 from rlhf_cli.data.rows import PROMPT_ROW, TEMPLATE_ARGUMENTS, TOOLS
 
 ID_COLUMNS = ("task_id", "problem_id", "question_id", "prompt_id")
@@ -20,6 +23,24 @@ RESPONSE_COLUMNS = (
     *("response", "completion_ids", "policy", "model", "sample", "score", "source"),
     *("ending", "finish_reason", "stop_reason", "num_tokens", "logprobs"),
 )
+
+
+class ProblemKeys:
+    """`problem_key` for rows of a file, where the same image may have several paths."""
+
+    def __init__(self, needs: Iterable[tuple[str, ...]] = ()):
+        self.needs = list(needs)
+        self._digest = lru_cache(maxsize=1024)(_digest)
+
+    def __call__(self, line: Mapping[str, Any]) -> bytes:
+        return problem_key(with_paths(line["prompt"], self._digest), line, self.needs)
+
+
+def _digest(path: str) -> str:
+    try:
+        return image_ref(path).digest
+    except OSError:  # it was removed after it was scored
+        return path
 
 
 def problem_key(prompt: Any, columns: Mapping[str, Any], needs: Iterable[tuple[str, ...]] = ()) -> bytes:

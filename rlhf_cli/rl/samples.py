@@ -6,6 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+from rlhf_cli.data.kept_images import with_kept_images
+from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.files import write_rows
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_sum
@@ -30,9 +32,8 @@ def show_samples(
     count = min(run.config.logging.num_log_samples, len(rows))
     cells = []
     for prompt, response, *metrics in (rows[i * len(rows) // count] for i in range(count)):
-        end = prompt if len(prompt) <= SHOWN_CHARS else "…" + prompt[-SHOWN_CHARS:]
         start = response if len(response) <= SHOWN_CHARS else response[:SHOWN_CHARS] + "…"
-        cells.append([end, start, *metrics])
+        cells.append([prompt_end(prompt, SHOWN_CHARS), start, *metrics])
     assert run.display is not None
     run.display.grid(Table(f"iteration {iteration}", names, cells), lines=True)
     log.text("samples", for_tensorboard(names, cells), iteration)
@@ -75,9 +76,9 @@ def write_samples(
         }
         for i, sample in enumerate(samples)
     ]
-    write_rows(run.run_dir / "samples" / f"iteration_{iteration:08d}.jsonl", rows)
+    write_rows(run.run_dir / "samples" / f"iteration_{iteration:08d}.jsonl", with_kept_images(rows, run.run_dir))
     cells = [
-        [row["prompt"], sample.shown, f"{row['score']:.3f}", _format_kl(row["kl"])]
+        [sample.shown_prompt, sample.shown, f"{row['score']:.3f}", _format_kl(row["kl"])]
         for row, sample in zip(rows, samples, strict=True)
     ]
     show_samples(("prompt", "response", "score", "KL"), cells, iteration + 1, run, log)

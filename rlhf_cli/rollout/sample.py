@@ -12,6 +12,7 @@ import numpy as np
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import PROMPT_ROW, Message, exact_prompt_columns, plain_prompt, transcript
+from rlhf_cli.data.shown_images import shown_prompt
 from rlhf_cli.rollout.request import Response, TextEnding
 
 # turns: the episode reached environment.max_turns. crash: its environment died or hung, and lost its state.
@@ -129,6 +130,13 @@ class Sample:
     def shown(self) -> str:
         """The text for display, with tool results."""
         return self.text if self.episode is None else transcript(self.episode.messages)
+
+    @property
+    def shown_prompt(self) -> str:
+        """The prompt for display, with the environment's first observation and the names of its images."""
+        if self.episode is not None:
+            return shown_prompt(self.episode.prompt)
+        return shown_prompt(self.prompt.messages or ()) if self.prompt.images else self.prompt.text
 
     @property
     def value(self) -> str | list[dict[str, Any]]:

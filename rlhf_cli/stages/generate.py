@@ -7,6 +7,7 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
+from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
@@ -67,7 +68,7 @@ def join_responses(config: GenerateConfig, questions: Questions, folder: Path, r
     for number, sample in enumerate(samples):
         text = scored_response(sample, questions.format)
         rows.append(response_columns(text, sample, str(config.model.path), number % per_prompt))
-    write_rows(run_dir / OUTPUT, rows)
+    write_rows(run_dir / OUTPUT, with_kept_images(rows, run_dir))
     return {
         "prompts": len(questions.prompts),
         "responses": len(rows),

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.compat.raft_prompts import has_prompt_texts
+from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import directory_aside, write_json, write_rows
@@ -30,6 +31,7 @@ class ResponseStore:
         samples, name = run_dir / "samples", f"iteration_{iteration:02d}"
         self.request, self.partial, self.finished = request, samples / f".{name}", samples / name
         self.prompts = prompts
+        self.run_dir = run_dir
 
     def begin(self) -> bool:
         """Whether all responses are written, scored and ranked. If not, make room for them, or go on with what an
@@ -58,6 +60,7 @@ class ResponseStore:
 
     def finish(self, rows: Sequence[Row], reward_stats: Row | None = None) -> None:
         """Replace the parts by the final files. Rank 0 only."""
+        rows = with_kept_images(rows, self.run_dir)
         with directory_aside(self.finished) as aside:
             write_rows(aside / "generated.jsonl", rows)
             write_rows(aside / "selected.jsonl", [row for row in rows if row["kept"]])
@@ -95,8 +98,11 @@ class ResponseStore:
         return has_prompt_texts(rows, self.prompts) if stored is None else stored == self._prompts_digest()
 
     def _prompts_digest(self) -> str:
-        """Of the rows and their own tokens, without what an environment adds to them."""
-        content = [(prompt.row_number, prompt.token_ids.tolist()) for prompt in self.prompts]
+        """Of the rows and their own tokens and images, without what an environment adds to them."""
+        content = [
+            (prompt.row_number, prompt.token_ids.tolist(), *(image.digest for image in prompt.images))
+            for prompt in self.prompts
+        ]
         return blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
 
     def _check_request(self, path: Path) -> None:
