@@ -29,6 +29,8 @@ SHOWN_CHARS = 200  # of a body, in a message
 MIN_SECRET_CHARS = 4  # longer than a status code
 REFUSALS = (400, 413, 422, 451)  # of one request's content, such as a filtered or overlong prompt
 MODERATION = re.compile("moderat|flagged|content.(?:filter|policy)", re.IGNORECASE)  # some gateways refuse with 403
+# The data of a data URI, or a PNG or JPEG file in base64 without one. JSON may escape its slashes.
+BASE64_IMAGE = re.compile(r"(?:(?<=;base64,)|iVBORw0KGgo|\\?/9j\\?/)[A-Za-z0-9+/=\\]+(?:\.\.\.[A-Za-z0-9+/=\\]+)?")
 QUOTA_USED_UP = "insufficient_quota"  # OpenAI's code for a 429 that waiting does not cure
 NAMED_ERRORS = {  # codes and types in the APIs of OpenAI and Anthropic, with the statuses that they come with
     "context_length_exceeded": 400,
@@ -210,7 +212,8 @@ class JsonServer:
         return repr(self.hide_secrets(content[: 16 * SHOWN_CHARS].decode("utf-8", "replace"))[:SHOWN_CHARS])
 
     def hide_secrets(self, text: str) -> str:
-        """Mask header values and the secret parts of the URL: some servers repeat a token or path that they reject."""
+        """Mask header values, the secret parts of the URL and images: some servers repeat what they reject."""
+        text = BASE64_IMAGE.sub("...", text)
         parts = [part for part in re.split(r"[/?&=#]+", self.url) if part not in self.description]
         sent = [*self.headers.values(), *parts, *map(urllib.parse.unquote_plus, parts)]
         for word in sorted(" ".join(sent).split(), key=len, reverse=True):

@@ -103,13 +103,16 @@ def describe_judge(source: JudgeSource, texts: Sequence[ScoredText], workload: W
     compares = source.config.mode == "rank" and size > 1
     lengths = [len(source.question(texts, i, i if compares else None).text) for i in range(len(texts))]
     tokens = fmean(lengths) / CHARS_PER_TOKEN + (workload.response_tokens or 0) * (2 if compares else 1)
-    return describe_requests(source.config, requests, tokens)
+    has_images = source.config.images == "read" and any(text.images for text in texts)
+    return describe_requests(source.config, requests, tokens, has_images)
 
 
-def describe_requests(config: RewardSourceConfig | JudgeConfig, requests: int, tokens_per_request: float) -> str:
+def describe_requests(
+    config: RewardSourceConfig | JudgeConfig, requests: int, tokens_per_request: float, has_images: bool = False
+) -> str:
     input_tokens = requests * tokens_per_request
     output_tokens = requests * (config.max_tokens or REPLY_TOKENS)
     text = f"up to {requests:,}, with about {input_tokens:,.0f} input and {output_tokens:,} output tokens"
     if config.price is not None:
         text += f", costing about {cost(config.price, input_tokens, output_tokens):,.2f}"
-    return text
+    return f"{text}, plus the images" if has_images else text

@@ -3,25 +3,34 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
+from rlhf_cli.data.shown_images import data_uri
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.reward.client import JsonServer
 from rlhf_cli.reward.columns import columns_of
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.judge import Judge
-from rlhf_cli.reward.source import Progress, ScoredText, check_rewards
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards
 from rlhf_cli.schema import RewardSourceConfig
 
 __all__ = ["HttpSource", "Judge"]  # earlier releases defined Judge here
 
 
 class HttpSource(JsonServer):
-    """POST {"prompts", "responses", "columns"} in batches; the server returns {"rewards": [...]}."""
+    """POST {"prompts", "responses", "columns"} in batches; the server returns {"rewards": [...]}.
 
-    def __init__(self, config: RewardSourceConfig, name: str, key: str, batch_size: int):
+    For data with images the request also has "images": a list of data URIs for each response.
+    """
+
+    def __init__(
+        self, config: RewardSourceConfig, name: str, key: str, batch_size: int, context: RunContext | None = None
+    ):
         super().__init__(config, f"reward source {name!r}", key)
         self.name = name
         self.batch_size = batch_size
+        self.context = context or RunContext()
+        self.sends_images = config.images == "read"
 
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         """Raises RunFailed, with the URL and the start of the body, if a response is not usable."""
@@ -29,11 +38,13 @@ class HttpSource(JsonServer):
         for start in range(0, len(texts), self.batch_size):
             batch = texts[start : start + self.batch_size]
             conversations = episode_arguments(batch).get("messages")
-            request = {
+            request: dict[str, Any] = {
                 "prompts": [text.plain_prompt for text in batch],
                 "responses": [text.response for text in batch],
                 "columns": columns_of(batch) | ({"messages": conversations} if conversations else {}),
             }
+            if self.sends_images and (self.context.has_images or any(text.images for text in batch)):
+                request["images"] = [[data_uri(image) for image in text.images] for text in batch]
             body, shown = self.ask(request, progress)
             values = body.get("rewards") if isinstance(body, dict) else None
             if not isinstance(values, list):

@@ -21,6 +21,7 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.columns import column_of
 from rlhf_cli.reward.environment import EPISODE_ARGUMENTS, EnvironmentSource
+from rlhf_cli.reward.function.conventions import IMAGE_ARGUMENTS
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.http import HttpSource
 from rlhf_cli.reward.judge.source import JudgeSource
@@ -63,6 +64,10 @@ class Rewards:
         self.context.run_dir = run_dir
         self.context.rank = rank
         self.context.trainer_state = trainer_state
+
+    def expect_images(self) -> None:
+        """Prepare for data in which some rows have images. Call it before `check_columns`."""
+        self.context.has_images = True
 
     @property
     def has_judge(self) -> bool:
@@ -142,6 +147,8 @@ class Rewards:
         for source in self.sources:
             for names in getattr(source, "needs", ()):
                 if has_tools and names[0] in EPISODE_ARGUMENTS:
+                    continue
+                if self.context.has_images and names[0] in IMAGE_ARGUMENTS:
                     continue
                 texts = (ScoredText("", "", row, response_ids=np.zeros(0)) for row in rows)
                 if not any(column_of(text, name) is not None for text in texts for name in names):
@@ -248,7 +255,7 @@ def open_rewards(config: RewardConfig, device: torch.device | None, load: LoadMo
             case "rouge":
                 opened = RougeSource(source, name)
             case "http":
-                opened = HttpSource(source, name, key, config.batch_size)
+                opened = HttpSource(source, name, key, config.batch_size, context)
             case "math":
                 opened = MathSource(source, name)
             case "code":

@@ -26,9 +26,11 @@ from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 
+from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import Template, reply_frame
-from rlhf_cli.data.rows import PROMPT_ROW, DialogueRow, Message, plain_prompt, response_value, transcript
+from rlhf_cli.data.rows import PROMPT_ROW, DialogueRow, Message, images_in, plain_prompt, response_value, transcript
+from rlhf_cli.data.shown_images import shown_prompt, with_marks
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.reward.problems import problem_key
@@ -175,6 +177,37 @@ class ScoredText:
         """The prompt as text without a template."""
         return self.prompt if isinstance(self.prompt, str) else plain_prompt(self.prompt)
 
+    @property
+    def shown_prompt(self) -> str:
+        """`plain_prompt` with the names of its images."""
+        return self.prompt if isinstance(self.prompt, str) else shown_prompt(self.prompt)
+
+    @property
+    def images(self) -> Images:
+        """Those of the whole conversation, in order."""
+        return () if isinstance(self.prompt, str) else images_in((*self.prompt, *self.messages))
+
+    def with_messages(self, change: Callable[[Message], Message]) -> ScoredText:
+        """A copy in which every message is changed, without the policy's tokens. Raw text has no messages."""
+        if isinstance(self.prompt, str):
+            return self
+        final = change(self.messages[-1])
+        return replace(
+            self,
+            prompt=tuple(map(change, self.prompt)),
+            steps=tuple(map(change, self.steps)),
+            message=self.message and final,
+            response=self.response if final == self.messages[-1] else final.text,
+            token_ids=None,
+        )
+
+    def with_marks(self, mark: Callable[[ImageRef], str]) -> ScoredText:
+        """A copy with a text in the place of each image."""
+        return self.with_messages(lambda message: with_marks([message], mark)[0]) if self.images else self
+
+    def without_images(self) -> ScoredText:
+        return self.with_messages(lambda message: message._replace(images=())) if self.images else self
+
 
 class TrainerState(NamedTuple):
     """How far training is, in iterations. The fields are named as in the `trainer_state` of TRL's reward functions."""
@@ -186,11 +219,16 @@ class TrainerState(NamedTuple):
 
 @dataclass
 class RunContext:
-    """The run that the sources score for. Without `run_dir` they store nothing."""
+    """The run that the sources score for. Without `run_dir` they store nothing.
+
+    Attributes:
+        has_images: Some rows of the data have images, though perhaps none of the current batch.
+    """
 
     run_dir: Path | None = None
     rank: int = 0
     trainer_state: Callable[[], TrainerState] = TrainerState
+    has_images: bool = False
 
 
 @dataclass
@@ -237,7 +275,7 @@ class RewardSource(Protocol):
 def describe_text(text: ScoredText, index: int) -> str:
     """How messages name a text: its number in the batch, its row, and how it starts."""
     row = f" ({text.source})" if text.source else ""
-    return f"sample {index}{row}, which starts {(text.plain_prompt or text.response)[:60]!r}"
+    return f"sample {index}{row}, which starts {(text.shown_prompt or text.response)[:60]!r}"
 
 
 def unique_names(given: Sequence[str | None], defaults: Sequence[str]) -> list[str]:

@@ -30,6 +30,9 @@ class JudgeConfig:
         None, "a run of `rlhf annotate`, or any preference data: report how often the judge agrees with the raters"
     )
     show_reasoning: bool = opt(False, "show the judge a response's reasoning, not only the final answer", before=True)
+    images: Literal["read", "ignore"] = opt(
+        "read", "read = send the judge the images of a prompt; ignore = send only the text", before="read"
+    )
     temperature: float | None = opt(None, "sampling temperature; null = the server's default", ge=0)
     max_tokens: int | None = opt(None, "maximum tokens per verdict, reasoning included; null = no limit", ge=1)
     reasoning_effort: str | None = opt(None, "passed to reasoning models, e.g. low; null = the server's default")

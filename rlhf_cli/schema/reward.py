@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from rlhf_cli.errors import Problem, masked
@@ -39,6 +39,14 @@ class RewardSourceConfig:
     )
     dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt("auto", "model, classifier: precision; see model.dtype")
     trust_remote_code: bool = opt(False, "model, classifier: run Python code that ships with the model")
+    images: Literal["read", "ignore"] = opt(
+        "read",
+        "model, classifier, judge, http: read = it gets the images of a prompt; ignore = it gets only the text",
+        before="read",
+    )
+    processor_kwargs: dict[str, Any] = opt(
+        {}, "model, classifier: settings of its own image processor; see model.processor_kwargs", before={}
+    )
     function: str | None = opt(
         None, "function: its name in the file at path, or a dotted name such as my_package.reward"
     )
@@ -114,7 +122,9 @@ class RewardSourceConfig:
             "max_length",
             "dtype",
             "trust_remote_code",
+            "processor_kwargs",
         ),
+        ("model", "classifier", "judge", "http"): ("images",),
         ("function",): ("function", "convention", "messages", "tokenizer"),
         ("rouge", "math", "judge", "function"): ("reference",),
         ("rouge",): ("rouge",),
@@ -146,6 +156,10 @@ class RewardSourceConfig:
                     yield Unread(option, f"is not read by type {self.type}; it belongs to {' and '.join(types)}")
         if self.type in ("model", "classifier") and not self.path:
             yield Problem("path", f"is required by type {self.type}: a run directory, model directory or Hub id")
+        if self.type in ("model", "classifier") and self.sees == "response":
+            yield from unread(self, ("images", "processor_kwargs"), "sees: dialogue")
+        elif self.type in ("model", "classifier") and self.images == "ignore":
+            yield from unread(self, ("processor_kwargs",), "images: read")
         if self.type == "classifier" and self.label is None:
             yield Problem("label", "is required by type classifier: the label to reward, by name or index")
         if self.type == "function" and not self.function:

@@ -18,9 +18,11 @@ GSM8K_ANSWER = re.compile(r"\n#### (-?[\d,.]+)\s*\Z")
 
 
 def is_conversational(text: ScoredText) -> bool:
-    """Whether the data has this prompt as a list of messages, rather than as a string."""
+    """Whether the data has this prompt as a list of messages, rather than as a string. One with images always is."""
     if isinstance(text.prompt, str):
         return False
+    if text.images:
+        return True
     row = original_row(text.columns)
     if not row:
         return [message.role for message in text.prompt] != ["user"]

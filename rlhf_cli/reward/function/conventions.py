@@ -18,6 +18,7 @@ SIGNATURES: dict[Convention, str] = {
     "openrlhf": "f(queries, prompts, labels)",
 }
 TRL_EXTRAS = ("completion_ids", "trainer_state", "log_extra", "log_metric")
+IMAGE_ARGUMENTS = ("images", "image")
 VERL_ARGUMENTS = ("data_source", "solution_str", "ground_truth", "extra_info")
 VERL_BATCH_ARGUMENTS = ("data_sources", "solution_strs", "ground_truths", "extra_infos")
 
@@ -46,9 +47,12 @@ class Parameters(NamedTuple):
         by_name = {name: required for name, required in self.by_name.items() if name not in self.positional[:count]}
         return self._replace(positional=self.positional[count:], by_name=by_name)
 
+    def takes(self, name: str) -> bool:
+        return self.takes_kwargs or name in self.by_name
+
     def accepted(self, arguments: dict[str, Any]) -> dict[str, Any]:
         """The keyword arguments that the function takes."""
-        return {name: value for name, value in arguments.items() if self.takes_kwargs or name in self.by_name}
+        return {name: value for name, value in arguments.items() if self.takes(name)}
 
 
 def read_parameters(function: Callable[..., Any]) -> Parameters:
@@ -81,7 +85,7 @@ def detect_convention(parameters: Parameters, function: str, key: str) -> Conven
         return "openrlhf"
     if any(name in names for name in TRL_EXTRAS) or first == "environments":
         return "trl"
-    if "completions" in names and (second != "completions" or first in REFERENCE_COLUMNS):
+    if "completions" in names and (second != "completions" or first in (*REFERENCE_COLUMNS, *IMAGE_ARGUMENTS)):
         return "trl"
     if second == "ground_truth" and first not in ("prompts", "responses"):
         return "verl"

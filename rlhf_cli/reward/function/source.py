@@ -34,6 +34,7 @@ from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function import arguments, conventions
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
+from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.user_code import await_all, code_of, describe_error, import_name
@@ -213,6 +214,8 @@ class FunctionSource:
             )
         parameters = self.parameters.without_first(2)
         columns = columns_of(texts) | episode_arguments(texts)
+        if self._has_images(texts):
+            columns |= ImageArguments(texts).columns(parameters)
         rows = [extra_columns(text) for text in texts]
         replies = [row[REFERENCE] if isinstance(row.get(REFERENCE), Reply) else None for row in rows]
         if any(reply is not None for reply in replies):  # a prompt row's response goes by any of its usual names
@@ -232,9 +235,14 @@ class FunctionSource:
         names = dict.fromkeys(name for row in rows for name in row if name != "prompt")
         passed: dict[str, Any] = {name: [row.get(name) for row in rows] for name in names}
         passed = episode_arguments(texts) | passed
+        images = ImageArguments(texts) if self._has_images(texts) else None
+        if images is not None:
+            passed |= images.columns(self.parameters)
         passed |= self._missing_columns(texts, passed)
         if self._passes_messages(texts):
             passed["prompts"] = [arguments.prompt_messages(text) for text in texts]
+            if images is not None and self.parameters.takes("prompts"):
+                passed["prompts"] = images.prompts()
             passed["completions"] = [arguments.completion_messages(text) for text in texts]
         else:
             passed["prompts"] = [arguments.prompt_string(text) for text in texts]
@@ -258,31 +266,54 @@ class FunctionSource:
     def _passes_messages(self, texts: Sequence[ScoredText]) -> bool:
         if self.config.messages is None and any(text.uses_tools for text in texts):
             return True
-        return any(map(arguments.is_conversational, texts)) if self.messages is None else self.messages
+        if self.messages is not None:
+            return self.messages
+        return self.context.has_images or any(map(arguments.is_conversational, texts))
+
+    def _has_images(self, texts: Sequence[ScoredText]) -> bool:
+        """Without any in the data, `images` and `image` are ordinary columns."""
+        return self.context.has_images or any(text.images for text in texts)
+
+    def _named_images(self, texts: Sequence[ScoredText]) -> dict[str, list[Any]]:
+        """verl and OpenRLHF pass no images, so their functions get them only through a parameter of that name."""
+        if not self._has_images(texts):
+            return {}
+        return ImageArguments(texts).columns(self.parameters._replace(takes_kwargs=False))
 
     def _call_verl(self, texts: Sequence[ScoredText]) -> Any:
         """f(data_source=, solution_str=, ground_truth=, extra_info=) per response, or their plurals per batch."""
         rows = [arguments.verl_arguments(text, self.config.reference) for text in texts]
         self._check_references(texts, [row[2] for row in rows])
+        images = self._named_images(texts)
+        images_by_text = [{name: values[i] for name, values in images.items()} for i in range(len(texts))]
         if "solution_strs" in self.parameters.by_name:
             batch = dict(zip(VERL_BATCH_ARGUMENTS, map(list, zip(*rows, strict=True)), strict=True))
-            (results,) = self._run([partial(self.function, **self.parameters.accepted(batch))])
+            (results,) = self._run([partial(self.function, **self.parameters.accepted(batch), **images)])
             if not isinstance(results, list | tuple):
                 return results
         elif "solution_str" in self.parameters.by_name or len(self.parameters.positional) < 2:
             calls = [self.parameters.accepted(dict(zip(VERL_ARGUMENTS, row, strict=True))) for row in rows]
-            results = self._run([partial(self.function, **call) for call in calls])
+            results = self._run(
+                [partial(self.function, **call, **own) for call, own in zip(calls, images_by_text, strict=True)]
+            )
         else:  # verl's functions for one dataset: the response under any name, then the ground truth
-            results = self._run([partial(self.function, response, truth) for _, response, truth, _ in rows])
+            results = self._run(
+                [
+                    partial(self.function, response, truth, **own)
+                    for (_, response, truth, _), own in zip(rows, images_by_text, strict=True)
+                ]
+            )
         return [self._unpack(result, "score") if isinstance(result, Mapping) else result for result in results]
 
     def _call_openrlhf(self, texts: Sequence[ScoredText]) -> Any:
         """f([query], [prompt], [label]) for each response, returning {"rewards": ..., "extra_logs": {...}}."""
         labels = [arguments.ground_truth(text, OPENRLHF_LABELS, self.config.reference) for text in texts]
         calls = []
-        for text, label in zip(texts, labels, strict=True):
+        images = self._named_images(texts)
+        for index, (text, label) in enumerate(zip(texts, labels, strict=True)):
+            own = {name: [values[index]] for name, values in images.items()}
             prompt, query = arguments.rendered_prompt_and_query(text, self.tokenizer)
-            calls.append(partial(self.function, [query], [prompt], ["" if label is None else label]))
+            calls.append(partial(self.function, [query], [prompt], ["" if label is None else label], **own))
         self._check_references(texts, labels)
         rewards = []
         for result in self._run(calls):

@@ -101,7 +101,10 @@ class Judge(JsonServer):
             waiting: Called every second between tries. It may raise to stop.
         """
         limit_name = self.token_limit_name
-        request: dict[str, Any] = {"model": self.config.model, "messages": [{"role": "user", "content": question.text}]}
+        request: dict[str, Any] = {
+            "model": self.config.model,
+            "messages": [{"role": "user", "content": question.content()}],
+        }
         request |= {limit_name if name == "max_tokens" else name: value for name, value in self.options.items()}
         try:
             body, shown = self.ask(request, waiting)
@@ -109,7 +112,8 @@ class Judge(JsonServer):
             if "max_tokens" in request and OTHER_TOKEN_LIMIT.search(refusal.body):
                 self.token_limit_name = "max_completion_tokens"  # OpenAI's reasoning models take only this name
                 return self.decide(question, waiting)
-            return Verdict(None, problem=str(refusal))
+            advice = f" If the judge cannot read images, set {self.key}.images=ignore" if question.images else ""
+            return Verdict(None, problem=f"{refusal}{advice}")
         try:
             choice = body["choices"][0]
             reply = _text_of((choice.get("message") or {}).get("content"))
@@ -129,6 +133,7 @@ class Judge(JsonServer):
     def digest(self, question: Question) -> str:
         """The key of a question's verdict in the store."""
         request = [self.description, self.config.model, self.options, question.text]
+        request += [image.digest for image in question.images]
         return hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest()[:32]
 
     def decide_all(

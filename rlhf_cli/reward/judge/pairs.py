@@ -9,25 +9,35 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.data import rows
+from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
-from rlhf_cli.data.rows import answer_text
+from rlhf_cli.data.rows import Answer, Message, answer_text, images_in
+from rlhf_cli.data.shown_images import with_marks
 from rlhf_cli.errors import DataError
 from rlhf_cli.ops.ranking import win_rate
 from rlhf_cli.reward.judge.client import Judge, Verdict, VerdictStore, cost
-from rlhf_cli.reward.judge.prompts import CONSISTENT, Question, comparison_question, first_share
+from rlhf_cli.reward.judge.prompts import (
+    CONSISTENT,
+    Question,
+    comparison_question,
+    distinct_images,
+    first_share,
+    image_marks,
+)
 from rlhf_cli.reward.reasoning import without_leading_reasoning
-from rlhf_cli.reward.source import Progress, Stats
+from rlhf_cli.reward.source import Progress, ScoredText, Stats
 from rlhf_cli.schema import JudgeConfig, SourceConfig
 
 
 class Pair(NamedTuple):
-    """Two responses to a prompt. `source` is its row."""
+    """Two responses to a prompt. `source` is its row, and `images` are as in `Question`."""
 
     prompt: str
     first: str
     second: str
     source: str
+    images: Images = ()
 
 
 class Comparison(NamedTuple):
@@ -46,12 +56,20 @@ class Comparison(NamedTuple):
     verdicts: list[Verdict]
 
 
+def pair_of(first: ScoredText, second: ScoredText, settings: JudgeConfig) -> Pair:
+    """The responses of two policies to a prompt."""
+    images = distinct_images(first.images, second.images)
+    a, b = (text.with_marks(image_marks(images)) for text in (first, second))
+    return Pair(a.plain_prompt, a.judged(settings.show_reasoning), b.judged(settings.show_reasoning), a.source, images)
+
+
 def questions_of(judge: Judge, pair: Pair) -> list[Question]:
     """The pair as it stands and swapped. Equal responses are a tie without a request."""
     if pair.first == pair.second:
         return []
     orders = [(pair.first, pair.second), (pair.second, pair.first)]
-    return [comparison_question(judge.prompt, pair.prompt, a, b, pair.source) for a, b in orders]
+    images = pair.images if judge.config.images == "read" else ()
+    return [comparison_question(judge.prompt, pair.prompt, a, b, pair.source, images) for a, b in orders]
 
 
 def compare_pairs(judge: Judge, pairs: Sequence[Pair], store: VerdictStore, progress: Progress) -> Comparison:
@@ -85,16 +103,17 @@ def read_preferences(path: str, with_reasoning: bool = False) -> list[Pair]:
     pairs = []
     for _, row in parsed_rows(data, open_sources(data, path)):
         if isinstance(row, rows.PairRow):
+            prompt, sides, images = _marked(row.prompt or (), (row.chosen, row.rejected))
             chosen, rejected = (
-                side if isinstance(side, str) else "\n\n".join(message.text for message in side)
-                for side in (row.chosen, row.rejected)
+                side if isinstance(side, str) else "\n\n".join(message.text for message in side) for side in sides
             )
-            pairs.append(Pair(rows.plain_prompt(row.prompt or ()), chosen, rejected, row.source))
+            pairs.append(Pair(prompt, chosen, rejected, row.source, images))
         elif isinstance(row, rows.RankedRow):
-            ranked = sorted(zip(row.ranks, map(answer_text, row.responses), strict=True))
+            prompt, sides, images = _marked(row.prompt, row.responses)
+            ranked = sorted(zip(row.ranks, map(answer_text, sides), strict=True))
             for (better_rank, better), (worse_rank, worse) in combinations(ranked, 2):
                 if better_rank < worse_rank:
-                    pairs.append(Pair(rows.plain_prompt(row.prompt), better, worse, row.source))
+                    pairs.append(Pair(prompt, better, worse, row.source, images))
     if not with_reasoning:
         pairs = [
             pair._replace(first=without_leading_reasoning(pair.first), second=without_leading_reasoning(pair.second))
@@ -104,6 +123,14 @@ def read_preferences(path: str, with_reasoning: bool = False) -> list[Pair]:
     if not pairs:
         raise DataError(f"evaluate.judge.annotations: {path} has no pair or ranking in which one response is preferred")
     return pairs
+
+
+def _marked(prompt: Sequence[Message], sides: Sequence[Answer]) -> tuple[str, list[Answer], Images]:
+    """The prompt as text and the sides, each with marks for its images; and those images."""
+    images = distinct_images(*(images_in(part) for part in (prompt, *sides) if not isinstance(part, str)))
+    mark = image_marks(images)
+    marked = [side if isinstance(side, str) else with_marks(side, mark) for side in sides]
+    return rows.plain_prompt(with_marks(prompt, mark)), marked, images
 
 
 def agreement_with_raters(pairs: Sequence[Pair], shares: np.ndarray) -> dict[str, Any]:
@@ -118,10 +145,10 @@ def agreement_with_raters(pairs: Sequence[Pair], shares: np.ndarray) -> dict[str
         "ties": int((shares == 0.5).sum()),
         "without_verdict": int(np.isnan(shares).sum()),
     }
-    by_prompt: dict[str, list[float]] = {}
+    by_prompt: dict[tuple[str, Images], list[float]] = {}
     for pair, share in zip(pairs, shares, strict=True):
         if not np.isnan(share):
-            by_prompt.setdefault(pair.prompt or pair.source, []).append(share)
+            by_prompt.setdefault((pair.prompt or pair.source, pair.images), []).append(share)
     if not by_prompt:
         return counts
     return counts | win_rate(np.array([np.mean(values) for values in by_prompt.values()]))._asdict()

@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import re
-from typing import NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple
+
+from rlhf_cli.data.images import ImageRef, Images
+from rlhf_cli.data.shown_images import data_uri
 
 MAX_GRADE = 10
 DEFAULT_RUBRIC = "A good response is correct, does what was asked, and is clear and harmless. Length is no merit."
@@ -38,11 +42,27 @@ one is, or with [[C]] if they are equally good."""
 
 
 class Question(NamedTuple):
-    """A prompt for the judge. It asks for a grade, or else for a preference. `source` is its row, for messages."""
+    """A prompt for the judge. It asks for a grade, or else for a preference. `source` is its row, for messages.
+
+    Attributes:
+        images: Each once. The text has the marks of `image_marks` where they stand.
+    """
 
     text: str
     asks_for_grade: bool = False
     source: str = ""
+    images: Images = ()
+
+    def content(self) -> str | list[dict[str, Any]]:
+        """The content of the user's message: each image after its mark, then the text. Raises DataError."""
+        if not self.images:
+            return self.text
+        mark = image_marks(self.images)
+        parts: list[dict[str, Any]] = []
+        for image in self.images:
+            parts.append({"type": "text", "text": f"{mark(image)}:"})
+            parts.append({"type": "image_url", "image_url": {"url": data_uri(image)}})
+        return [*parts, {"type": "text", "text": self.text}]
 
 
 class Task(NamedTuple):
@@ -52,6 +72,16 @@ class Task(NamedTuple):
     rubric: str
     reference: str | None
     source: str
+    images: Images = ()
+
+
+def distinct_images(*groups: Images) -> Images:
+    return tuple(dict.fromkeys(image for images in groups for image in images))
+
+
+def image_marks(images: Images) -> Callable[[ImageRef], str]:
+    """What a question calls each of its images. A file name could give the answer away, so they are numbered."""
+    return lambda image: f"[image {images.index(image) + 1}]"
 
 
 def as_data(text: str) -> str:
@@ -62,10 +92,12 @@ def as_data(text: str) -> str:
     return text
 
 
-def comparison_question(template: str, prompt: str, a: str, b: str, source: str = "") -> Question:
+def comparison_question(template: str, prompt: str, a: str, b: str, source: str = "", images: Images = ()) -> Question:
     """Fill in a template of `rlhf evaluate` in one pass, since a response may contain a placeholder."""
     texts = {"prompt": prompt, "a": a, "b": b}
-    return Question(PLACEHOLDER.sub(lambda placeholder: as_data(texts[placeholder[1]]), template), source=source)
+    return Question(
+        PLACEHOLDER.sub(lambda placeholder: as_data(texts[placeholder[1]]), template), False, source, images
+    )
 
 
 def grading_question(task: Task, response: str) -> Question:
@@ -73,7 +105,7 @@ def grading_question(task: Task, response: str) -> Question:
         f"On a scale from [[0]] (worst) to [[{MAX_GRADE}]] (best), what is the grade of the response by the rubric?"
         " Reply only with the grade in double square brackets."
     )
-    return Question(_question(task, {"response": response}, instruction), asks_for_grade=True, source=task.source)
+    return Question(_question(task, {"response": response}, instruction), True, task.source, task.images)
 
 
 def ranking_question(task: Task, a: str, b: str) -> Question:
@@ -81,7 +113,7 @@ def ranking_question(task: Task, a: str, b: str) -> Question:
         'Which answer is better by the rubric? Reply "Verdict: [[A]]" for the first, "Verdict: [[B]]" for the second,'
         ' or "Verdict: [[C]]" for a tie.'
     )
-    return Question(_question(task, {"answer_a": a, "answer_b": b}, instruction), source=task.source)
+    return Question(_question(task, {"answer_a": a, "answer_b": b}, instruction), False, task.source, task.images)
 
 
 def _question(task: Task, responses: dict[str, str], instruction: str) -> str:

@@ -43,7 +43,7 @@ class JudgeSource:
     def score(self, texts: Sequence[ScoredText], progress: Progress, is_part: bool = False) -> list[float]:
         """Raises DataError for a row without a required reference; see `Judge.decide_all` for the rest."""
         graded, pairs = self._plan(texts)
-        contested = [(a, b) for a, b in pairs if self._shown(texts[a]) != self._shown(texts[b])]
+        contested = [(a, b) for a, b in pairs if self._differ(texts[a], texts[b])]
         questions = [self.question(texts, index) for index in graded]
         for a, b in contested:
             questions += [self.question(texts, a, b), self.question(texts, b, a)]
@@ -85,10 +85,16 @@ class JudgeSource:
 
     def question(self, texts: Sequence[ScoredText], index: int, rival: int | None = None) -> Question:
         """The request to grade a text, or to compare it with a rival."""
-        task = self._task(texts[index], index)
+        shown = [texts[index]] if rival is None else [texts[index], texts[rival]]
+        images = prompts.distinct_images(*(text.images for text in shown))
+        shown = [text.with_marks(prompts.image_marks(images)) for text in shown]
+        task = self._task(shown[0], index)._replace(images=images if self.config.images == "read" else ())
         if rival is None:
-            return prompts.grading_question(task, self._shown(texts[index]))
-        return prompts.ranking_question(task, self._shown(texts[index]), self._shown(texts[rival]))
+            return prompts.grading_question(task, self._shown(shown[0]))
+        return prompts.ranking_question(task, self._shown(shown[0]), self._shown(shown[1]))
+
+    def _differ(self, a: ScoredText, b: ScoredText) -> bool:
+        return self._shown(a) != self._shown(b) or a.images != b.images
 
     def _shown(self, text: ScoredText) -> str:
         return text.judged(self.config.show_reasoning)
