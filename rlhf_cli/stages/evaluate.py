@@ -24,6 +24,8 @@ import torch
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import import_verdicts
+from rlhf_cli.data.kept_images import with_kept_images
+from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
@@ -40,6 +42,7 @@ from rlhf_cli.reward.judge.pairs import (
     agreement_with_raters,
     compare_pairs,
     describe_agreement,
+    pair_of,
     questions_of,
     read_preferences,
     usage,
@@ -74,6 +77,7 @@ OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 VERSION = 1  # of evaluation.json; a file without one has the same layout
 RATERS = "judge_vs_raters"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL
+SCORED_AT_ONCE = 256  # responses to prompts with images, which a reward function gets decoded
 SHOWN_PROMPTS, SHOWN_CHARS = 3, 300  # in the terminal
 
 
@@ -112,6 +116,8 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     questions = candidates[0].questions
     columns = [prompt.columns for prompt in questions.prompts]
     unloaded = open_rewards(config.reward, device=None)
+    if has_images(questions):
+        unloaded.expect_images()
     unloaded.check_columns(columns, config.environment.is_enabled)
     unloaded.check_tests(questions.prompts)
     annotations = config.evaluate.judge.annotations
@@ -129,7 +135,8 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
         return run.interrupted("a part of it")
     evaluation = summarise(config, candidates) | judged
     if run.display is not None:  # on rank 0
-        write_rows(run_dir / RESPONSES, to_rows(candidates, config.evaluate.samples_per_prompt))
+        rows = to_rows(candidates, config.evaluate.samples_per_prompt)
+        write_rows(run_dir / RESPONSES, with_kept_images(rows, run_dir))
         write_json(run_dir / OUTPUT, evaluation)
         run.display.stop()
         show(run.display, evaluation, candidates, config)
@@ -162,6 +169,8 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     tools, episode = trials[0]
     rows += tools
     rewards = open_rewards(config.reward, device=None)
+    if has_images(questions[0]):
+        rewards.expect_images()
     rewards.check_columns([prompt.columns for prompt in questions[0].prompts], config.environment.is_enabled)
     rewards.check_tests(questions[0].prompts)
     rows += rewards.descriptions.items()
@@ -207,7 +216,7 @@ def read_common(
 def common_questions(read: Sequence[Questions]) -> list[Questions]:
     """Of the prompts that each policy reads those that all of them have, in the same order. Raises DataError when there
     is none."""
-    keys = lambda questions: {(prompt.source, prompt.text): prompt for prompt in questions.prompts}
+    keys = lambda questions: {(prompt.source, prompt.text, prompt.images): prompt for prompt in questions.prompts}
     found = [keys(questions) for questions in read]
     shared = [key for key in found[0] if all(key in prompts for prompts in found)]
     if not shared:
@@ -219,6 +228,10 @@ def common_questions(read: Sequence[Questions]) -> list[Questions]:
         questions._replace(prompts=[prompts[key] for key in shared])
         for questions, prompts in zip(read, found, strict=True)
     ]
+
+
+def has_images(questions: Questions) -> bool:
+    return any(prompt.images for prompt in questions.prompts)
 
 
 # --- writing
@@ -287,6 +300,8 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     def rewards() -> Rewards:
         run.announce("loading the reward sources")
         opened = open_rewards(config.reward, run.ranks.device)
+        if has_images(candidates[0].questions):
+            opened.expect_images()
         opened.bind(run.run_dir, run.ranks.rank)
         for name, description in opened.descriptions.items():
             run.say(f"{name}: {description}")
@@ -326,13 +341,18 @@ def score_texts(
     rewards = open_rewards()
     truncated = rewards.truncated
     progress = Progress(run, 0, len(texts), "score", 1 / len(rewards.sources))
-    scores = score_on_all_ranks(rewards, texts, run.ranks, progress.advance)
+    size = SCORED_AT_ONCE if rewards.context.has_images else len(texts)
+    parts = [
+        score_on_all_ranks(rewards, texts[start : start + size], run.ranks, progress.advance)
+        for start in range(0, len(texts), size)
+    ]
     run.raise_if_stop_requested()
     progress.show(len(texts))
     if truncated := sum(gather_objects(rewards.truncated - truncated)):
         run.say(f"{truncated} inputs were longer than a reward model's max_length and were truncated on the left")
-    by_source = {name: nan_to_none(values) for name, values in scores.by_source.items()}
-    return {"total": nan_to_none(scores.total), "by_source": by_source, "stats": rewards.take_metrics()}
+    by_source = {name: nan_to_none(torch.cat([part.by_source[name] for part in parts])) for name in parts[0].by_source}
+    total = nan_to_none(torch.cat([part.total for part in parts]))
+    return {"total": total, "by_source": by_source, "stats": rewards.take_metrics()}
 
 
 # --- the judge
@@ -362,10 +382,7 @@ def judge_all(
     first = candidates[0]
     step = config.evaluate.samples_per_prompt
     for candidate in candidates[1:]:
-        pairs = [
-            Pair(a.plain_prompt, a.judged(settings.show_reasoning), b.judged(settings.show_reasoning), a.source)
-            for a, b in zip(first.texts[::step], candidate.texts[::step], strict=True)
-        ]
+        pairs = [pair_of(a, b, settings) for a, b in zip(first.texts[::step], candidate.texts[::step], strict=True)]
         if run.ranks.is_main and not judge.options and started_before(run.run_dir, "0.3.0"):
             made_from = [JUDGE, first.folder.name, candidate.folder.name, settings.url, settings.model, judge.prompt]
             import_verdicts(open_unfinished(run, made_from, alone=False), judge, pairs, store)
@@ -384,9 +401,11 @@ def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str,
     response_tokens = 2 * config.generation.max_new_tokens
     tokens = [len(judge.prompt + prompt.text) / CHARS_PER_TOKEN + response_tokens for prompt in questions.prompts]
     tokens *= 2 * comparisons
-    for pair in read_preferences(settings.annotations, settings.show_reasoning) if settings.annotations else []:
+    preferences = read_preferences(settings.annotations, settings.show_reasoning) if settings.annotations else []
+    for pair in preferences:
         tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(judge, pair)]
-    return "requests to the judge", describe_requests(settings, len(tokens), float(np.mean(tokens)))
+    sends_images = settings.images == "read" and (has_images(questions) or any(pair.images for pair in preferences))
+    return "requests to the judge", describe_requests(settings, len(tokens), float(np.mean(tokens)), sends_images)
 
 
 # --- the result
@@ -511,7 +530,7 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
     alike = [len({text.transcript for text in texts}) == 1 for texts in answers]
     on_one_line = lambda text: " ".join(text.split())
     for i in sorted(range(count), key=alike.__getitem__)[:SHOWN_PROMPTS]:
-        display.say(f"\n{on_one_line(answers[i][0].plain_prompt)[-SHOWN_CHARS:]}")
+        display.say(f"\n{prompt_end(on_one_line(answers[i][0].shown_prompt), SHOWN_CHARS)}")
         for name, text, candidate in zip(names, answers[i], candidates, strict=True):
             score = "" if candidate.scores is None else f"{candidate.scores[i, 0]:7.2f}"
             display.say(f"  {name:>{max(map(len, names))}}{score}  {on_one_line(text.transcript)[:SHOWN_CHARS]}")

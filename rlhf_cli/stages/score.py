@@ -23,6 +23,8 @@ import numpy as np
 from rlhf_cli.artifacts import COMPARISONS
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.data import rows as parsed
+from rlhf_cli.data.images import ImageRef, digest_of
+from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_sources, source_warnings
 from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, template_columns, with_columns
@@ -32,7 +34,7 @@ from rlhf_cli.ops.ranking import accuracy_stderr, pass_at_k, ranking_accuracy
 from rlhf_cli.reward.columns import restored_columns
 from rlhf_cli.reward.distributed import score_on_all_ranks, total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, try_sources
-from rlhf_cli.reward.problems import problem_key
+from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.distributed import broadcast_object, from_main, gather_objects
@@ -53,17 +55,19 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     """Score as the config says. Returns the metrics, which are also in the manifest; {} when interrupted."""
     ranks, run_dir = run.ranks, run.run_dir
     sources = open_sources(config.data, config.data.path)
-    info = from_main(lambda: count_scorable(config.data, sources))
+    info, images = from_main(lambda: survey_rows(config.data, sources))
     for warning in source_warnings(sources):
         run.say(warning)
     run.update_manifest(data=info)
     run.announce("loading the reward sources")
     rewards = open_rewards(config.reward, ranks.device)
+    if images:
+        rewards.expect_images()
     from_main(lambda: rewards.check_tests(first_of_each_row(config.data)))
     rewards.bind(run_dir, ranks.rank)
     for name, description in rewards.descriptions.items():
         run.say(f"{name}: {description}")
-    parts = broadcast_object(open_unfinished(run, made_from(run, info)) if ranks.is_main else Path())
+    parts = broadcast_object(open_unfinished(run, made_from(run, info, images)) if ranks.is_main else Path())
     from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.has_judge))
 
     run.watch.loop_started()
@@ -106,13 +110,15 @@ run = as_rank(score)
 def dry_run(config: ScoreConfig, world_size: int) -> None:
     """Look through the data and open the sources for a job of `world_size` ranks; print what it would do."""
     sources = open_sources(config.data, config.data.path)
-    info = count_scorable(config.data, sources)
+    info, images = survey_rows(config.data, sources)
     for warning in source_warnings(sources):
         print(message(warning))
     rows = [("rows", f"{total(info, 'kept'):,}"), ("texts to score", f"{total(info, 'sequences'):,}")]
     rows += [("ranks", str(world_size))]
     rows += [(f"dropped: {reason}", f"{n:,}") for entry in info for reason, n in entry["dropped"].items()]
     rewards = open_rewards(config.reward, device=None)
+    if images:
+        rewards.expect_images()
     rewards.check_tests(first_of_each_row(config.data))
     rows += rewards.descriptions.items()
     first_rows = next(in_parts(scorable_rows(config.data, sources), SAMPLE_ROWS, whole_groups=False))
@@ -124,13 +130,28 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
 # --- rows
 
 
-def count_scorable(data: SourceConfig, sources: list[Source]) -> list[dict[str, Any]]:
+def count_scorable(
+    data: SourceConfig, sources: list[Source], on_image: Callable[[ImageRef], None] = lambda image: None
+) -> list[dict[str, Any]]:
     """Count and check all rows before any model is loaded: the manifest's entry of each source. Raises DataError when
     there is nothing to score."""
-    if not sum(1 for _ in scorable_rows(data, sources)):
+    num_rows = 0
+    for _, texts in scorable_rows(data, sources):
+        num_rows += 1
+        for text in texts:
+            for image in text.images:
+                on_image(image)
+    if not num_rows:
         dropped = {reason: n for source in sources for reason, n in source.stats.dropped.items()}
         raise DataError(f"data.path: no row can be scored; dropped rows: {dropped or 'none'}")
     return [source.as_info() for source in sources]
+
+
+def survey_rows(data: SourceConfig, sources: list[Source]) -> tuple[list[dict[str, Any]], str]:
+    """`count_scorable`, and a digest of all images, which is "" without any."""
+    digests = bytearray()
+    info = count_scorable(data, sources, lambda image: digests.extend(bytes.fromhex(image.digest)))
+    return info, digest_of(bytes(digests)) if digests else ""
 
 
 def total(info: list[dict[str, Any]], count: str) -> int:
@@ -229,13 +250,13 @@ def score_line(
 # --- parts
 
 
-def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]]) -> dict[str, Any]:
-    """What the scores depend on."""
+def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "") -> dict[str, Any]:
+    """What the scores depend on. `images` is their digest."""
     values, sources = to_dict(run.config), run.config.reward.sources
     # One file must not mix the verdicts of two versions of a grader.
     grading = {"grading": GRADING} if any(source.type in ("math", "code", "rouge") for source in sources) else {}
     return grading | {
-        "data": [entry["digest"] for entry in info],
+        "data": [entry["digest"] for entry in info] + ([images] if images else []),
         "options": [values["data"], values["reward"]],
         "sources": [input_digest(run, source.path) for source in sources],
     }
@@ -251,7 +272,8 @@ def discard_outdated_parts(run: Run[ScoreConfig], sources: list[Source], parts: 
         path = part_path(parts, number)
         if path not in outdated:
             continue
-        expected = [_without_scores(score_line(row, texts, [0.0] * len(texts), {})) for row, texts in part]
+        lines = [score_line(row, texts, [0.0] * len(texts), {}) for row, texts in part]
+        expected = [_without_scores(line) for line in with_kept_images(lines, run.run_dir)]
         with suppress(ValueError, AttributeError):
             if [_without_scores(json.loads(line)) for line in path.read_bytes().splitlines()] == expected:
                 outdated.remove(path)
@@ -296,7 +318,7 @@ def score_parts(
                 apart = {name: found[start:end] for name, found in by_source.items() if len(by_source) > 1}
                 lines.append(score_line(row, texts, values[start:end], apart))
             if is_mine:
-                write_rows(path, lines)
+                write_rows(path, with_kept_images(lines, run.run_dir))
     run.raise_if_stop_requested()
 
 
@@ -340,9 +362,10 @@ def write_comparisons(run_dir: Path, needs: Sequence[tuple[str, ...]] = ()) -> i
     """A ranking of the different responses to each problem, unless all score the same. Returns how many there are."""
     prompts: dict[bytes, dict[str, Any]] = {}
     by_problem: defaultdict[bytes, dict[str, float]] = defaultdict(dict)
+    problem_of = ProblemKeys(needs)
     for line in read_lines(run_dir):
         if {"prompt", "response", "score"} <= line.keys() and line["score"] is not None:
-            problem = problem_key(line["prompt"], line, needs)
+            problem = problem_of(line)
             prompts.setdefault(problem, {"prompt": line["prompt"]} | template_columns(line))
             by_problem[problem][json.dumps(line["response"])] = line["score"]
     rankings = [
@@ -372,6 +395,7 @@ def summarise(
     right = array("d")  # of each pair or ranking: share of its pairs in the right order
     by_source: defaultdict[str, array[float]] = defaultdict(lambda: array("d"))
     tasks: dict[bytes, tuple[int, int]] = {}  # problem -> samples, correct ones
+    problem_of = ProblemKeys(needs)
     for line in lines:
         rows += 1
         if "scores" in line:
@@ -393,7 +417,7 @@ def summarise(
                 if value is not None:
                     by_source[name].append(value)
         if settings.pass_at_k and line.get("score") is not None and "prompt" in line:
-            task = problem_key(line["prompt"], line, needs)
+            task = problem_of(line)
             samples, correct = tasks.get(task, (0, 0))
             tasks[task] = samples + 1, correct + (line["score"] > settings.passes_above)
     found = np.array(all_scores)
