@@ -9,13 +9,13 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.data.images import ImageRef, digest_of, image_bytes
+from rlhf_cli.data.images import ImagePath, ImageRef, digest_of, image_bytes
 from rlhf_cli.data.shown_images import join_marked
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import sync
 
 IMAGES = "images"  # a folder of the run directory, and the column with the paths of a row's images
-MESSAGE_COLUMNS = ("prompt", "prompt_messages", "response", "chosen", "rejected")
+MESSAGE_COLUMNS = ("prompt", "prompt_messages", "response")  # the tool results in a response may have images
 DIGEST = re.compile(r"[0-9a-f]{32}")
 
 Row = dict[str, Any]
@@ -80,9 +80,14 @@ def with_kept_images(rows: Iterable[Row], run_dir: Path) -> list[Row]:
     def kept(name: str, value: Any) -> Any:
         if name == IMAGES and isinstance(value, list):
             return [keep(path) if isinstance(path, str) and os.path.isabs(path) else path for path in value]
-        if name == "responses" and isinstance(value, list):
-            return [with_paths(response, keep) for response in value]
-        return with_paths(value, keep) if name in MESSAGE_COLUMNS else value
+        return with_paths(value, keep) if name in MESSAGE_COLUMNS else from_data(value)
+
+    def from_data(value: Any) -> Any:
+        if isinstance(value, dict):
+            return {name: from_data(entry) for name, entry in value.items()}
+        if isinstance(value, list) and value and not isinstance(value[0], int | float):
+            return [from_data(entry) for entry in value]
+        return keep(str(value)) if isinstance(value, ImagePath) else value
 
     return [{name: kept(name, value) for name, value in row.items()} for row in rows]
 

@@ -12,11 +12,13 @@ from typing import Any
 
 from PIL import Image
 
-from rlhf_cli.data.images import ImageRef, image_bytes, load_image
+from rlhf_cli.data.images import ImageRef, image_bytes, load_image, open_image
 from rlhf_cli.data.rows import Message, plain_prompt
 
 JPEG_QUALITY = 95
 THUMBNAIL_QUALITY = 80
+# Metadata that neither changes how a file looks nor says anything about its origin.
+PLAIN_INFO = {"dpi", "jfif", "jfif_density", "jfif_unit", "jfif_version", "progression", "progressive"}
 NAME_CHARS = 24
 NAME_MARK = re.compile(r"\[image: [^\]\n]+\]")
 
@@ -74,14 +76,14 @@ def upright_file(image: ImageRef) -> tuple[str, bytes]:
 
     A file that holds them as they are is not encoded again. EXIF data, which may give a location, is never included.
     """
+    pixels = load_image(image)
     content = image_bytes(image)
-    stored = Image.open(io.BytesIO(content))
-    is_plain = stored.mode == "RGB" and not (stored.getexif() or stored.has_transparency_data)
-    if is_plain and stored.format in ("PNG", "JPEG") and not getattr(stored, "is_animated", False):
+    stored = open_image(content, image.path)
+    if stored.mode == "RGB" and stored.format in ("PNG", "JPEG") and {*stored.info, *pixels.info} <= PLAIN_INFO:
         return Image.MIME[stored.format], content
     if stored.format in ("JPEG", "MPO"):  # as PNG, a photograph would exceed the size limits of servers
-        return "image/jpeg", _encoded(load_image(image), "JPEG", quality=JPEG_QUALITY, subsampling=0)
-    return "image/png", _encoded(load_image(image), "PNG")
+        return "image/jpeg", _encoded(pixels, "JPEG", quality=JPEG_QUALITY, subsampling=0)
+    return "image/png", _encoded(pixels, "PNG")
 
 
 @lru_cache(maxsize=32)  # the responses to a prompt are sent one after another

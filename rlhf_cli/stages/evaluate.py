@@ -116,7 +116,7 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     questions = candidates[0].questions
     columns = [prompt.columns for prompt in questions.prompts]
     unloaded = open_rewards(config.reward, device=None)
-    if has_images(questions):
+    if questions.has_images:
         unloaded.expect_images()
     unloaded.check_columns(columns, config.environment.is_enabled)
     unloaded.check_tests(questions.prompts)
@@ -169,7 +169,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     tools, episode = trials[0]
     rows += tools
     rewards = open_rewards(config.reward, device=None)
-    if has_images(questions[0]):
+    if questions[0].has_images:
         rewards.expect_images()
     rewards.check_columns([prompt.columns for prompt in questions[0].prompts], config.environment.is_enabled)
     rewards.check_tests(questions[0].prompts)
@@ -228,10 +228,6 @@ def common_questions(read: Sequence[Questions]) -> list[Questions]:
         questions._replace(prompts=[prompts[key] for key in shared])
         for questions, prompts in zip(read, found, strict=True)
     ]
-
-
-def has_images(questions: Questions) -> bool:
-    return any(prompt.images for prompt in questions.prompts)
 
 
 # --- writing
@@ -300,7 +296,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     def rewards() -> Rewards:
         run.announce("loading the reward sources")
         opened = open_rewards(config.reward, run.ranks.device)
-        if has_images(candidates[0].questions):
+        if candidates[0].questions.has_images:
             opened.expect_images()
         opened.bind(run.run_dir, run.ranks.rank)
         for name, description in opened.descriptions.items():
@@ -404,7 +400,7 @@ def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str,
     preferences = read_preferences(settings.annotations, settings.show_reasoning) if settings.annotations else []
     for pair in preferences:
         tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(judge, pair)]
-    sends_images = settings.images == "read" and (has_images(questions) or any(pair.images for pair in preferences))
+    sends_images = settings.images == "read" and (questions.has_images or any(pair.images for pair in preferences))
     return "requests to the judge", describe_requests(settings, len(tokens), float(np.mean(tokens)), sends_images)
 
 

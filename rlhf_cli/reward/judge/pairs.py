@@ -12,7 +12,7 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
-from rlhf_cli.data.rows import Answer, Message, answer_text, images_in
+from rlhf_cli.data.rows import Message, answer_text, images_in
 from rlhf_cli.data.shown_images import with_marks
 from rlhf_cli.errors import DataError
 from rlhf_cli.ops.ranking import win_rate
@@ -103,14 +103,15 @@ def read_preferences(path: str, with_reasoning: bool = False) -> list[Pair]:
     pairs = []
     for _, row in parsed_rows(data, open_sources(data, path)):
         if isinstance(row, rows.PairRow):
-            prompt, sides, images = _marked(row.prompt or (), (row.chosen, row.rejected))
+            prompt, images = _marked(row.prompt or ())
             chosen, rejected = (
-                side if isinstance(side, str) else "\n\n".join(message.text for message in side) for side in sides
+                side if isinstance(side, str) else "\n\n".join(message.text for message in side)
+                for side in (row.chosen, row.rejected)
             )
             pairs.append(Pair(prompt, chosen, rejected, row.source, images))
         elif isinstance(row, rows.RankedRow):
-            prompt, sides, images = _marked(row.prompt, row.responses)
-            ranked = sorted(zip(row.ranks, map(answer_text, sides), strict=True))
+            prompt, images = _marked(row.prompt)
+            ranked = sorted(zip(row.ranks, map(answer_text, row.responses), strict=True))
             for (better_rank, better), (worse_rank, worse) in combinations(ranked, 2):
                 if better_rank < worse_rank:
                     pairs.append(Pair(prompt, better, worse, row.source, images))
@@ -125,12 +126,10 @@ def read_preferences(path: str, with_reasoning: bool = False) -> list[Pair]:
     return pairs
 
 
-def _marked(prompt: Sequence[Message], sides: Sequence[Answer]) -> tuple[str, list[Answer], Images]:
-    """The prompt as text and the sides, each with marks for its images; and those images."""
-    images = distinct_images(*(images_in(part) for part in (prompt, *sides) if not isinstance(part, str)))
-    mark = image_marks(images)
-    marked = [side if isinstance(side, str) else with_marks(side, mark) for side in sides]
-    return rows.plain_prompt(with_marks(prompt, mark)), marked, images
+def _marked(prompt: Sequence[Message]) -> tuple[str, Images]:
+    """The prompt as text with marks for its images, and those images."""
+    images = distinct_images(images_in(prompt))
+    return rows.plain_prompt(with_marks(prompt, image_marks(images))), images
 
 
 def agreement_with_raters(pairs: Sequence[Pair], shares: np.ndarray) -> dict[str, Any]:
