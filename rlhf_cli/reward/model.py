@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cache, partial
@@ -21,24 +21,32 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.artifacts import Artifact, at_key, choose_label, locate
+from rlhf_cli.data.images import Images
+from rlhf_cli.data.render.images import ImageSpans
+from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import DIALOGUE, Template, resolve_template
 from rlhf_cli.data.render.tokenize import (
+    EncodedRow,
     Encoder,
+    Purpose,
     make_encoder,
     rendered_text,
     renders_as_generated,
     response_end,
     tokenize_rows,
 )
-from rlhf_cli.data.rows import RowError, TextRow, TrainingRow, contents, half_character, plain_prompt
+from rlhf_cli.data.rows import DialogueRow, RowError, TextRow, TrainingRow, contents, half_character, plain_prompt
 from rlhf_cli.errors import DataError, ModelError, RunFailed
 from rlhf_cli.files import digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import check_complete, is_classifier, load_weights, num_positions, read_config, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.stored import adapter_shapes
+from rlhf_cli.models.processor import Processor
 from rlhf_cli.models.reward_head import enable_scores, load_reward_model, reads_last_token
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
+from rlhf_cli.models.vision import enable_images
+from rlhf_cli.reward.image_inputs import reserved_texts, truncated_around, without_reserved
 from rlhf_cli.reward.source import Progress, ScoredText, describe_text
 from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 
@@ -51,7 +59,7 @@ class RewardModelInfo(NamedTuple):
     """What is known of a reward model before its weights are loaded.
 
     labels: their names in order, [] for a model with one score; label: index of the one whose score is the reward;
-    moments: mean and std to normalise with, or None; description: for the user.
+    moments: mean and std to normalise with, or None; description: for the user; key: its place in the config.
     """
 
     found: Artifact
@@ -62,6 +70,8 @@ class RewardModelInfo(NamedTuple):
     label: int | None
     moments: tuple[float, float] | None
     description: str
+    processor: Processor
+    key: str
 
 
 # load_classifier, or another function for callers that share the weights or keep them elsewhere between uses.
@@ -93,7 +103,35 @@ def inspect_model(config: RewardSourceConfig, key: str, normalize: bool) -> Rewa
     measure = "" if label is None else f", {config.measure} of {labels[label]}"
     sees = f"template {template.name}" if config.sees == "dialogue" else "sees the response alone"
     description = f"{config.path} ({'adapter' if found.base else kind}{measure}, {sees})"
-    return RewardModelInfo(found, architecture, tokenizer, template, labels, label, moments, description)
+    settings = ReadModelConfig(trust_remote_code=config.trust_remote_code, processor_kwargs=config.processor_kwargs)
+    processor = Processor(found, config.revision, settings)
+    return RewardModelInfo(
+        found, architecture, tokenizer, template, labels, label, moments, description, processor, key
+    )
+
+
+def gets_images(config: RewardSourceConfig) -> bool:
+    return config.sees == "dialogue" and config.images == "read"
+
+
+def check_reads_images(config: RewardSourceConfig, info: RewardModelInfo) -> None:
+    """For data with images: raise ModelError if the model would get them and cannot read them. No weights are read."""
+    if not gets_images(config):
+        return
+    key = info.key
+    if not info.processor.reads_images:
+        raise ModelError(
+            f"{key}: the prompts have images, but the reward model {config.path} ({info.architecture.model_type})"
+            f" cannot read them. Use one that was trained from a multimodal model, or set {key}.images=ignore to score"
+            f" the text alone, or {key}.sees=response"
+        )
+    with source_errors(key):
+        placeholder = info.processor.placeholder
+    if placeholder not in renderer_for(info.template, info.tokenizer.special_tokens_map).image_text:
+        raise ModelError(
+            f"{key}.template: the prompts have images, but {info.template.name} does not render an image as"
+            f" {placeholder}; use the model's own template, or set {key}.images=ignore"
+        )
 
 
 @contextmanager
@@ -102,7 +140,7 @@ def source_errors(key: str) -> Iterator[None]:
     try:
         yield
     except ModelError as error:
-        options = f"{key}.path, {key}.template and {key}.trust_remote_code"
+        options = f"{key}.path, {key}.template, {key}.processor_kwargs and {key}.trust_remote_code"
         raise ModelError(f"{key}: {error} (the options of this reward model are {options})") from error
 
 
@@ -149,10 +187,13 @@ class ModelSource:
         multi_label = plain.config.problem_type == "multi_label_classification"
         self.measure = partial(measured, measure=config.measure, multi_label=multi_label)
         settings = plain.config.get_text_config()
-        is_causal = getattr(settings, "is_causal", True) and not getattr(settings, "use_bidirectional_attention", False)
+        # Gemma 4's "vision" applies only among the tokens of an image.
+        is_bidirectional = getattr(settings, "use_bidirectional_attention", None) not in (None, False, "vision")
+        is_causal = getattr(settings, "is_causal", True) and not is_bidirectional
         # load_reward_model has looked at the base of an adapter, whose head is wrapped by now.
         self.reads_last_token = is_causal and (info.found.base is not None or reads_last_token(plain))
         self.encode: Callable[..., Inputs]
+        self.image_encoder: Encoder | None = None  # once the data is known to have images
         self.pad_id: int | None  # None: each text is a batch of its own
         if self.reads_last_token:
             enable_scores(model)
@@ -161,9 +202,9 @@ class ModelSource:
             is_from_rm = bool(info.found.manifest or info.found.info) or DIALOGUE in named
             self.encode = partial(
                 decoder_inputs,
-                encoder,
-                template,
-                tokenizer_digest(tokenizer, with_pad=False),
+                encoder=encoder,
+                template=template,
+                tokenizer_digest=tokenizer_digest(tokenizer, with_pad=False),
                 is_published=config.template in ("auto", "tokenizer") and template.name != "none" and not is_from_rm,
                 pad_id=settings.pad_token_id,
             )
@@ -172,6 +213,17 @@ class ModelSource:
             self.encode = partial(encoder_inputs, tokenizer, template)
             self.pad_id = _set_pad_id(plain, tokenizer)
         self.batch_size = 1 if self.pad_id is None else batch_size
+
+    def expect_images(self) -> None:
+        """Let the model read images, unless it is set to get none. Raises ModelError if it cannot."""
+        if self.image_encoder is not None or not gets_images(self.config):
+            return
+        check_reads_images(self.config, self.info)
+        with source_errors(self.info.key):
+            if not self.reads_last_token:
+                raise ModelError(f"the prompts have images, but {self.config.path} does not score at its last token")
+            enable_images(self.model, self.info.processor)
+        self.image_encoder = make_encoder(self.info.tokenizer, self.info.processor)
 
     @torch.no_grad()
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
@@ -205,8 +257,20 @@ class ModelSource:
                 )
         if self.config.sees == "response":
             texts = [replace(text, prompt="", token_ids=None) for text in texts]
+        if self.config.images == "ignore":
+            texts = [text.without_images() for text in texts]
+        if any(text.images for text in texts):
+            self.expect_images()
+        encode = self.encode
+        if self.image_encoder is not None:
+            reserved = reserved_texts(self.image_encoder)
+            texts = [without_reserved(text, reserved) for text in texts]
+            encode = partial(encode, encoder=self.image_encoder)
         try:
-            inputs = self.encode(texts, max_length=self.max_length)
+            inputs = encode(texts=texts, max_length=self.max_length)
+        except ImagesTooLong as error:
+            key = self.info.key
+            raise DataError(f"{error}; raise {key}.max_length, or shrink them with {key}.processor_kwargs") from error
         except DataError as error:
             raise DataError(f"{error}; choose another template with the reward source's `template`") from error
         if inputs.truncated and not self.truncated:
@@ -227,7 +291,8 @@ class ModelSource:
         lengths = torch.tensor([len(inputs.token_ids[row]) for row in rows], device=self.device)
         positions = torch.arange(input_ids.shape[1], device=self.device).expand_as(input_ids)
         if self.reads_last_token:  # no mask: causal attention never looks at the padding behind
-            scores: Tensor = self.model(input_ids=input_ids, position_ids=positions, last=lengths - 1)
+            images = tuple(image for row in rows for image in inputs.images.get(row, ()))
+            scores: Tensor = self.model(input_ids=input_ids, position_ids=positions, last=lengths - 1, images=images)
             return scores
         types = {} if inputs.type_ids is None else {"token_type_ids": pad(inputs.type_ids, 0)}
         mask = (positions < lengths[:, None]).long()
@@ -263,11 +328,16 @@ def head_rows(adapter: Path) -> int:
 
 class Inputs(NamedTuple):
     """token_ids: of each text; type_ids: the segment of each token, from tokenizers that number them (BERT);
-    truncated: how many texts lost their start."""
+    truncated: how many texts lost their start; images: by index, of the texts that have some."""
 
     token_ids: list[list[int]]
     type_ids: list[list[int]] | None
     truncated: int
+    images: Mapping[int, Images] = {}
+
+
+class ImagesTooLong(DataError):
+    """The tokens of a prompt's images alone reach the maximum length."""
 
 
 def decoder_inputs(
@@ -282,6 +352,7 @@ def decoder_inputs(
     """The tokens that the reward model was trained on, whether or not the response has ended.
 
     A policy's own tokens are used if it has the same tokenizer and template, and rendering would not change its text.
+    A prompt with images is always tokenized again, since the two processors may differ. Truncation keeps its images.
 
     Args:
         tokenizer_digest: Of the reward model's tokenizer.
@@ -290,14 +361,18 @@ def decoder_inputs(
 
     Raises:
         DataError: The template rejects a conversation.
+        ImagesTooLong: Its images leave no room for text.
     """
     special = encoder.tokenizer.special_tokens_map
+    reserved = set(() if encoder.processor is None else encoder.processor.reserved_ids())
     end = cache(partial(response_end, encoder, template, "reward"))
 
     def known_tokens(text: ScoredText) -> list[int] | None:
         if text.token_ids is None or text.format is None or text.format.tokenizer_digest != tokenizer_digest:
             return None
         ids = list(text.token_ids)
+        if text.response_ids is not None and not reserved.isdisjoint(text.response_ids.tolist()):
+            return None
         if isinstance(text.prompt, str):  # raw text has no template
             return ids if ids[-1] == encoder.eos_id else [*ids, encoder.eos_id]
         if is_published or not text.format.template.renders_like(template):
@@ -310,26 +385,52 @@ def decoder_inputs(
             return TextRow(text.prompt + text.response.removeprefix(text.opening), text.source)
         return text.conversation if any(contents(text.conversation)) else TextRow("", text.source)
 
+    def with_own_prompt(text: ScoredText, ids: list[int]) -> tuple[list[int], ImageSpans]:
+        assert text.prompt_ids is not None
+        assert not isinstance(text.prompt, str)
+        key = (text.prompt, id(text.columns))
+        if key not in prompts:
+            (prompts[key],) = encode([DialogueRow(text.prompt, text.source, text.columns)], "prompt")
+        return prompts[key].sequences[0].input_ids.tolist() + ids[len(text.prompt_ids) :], prompts[key].spans[0]
+
+    encode = partial(_encoded_rows, encoder, template)
+    prompts: dict[Any, EncodedRow] = {}
     known = [known_tokens(text) for text in texts]
     rows = [as_row(text) for text, ids in zip(texts, known, strict=True) if ids is None]
-    encoded = iter(tokenize_rows(encoder, template, rows, "published_reward" if is_published else "reward"))
+    encoded = encode(rows, "published_reward" if is_published else "reward")
     token_ids, truncated = [], 0
     for text, ids in zip(texts, known, strict=True):
+        spans: ImageSpans = ()
         if ids is None:
             row = next(encoded)
-            if isinstance(row, RowError):
-                raise row
-            for note in row.notes:
-                _warn_once(note)
             ids = row.sequences[0].input_ids.tolist()
+            spans = row.spans[0] if row.spans else ()
+        elif text.images:
+            ids, spans = with_own_prompt(text, ids)
         while is_published and not isinstance(text.prompt, str) and len(ids) > 1 and ids[-1] == pad_id:
             ids.pop()
-        bos = ids[:1] if ids[0] == encoder.bos_id else []
         if len(ids) > max_length:
             truncated += 1
-            ids = bos + ids[len(ids) - max_length + len(bos) :]
+            ids = truncated_around(ids, spans, int(ids[0] == encoder.bos_id), max_length)
+            if ids is None:
+                num_tokens = sum(span.end - span.start for span in spans)
+                raise ImagesTooLong(
+                    f"{text.source or 'a prompt'}: its images take {num_tokens} tokens, and the reward model reads"
+                    f" {max_length}"
+                )
         token_ids.append(ids)
-    return Inputs(token_ids, None, truncated)
+    return Inputs(token_ids, None, truncated, {i: text.images for i, text in enumerate(texts) if text.images})
+
+
+def _encoded_rows(
+    encoder: Encoder, template: Template, rows: Sequence[TrainingRow], purpose: Purpose
+) -> Iterator[EncodedRow]:
+    for row in tokenize_rows(encoder, template, rows, purpose):
+        if isinstance(row, RowError):
+            raise row
+        for note in row.notes:
+            _warn_once(note)
+        yield row
 
 
 @cache

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, RowColumns
@@ -26,7 +27,15 @@ from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.http import HttpSource
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.math.source import MathSource
-from rlhf_cli.reward.model import LoadModel, ModelSource, inspect_model, load_classifier, source_errors
+from rlhf_cli.reward.model import (
+    LoadModel,
+    ModelSource,
+    RewardModelInfo,
+    check_reads_images,
+    inspect_model,
+    load_classifier,
+    source_errors,
+)
 from rlhf_cli.reward.rouge import RougeSource
 from rlhf_cli.reward.source import (
     Progress,
@@ -66,8 +75,17 @@ class Rewards:
         self.context.trainer_state = trainer_state
 
     def expect_images(self) -> None:
-        """Prepare for data in which some rows have images. Call it before `check_columns`."""
+        """Prepare for data in which some rows have images. Call it before `check_columns`.
+
+        Raises:
+            ModelError: A reward model cannot read them, and is not set to score without them.
+        """
         self.context.has_images = True
+        for settings, source in zip(self.config.sources, self.sources, strict=True):
+            if isinstance(source, ModelSource):
+                source.expect_images()
+            elif isinstance(source, RewardModelInfo):
+                check_reads_images(settings, source)
 
     @property
     def has_judge(self) -> bool:
@@ -270,6 +288,13 @@ def open_rewards(config: RewardConfig, device: torch.device | None, load: LoadMo
     return Rewards(config, sources, descriptions, context)
 
 
+def check_reward_models_read_images(config: RewardConfig) -> None:
+    """The check of `Rewards.expect_images`, without opening any other source."""
+    for number, source in enumerate(config.sources):
+        if source.type in ("model", "classifier"):
+            check_reads_images(source, inspect_model(source, f"reward.sources[{number}]", normalize=False))
+
+
 def source_names(sources: Sequence[RewardSourceConfig]) -> list[str]:
     """The given names, else the types."""
     return unique_names([source.name for source in sources], [source.type for source in sources])
@@ -349,7 +374,7 @@ class Scorer:
 
     def score(
         self,
-        prompts: Sequence[str | Sequence[Mapping[str, str]] | None] | None,
+        prompts: Sequence[str | Sequence[Mapping[str, Any]] | None] | None,
         responses: Sequence[str],
         columns: Mapping[str, Sequence[Any]] | None = None,
     ) -> list[float | None]:
@@ -387,4 +412,14 @@ def _messages(prompt: Any, number: int) -> tuple[Message, ...] | str:
         return (Message("user", prompt),)
     if not isinstance(prompt, Sequence):
         raise DataError(f'prompts[{number}] is neither a string nor a list of {{"role", "content"}}: {prompt!r:.60}')
-    return parse_prompt([dict(m) if isinstance(m, Mapping) else m for m in prompt], f"prompts[{number}]")
+
+    def read_image(part: Mapping[str, Any]) -> ImageRef:
+        try:
+            return image_ref(part["path"])
+        except (KeyError, TypeError, OSError) as error:
+            raise DataError(
+                f'prompts[{number}] has an image that is not {{"type": "image", "path": FILE}}: {part!r:.80}'
+            ) from error
+
+    messages = [dict(m) if isinstance(m, Mapping) else m for m in prompt]
+    return parse_prompt(messages, f"prompts[{number}]", read_image=read_image)

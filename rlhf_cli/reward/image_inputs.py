@@ -1,0 +1,64 @@
+"""Inputs of a reward model that reads images: its tokens stand only for images, and truncation keeps them all."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from dataclasses import replace
+
+from rlhf_cli.data.render.images import ImageSpans
+from rlhf_cli.data.render.tokenize import Encoder
+from rlhf_cli.data.rows import Message
+from rlhf_cli.reward.source import ScoredText
+
+
+def reserved_texts(encoder: Encoder) -> list[str]:
+    """The texts that the encoder's processor would take for an image, a video or audio."""
+    assert encoder.processor is not None
+    tokens = encoder.tokenizer.convert_ids_to_tokens(list(encoder.processor.reserved_ids()))
+    return [text for text in dict.fromkeys([encoder.processor.placeholder, *tokens]) if text]
+
+
+def as_ordinary_text(text: str, reserved: Sequence[str]) -> str:
+    """A policy can spell a reserved token with other tokens. Changing its first character keeps all offsets.
+
+    >>> as_ordinary_text("an <image> tag", ["<image>"])
+    'an _image> tag'
+    """
+    for token in reserved:
+        text = text.replace(token, "_" + token[1:])
+    return text
+
+
+def ordinary_message(message: Message, reserved: Sequence[str]) -> Message:
+    calls = json.dumps(message.tool_calls, ensure_ascii=False)
+    return message._replace(
+        content=as_ordinary_text(message.content, reserved),
+        reasoning=message.reasoning and as_ordinary_text(message.reasoning, reserved),
+        tool_calls=tuple(json.loads(as_ordinary_text(calls, reserved))),
+    )
+
+
+def without_reserved(text: ScoredText, reserved: Sequence[str]) -> ScoredText:
+    """The text without reserved tokens. If it had any, the policy's tokens no longer apply."""
+    if isinstance(text.prompt, str):
+        whole = text.prompt + text.response.removeprefix(text.opening)
+        ordinary = as_ordinary_text(whole, reserved)
+        return text if ordinary == whole else replace(text, prompt="", response=ordinary, opening="", token_ids=None)
+    if any(token in message.text for message in text.conversation.messages for token in reserved):
+        return text.with_messages(lambda message: ordinary_message(message, reserved))
+    return text
+
+
+def truncated_around(ids: list[int], spans: ImageSpans, num_leading: int, max_length: int) -> list[int] | None:
+    """The tokens without the earliest ones that belong to no image. None if the images leave room for no other.
+
+    Args:
+        num_leading: So many tokens at the start are kept, too.
+    """
+    kept = {*range(num_leading), *(position for span in spans for position in range(span.start, span.end))}
+    if len(kept) >= max_length:
+        return None
+    others = [position for position in range(len(ids)) if position not in kept]
+    kept.update(others[len(kept) - max_length :])
+    return [ids[position] for position in sorted(kept)]
