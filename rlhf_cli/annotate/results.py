@@ -250,6 +250,7 @@ def beside_reward(study: Study, judged: Iterable[Judged]) -> dict[str, Any]:
         "disagreements": [
             {
                 "prompt": item.plain_prompt,
+                **({"images": [image.path for image in item.images]} if item.images else {}),
                 "responses": [
                     {"response": r.text, "policy": r.policy, "score": r.score, "people": value}
                     for r, value in zip(item.responses, values, strict=True)

@@ -1,4 +1,4 @@
-"""The page and what it asks for: GET /SECRET/, GET /SECRET/next, POST /SECRET/judge, POST /SECRET/finish.
+"""The page and its requests: GET /SECRET/, /SECRET/next, /SECRET/image/DIGEST; POST /SECRET/judge, /SECRET/finish.
 
 Each rater has a secret, which stands in the address and says who it is. Nothing of who wrote a response, or how it was
 scored, leaves this server. All requests are answered by one thread, one after the other, writing included.
@@ -24,6 +24,7 @@ from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, R
 from starlette.routing import Route
 
 from rlhf_cli.annotate.study import Line, Showing, Study
+from rlhf_cli.data.shown_images import upright_file
 from rlhf_cli.errors import DataError, RunFailed, visible
 
 PAGE = Path(__file__).with_name("page.html")
@@ -42,7 +43,8 @@ HEADERS = {
 # Only the page's own script and style, which carry a number that is new each time; and it talks to this server only.
 POLICY = (
     "default-src 'none'; script-src 'nonce-{0}'; style-src 'nonce-{0}'; connect-src 'self'; base-uri 'none';"
-    " form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+    " img-src 'self'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script';"
+    " trusted-types 'none'"
 )
 
 Answerer = Callable[[Request, str], Awaitable[Response]]
@@ -158,6 +160,16 @@ def make_app(study: Study, keys: Mapping[str, str], hosts: set[str], end: Callab
     async def show(request: Request, rater: str) -> Response:
         return JSONResponse(next_showing(study, rater))
 
+    async def image(request: Request, rater: str) -> Response:
+        found = study.images.get(request.path_params["digest"])
+        if found is None:
+            return PlainTextResponse("no such image", 404)
+        try:
+            media_type, content = upright_file(found)
+        except DataError:
+            return PlainTextResponse("the image in the run directory is missing or has changed", 500)
+        return Response(content, media_type=media_type)
+
     async def judge(request: Request, rater: str) -> Response:
         size = request.headers.get("content-length", "")
         if not size.isdecimal() or int(size) > LONGEST:
@@ -185,6 +197,7 @@ def make_app(study: Study, keys: Mapping[str, str], hosts: set[str], end: Callab
     routes = [
         Route("/{key}/", guarded(page)),
         Route("/{key}/next", guarded(show)),
+        Route("/{key}/image/{digest}", guarded(image)),
         Route("/{key}/judge", guarded(judge), methods=["POST"]),
         Route("/{key}/finish", guarded(finish), methods=["POST"]),
     ]
@@ -216,7 +229,8 @@ def describe(study: Study, rater: str, showing: Showing) -> Line:
     """An item as a rater may see it."""
     item = study.items[showing.item]
     shown = [visible(item.responses[i].text) for i in study.order(rater, showing)]
-    return {**showing._asdict(), "prompt": visible(item.plain_prompt), "responses": shown}
+    images = {"images": [image.digest for image in item.images]} if item.images else {}
+    return {**showing._asdict(), "prompt": visible(item.plain_prompt), **images, "responses": shown}
 
 
 # --- what comes back

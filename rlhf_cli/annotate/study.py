@@ -1,4 +1,4 @@
-"""Who judges what, in which order, and what they have said so far. Standard library only.
+"""Who judges what, in which order, and what they have said so far.
 
 run_dir/items.jsonl has what is judged, run_dir/judgements.jsonl a line for each judgement, which is only ever added to.
 Of several lines for the same showing the last one counts; one without an answer takes the judgement back.
@@ -16,6 +16,8 @@ from statistics import median
 from typing import Any, NamedTuple
 
 from rlhf_cli.artifacts import JUDGEMENTS, utc_now
+from rlhf_cli.data.images import ImageRef
+from rlhf_cli.data.kept_images import IMAGES, image_paths, with_paths, with_text
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.rows import plain_prompt
 from rlhf_cli.errors import CheckpointError, RunFailed
@@ -53,10 +55,16 @@ class Item(NamedTuple):
     columns: dict[str, Any] | None = None  # tools and template arguments, which belong to the prompt
 
     @property
+    def images(self) -> list[ImageRef]:
+        """The distinct images of the prompt. They are the study's own copies, which are named by their digests."""
+        return [ImageRef(Path(path).stem, path) for path in dict.fromkeys(image_paths(self.prompt))]
+
+    @property
     def plain_prompt(self) -> str:
-        """The prompt as people read it."""
+        """The prompt as people read it, with the number of each image where it stands."""
         if isinstance(self.prompt, list):
-            return plain_prompt(parse_prompt(self.prompt, ITEMS))
+            marks = {image.path: f"[image {number}]" for number, image in enumerate(self.images, start=1)}
+            return plain_prompt(parse_prompt(with_text(self.prompt, marks.__getitem__), ITEMS))
         return self.prompt or ""
 
 
@@ -76,10 +84,21 @@ class Study:
         self.settings, self.scales = settings, settings.scales or ONE_SCALE
         advice = "correct that line, or remove it"
         rows = whole_rows(run_dir / ITEMS, advice)
+
+        def own_copy(path: str) -> str:  # the run may have been moved
+            return str(run_dir.absolute() / IMAGES / Path(path).name)
+
         self.items = [
-            Item(row["prompt"], [ShownResponse(*values) for values in row["responses"]], row.get("columns"))
+            Item(
+                with_paths(row["prompt"], own_copy),
+                [ShownResponse(*values) for values in row["responses"]],
+                row.get("columns"),
+            )
             for row in rows
         ]
+        self.images = {image.digest: image for item in self.items for image in item.images}
+        if missing := [image.path for image in self.images.values() if not Path(image.path).is_file()]:
+            raise CheckpointError(f"{missing[0]} is missing, and an item in {ITEMS} shows it; restore it")
         # What a page that was opened before a change of items or questions must not answer.
         asked = [rows, settings.mode, self.scales, settings.seed]
         self.digest = hashlib.sha256(json.dumps(asked).encode()).hexdigest()[:16]

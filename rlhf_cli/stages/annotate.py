@@ -10,6 +10,7 @@ import json
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from functools import partial
 from itertools import chain, combinations, pairwise, zip_longest
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,8 @@ from rlhf_cli.annotate.results import ANNOTATION, write_results
 from rlhf_cli.annotate.server import serve
 from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study, plan
 from rlhf_cli.artifacts import COMPARISONS, JUDGEMENTS, read_manifest, update_manifest
+from rlhf_cli.data.images import ImageRef
+from rlhf_cli.data.kept_images import keep_image, with_paths
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources, paths_of, source_warnings
 from rlhf_cli.data.rows import (
@@ -28,6 +31,7 @@ from rlhf_cli.data.rows import (
     RankedRow,
     TextRow,
     answer_text,
+    images_in,
     prompt_value,
     split_episode,
     template_columns,
@@ -48,7 +52,7 @@ def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
     manifest.begin(run_dir, to_dict(config), process.world_size)
     display = Display(process.terminal, config.logging.progress, config.stage)
     if not (run_dir / JUDGEMENTS).is_file():  # from the first judgement on the items stay what they are
-        items, info = read_items(config.data, config.annotate, display.say)
+        items, info = read_items(config.data, config.annotate, display.say, partial(keep_image, run_dir=run_dir))
         write_rows(run_dir / ITEMS, [item._asdict() for item in items])
         update_manifest(run_dir, data=info)
     study = Study(run_dir, config.annotate)
@@ -109,16 +113,27 @@ def dry_run(config: AnnotateConfig, world_size: int) -> None:
 
 
 def read_items(
-    data: SourceConfig, settings: AnnotationConfig, report: Callable[[str], None]
+    data: SourceConfig,
+    settings: AnnotationConfig,
+    report: Callable[[str], None],
+    keep: Callable[[ImageRef], ImageRef] | None = None,
 ) -> tuple[list[Item], list[Any]]:
-    """(items, the manifest's entries of the sources). Raises DataError when there is nothing to judge."""
+    """(items, the manifest's entries of the sources). Raises DataError when there is nothing to judge.
+
+    Args:
+        keep: Copies an image of an item, so that the judgements stay valid whatever happens to the file.
+    """
     paths = list(dict.fromkeys(paths_of(data.path)))
     sources = open_sources(data, [rows_of(path, paths) for path in paths])
     names = short_names([Path(path) for path in paths])
     by_prompt: defaultdict[str, list[ShownResponse]] = defaultdict(list)
+    images: dict[str, ImageRef] = {}
     of_each = (parsed_rows(data, [source]) for source in sources)  # so that data.limit counts for each of them
     for source, row in chain.from_iterable(of_each):
-        prompt, answers = responses_of(row)
+        messages, answers = responses_of(row)
+        prompt = None if messages is None else prompt_by_digest(messages, images)
+        if any(images_in(answer) for answer in answers if not isinstance(answer, str)):
+            raise DataError(f"{row.source}: a tool result has images, but the page shows only those of a prompt")
         score = row.columns.get("score")
         policy = str(row.columns.get("policy") or names[source.number])
         number = float(score) if isinstance(score, int | float) else None
@@ -128,8 +143,12 @@ def read_items(
         source.stats.sequences += len(answers)
     for warning in source_warnings(sources):
         report(warning)
+
+    def path_of(digest: str) -> str:
+        return (images[digest] if keep is None else keep(images[digest])).path
+
     items = [
-        Item(prompt, together, columns)
+        Item(with_paths(prompt, path_of), together, columns)
         for (prompt, columns), found in zip(map(json.loads, by_prompt), by_prompt.values(), strict=True)
         for together in judged_together(found, settings)
     ]
@@ -150,6 +169,14 @@ def read_items(
     return items, [source.as_info() for source in sources]
 
 
+def prompt_by_digest(messages: tuple[Message, ...], images: dict[str, ImageRef]) -> Any:
+    """`prompt_value` with digests for paths, since each run has its own copy of an image. Adds them to `images`."""
+    digests = {image.path: image.digest for image in images_in(messages)}
+    for image in images_in(messages):
+        images.setdefault(image.digest, image)
+    return with_paths(prompt_value(messages), digests.__getitem__)
+
+
 def rows_of(path: str, paths: list[str]) -> str:
     """Of a policy that another one of these paths was trained from, what it answered to the same prompts; of other runs
     that train the newest responses to held-out prompts. Everything else stands for itself."""
@@ -166,16 +193,16 @@ def rows_of(path: str, paths: list[str]) -> str:
     return path
 
 
-def responses_of(row: ParsedRow) -> tuple[Any, list[Answer]]:
-    """(prompt as Item has it, responses). Raises DataError for rows of another kind."""
+def responses_of(row: ParsedRow) -> tuple[tuple[Message, ...] | None, list[Answer]]:
+    """(prompt, responses). Raises DataError for rows of another kind."""
     match row:
         case TextRow():
             return None, [row.text]
         case DialogueRow() if row.messages[-1].role == "assistant":
             prompt, response = split_episode(row)
-            return prompt_value(prompt), [response]
+            return prompt, [response]
         case RankedRow():
-            return prompt_value(row.prompt), list(row.responses)
+            return row.prompt, list(row.responses)
     raise DataError(
         f"{row.source}: no response to judge; data.path must name runs, or files with prompt and response such as"
         " the output of `rlhf generate`"
