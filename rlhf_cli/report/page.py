@@ -18,6 +18,7 @@ from rlhf_cli.artifacts import utc_now
 from rlhf_cli.config.recipes import default_values
 from rlhf_cli.errors import DataError, visible
 from rlhf_cli.files import write_text
+from rlhf_cli.report.images import Thumbnails
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord, entries, find_runs, manifest_of, read_runs
 from rlhf_cli.runtime import plots
 from rlhf_cli.runtime.tables import Cell, Table, cut, short_names, with_error
@@ -52,6 +53,10 @@ class Comparison(NamedTuple):
     runs: list[str]
     prompts: list[Prompt]
     columns: dict[str, Responses]
+
+    def images(self, prompt: Prompt) -> list[str]:
+        """The paths of a prompt's images."""
+        return next((responses[prompt]["images"] for responses in self.columns.values() if prompt in responses), [])
 
 
 def write_report(places: Sequence[Path], out: Path) -> list[RunRecord]:
@@ -104,9 +109,10 @@ def render(runs: Sequence[RunRecord]) -> str:
                 if entry.get("rows")
             ],
         },
-        opinions=[(run.name, run.opinion) for run in runs if run.opinion is not None],
+        opinions=[(run.name, run.opinion, run.case_images) for run in runs if run.opinion is not None],
         curves=chart_groups(runs),
         comparisons=[*compare_responses([run for run in runs if run.samples]), *answers(runs)],
+        thumbnails=Thumbnails(),
         phases=times,
         longest=max((sum(seconds.values()) for seconds in times.values()), default=0.0),
         time=time_and_memory(runs),

@@ -11,10 +11,12 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from rlhf_cli.artifacts import read_manifest, with_derived_values
+from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
+from rlhf_cli.report.images import image_key, row_images
 from rlhf_cli.runtime.plots import ITERATED, Row, RunMetrics, as_number
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.runtime.tables import Opinion, Table, comparison, opinion, short_names
@@ -25,8 +27,8 @@ STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config
 DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RUN is three
 MESSAGE_CHARS = 500
 
-Prompt = tuple[str, int]  # its text, and how often it has stood in the file before
-Responses = dict[Prompt, Row]  # rows with response and perhaps score
+Prompt = tuple[Any, ...]  # its text, how often it has stood in the file before, then the `image_key` of each image
+Responses = dict[Prompt, Row]  # rows with response, the paths of the images, and perhaps score
 
 
 @dataclass(frozen=True)
@@ -34,7 +36,8 @@ class RunRecord(RunMetrics):
     """config, manifest: {} where there is none; samples: the first and the last ones, with the step of the policy that
     wrote them; evaluation: the newest one of a reward model; answers: in runs of generate and evaluate the first
     response of each policy to each prompt; comparison: of an evaluate run; opinion: of people, in a run of annotate;
-    problems: what could not be read; failure: the message of the rank that failed first.
+    case_images: the paths for each of the opinion's cases; problems: what could not be read;
+    failure: the message of the rank that failed first.
     """
 
     path: Path
@@ -47,6 +50,7 @@ class RunRecord(RunMetrics):
     opinion: Opinion | None
     problems: list[str]
     failure: str
+    case_images: Sequence[list[str]] = ()
 
     @property
     def algorithm(self) -> str:
@@ -149,7 +153,13 @@ def read_run(path: Path, name: str) -> RunRecord:
     answers: dict[str, list[Row]] = {}
     for row in _rows(path / "responses.jsonl", problems, lambda row: isinstance(row.get("response"), str | list)):
         if row.get("sample") == 0:
-            answers.setdefault(str(row.get("policy")), []).append(row | {"prompt": _prompt_text(row.get("prompt"))})
+            answers.setdefault(str(row.get("policy")), []).append(row)
+
+    def annotated(annotation: Row) -> tuple[Opinion | None, list[list[str]]]:
+        return opinion(annotation), [row_images(case, path) for case in annotation.get("disagreements", [])]
+
+    unannotated: tuple[Opinion | None, list[list[str]]] = (None, [])
+    of_raters, case_images = content(path / "annotation.json", annotated, unannotated)
     failures: list[FailureReport] = []
     if manifest.get("status") != "complete":
         failures = _attempt(lambda: read_failures(path), [], path / "logs", problems)
@@ -160,11 +170,12 @@ def read_run(path: Path, name: str) -> RunRecord:
         path=path,
         manifest=manifest,
         config=with_derived_values(config, manifest),
-        samples=[(step, _by_prompt(_rows(file, problems, is_sample))) for step, file in ends],
+        samples=[(step, _by_prompt(_rows(file, problems, is_sample), path)) for step, file in ends],
         evaluation=content(evaluation, lambda found: found, {}) if evaluation else {},
-        answers={policy: _by_prompt(rows) for policy, rows in answers.items()},
+        answers={policy: _by_prompt(rows, path) for policy, rows in answers.items()},
         comparison=content(path / "evaluation.json", lambda e: comparison(e, f"{name}: policies compared"), None),
-        opinion=content(path / "annotation.json", opinion, None),
+        opinion=of_raters,
+        case_images=case_images,
         problems=problems,
         failure=f"rank {failures[0].rank}: {message(str(failures[0].message), MESSAGE_CHARS)}" if failures else "",
     )
@@ -217,17 +228,22 @@ def _prompt_text(prompt: Any) -> str:
     """A prompt of responses.jsonl, text or messages, without a template."""
     if not isinstance(prompt, list):
         return str(prompt)
-    messages = (message if isinstance(message, dict) else {} for message in prompt)
+    messages = (message if isinstance(message, dict) else {} for message in with_text(prompt))
     return plain_prompt([Message(str(message.get("role")), str(message.get("content"))) for message in messages])
 
 
-def _by_prompt(rows: Iterable[Row]) -> Responses:
+def _by_prompt(rows: Iterable[Row], run_dir: Path) -> Responses:
     """Evaluations ask in the same order, so the same prompt twice is told apart by its turn."""
-    seen = Counter[str]()
+    seen = Counter[tuple[str, tuple[str, ...]]]()
     responses = {}
     for row in rows:
-        responses[row["prompt"], seen[row["prompt"]]] = row | {"response": _response_text(row["response"])}
-        seen[row["prompt"]] += 1
+        text = _prompt_text(row.get("prompt"))
+        paths = row_images(row, run_dir)
+        images = tuple(map(image_key, paths))
+        shown = {"response": _response_text(row["response"]), IMAGES: paths}
+        key = (text, seen[text, images], *images)
+        responses[key] = row | shown
+        seen[text, images] += 1
     return responses
 
 
