@@ -28,15 +28,22 @@ from rich.console import Console
 from rich.text import Text
 from transformers.utils import logging as transformers_logging
 
+from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.read.attachments import read_image, typed_path, user_message
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.tokenize import Encoder, make_encoder, tokenize_rows
 from rlhf_cli.data.render.turns import generated_message
-from rlhf_cli.data.rows import TOOLS, DialogueRow, Message, RowError
+from rlhf_cli.data.rows import TOOLS, DialogueRow, Message, RowError, images_in
+from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
-from rlhf_cli.errors import EXIT_DONE, DataError, RlhfError, tell, visible
+from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError, tell, visible
 from rlhf_cli.models.load import num_positions
-from rlhf_cli.models.policy import Policy, open_policy
+from rlhf_cli.models.policy import Policy, open_policy, open_processor
+from rlhf_cli.models.processor import IMAGE_MODELS, Processor
+from rlhf_cli.models.vision import enable_images
+from rlhf_cli.reward.image_inputs import ordinary_message, reserved_texts
+from rlhf_cli.reward.model import ModelSource
 from rlhf_cli.reward.rewards import Scorer, open_reward
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response, unique_names
 from rlhf_cli.rollout.engine import BuiltinEngine
@@ -47,6 +54,7 @@ from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 
 COMMANDS = """\
 /again         sample another response to the last question
+/image PATH    attach an image to the next message; repeat it for several
 /reset         start a new conversation
 /system TEXT   set the system message; without TEXT, remove it
 /help          show this list
@@ -75,12 +83,16 @@ def chat(config: ChatConfig, places: Sequence[str]) -> int:
     quieten_libraries()
     speakers, reward = open_all(config, places)
     talk = Talk(config, speakers, reward, has_person)
+    for path in config.image:
+        talk.attach(path)
     if has_person:
         remember_lines()
         print("/help lists the commands, Ctrl-D exits")
     for line in typed_lines(has_person):
         if not talk.obey(line):
             break
+    if talk.attached and not has_person:
+        tell("warning: no message followed the last image, so it was not used")
     return EXIT_DONE
 
 
@@ -97,6 +109,7 @@ class Speaker:
     policy: Policy
     encoder: Encoder
     lead: str
+    processor: Processor
     dialogue: tuple[Message, ...] = ()
     earlier: tuple[Message, ...] = ()
     has_forgotten: bool = False
@@ -109,7 +122,27 @@ class Speaker:
         """Whether it knows no dialogues."""
         return self.policy.template.name == "none"
 
-    def prompt(self, system: str | None, question: str, max_new_tokens: int) -> np.ndarray:
+    def check_reads_images(self) -> None:
+        """Raise ModelError unless the model and its template take images."""
+        if not self.processor.reads_images:
+            raise ModelError(
+                f"{self.name} ({self.processor.config.model_type}) cannot read images; use a model of type"
+                f" {', '.join(IMAGE_MODELS)}"
+            )
+        renderer = renderer_for(self.policy.template, self.policy.tokenizer.special_tokens_map)
+        if self.processor.placeholder not in renderer.image_text:
+            raise ModelError(
+                f"{self.name}: its chat template ({self.policy.template.name}) does not render images; use"
+                " template=tokenizer"
+            )
+
+    def expect_images(self) -> None:
+        """From the first image on, the model never samples an image token. Raises ModelError."""
+        if self.encoder.processor is None:
+            enable_images(self.policy.model, self.processor, is_sampled=True)
+            self.encoder = make_encoder(self.policy.tokenizer, self.processor)
+
+    def prompt(self, system: str | None, question: str, max_new_tokens: int, images: Images = ()) -> np.ndarray:
         """Tokens (P,) of the dialogue with this question. Where the model has no positions for all of it, the oldest
         turns are forgotten.
 
@@ -119,20 +152,25 @@ class Speaker:
         longest = positions - min(max_new_tokens, positions // 2)
         first = () if system is None else (Message("system", system),)
         kept = self.dialogue
-        while len(tokens := self._tokens((*first, *kept, Message("user", question)))) > longest:
+        while len(tokens := self._tokens((*first, *kept, user_message(question, images)))) > longest:
             if not kept:
                 raise DataError(
                     f"{self.name} takes a prompt of at most {longest} tokens, and this one has {len(tokens)};"
-                    " shorten it"
+                    f" shorten it{', or shrink its images with processor_kwargs' if images else ''}"
                 )
             kept = tuple(dropwhile(lambda message: message.role != "user", kept[1:]))
         if len(kept) < len(self.dialogue) and not self.has_forgotten:
             tell(f"{self.name} has a context length of {positions} tokens: the oldest turns are now dropped")
             self.has_forgotten = True
+        for image in images_in(self.dialogue[: len(self.dialogue) - len(kept)]):
+            tell(f"{self.name} no longer sees {Path(image.path).name}, whose turn was dropped")
         self.dialogue = kept
         return tokens
 
     def _tokens(self, messages: tuple[Message, ...]) -> np.ndarray:
+        if self.encoder.processor is not None:
+            reserved = reserved_texts(self.encoder)
+            messages = tuple(ordinary_message(message, reserved) for message in messages)
         (row,) = tokenize_rows(
             self.encoder, self.policy.template, [DialogueRow(messages, self.name, self.columns)], "prompt"
         )
@@ -144,10 +182,10 @@ class Speaker:
                 self.warnings.add(note)
         return row.sequences[0].input_ids
 
-    def remember(self, question: str, response: str) -> None:
+    def remember(self, question: Message, response: str) -> None:
         """Add an exchange to the conversation."""
         renderer = renderer_for(self.policy.template, self.policy.tokenizer.special_tokens_map)
-        self.dialogue += (Message("user", question), generated_message(renderer, response))
+        self.dialogue += (question, generated_message(renderer, response))
 
 
 def open_all(config: ChatConfig, places: Sequence[str]) -> tuple[list[Speaker], Scorer | None]:
@@ -158,11 +196,15 @@ def open_all(config: ChatConfig, places: Sequence[str]) -> tuple[list[Speaker], 
     speakers = []
     for number, (place, name) in enumerate(zip(places, unique_names([None] * len(names), names), strict=True)):
         settings = ReadModelConfig(
-            path=place, dtype=config.dtype, quantization=config.quantization, trust_remote_code=config.trust_remote_code
+            path=place,
+            dtype=config.dtype,
+            quantization=config.quantization,
+            trust_remote_code=config.trust_remote_code,
+            processor_kwargs=config.processor_kwargs,
         )
         policy = open_policy(settings, config, device)
         encoder, lead = make_encoder(policy.tokenizer), response_format(policy.tokenizer, policy.template).lead
-        speaker = Speaker(name, COLOURS[number % len(COLOURS)], policy, encoder, lead)
+        speaker = Speaker(name, COLOURS[number % len(COLOURS)], policy, encoder, lead, open_processor(settings))
         speaker.episodes = open_episodes(config.environment, policy.tokenizer, policy.template, config.seed)
         if speaker.episodes is not None:
             speaker.columns = {TOOLS: speaker.episodes.toolbox.tools_of({}, "rlhf chat")}
@@ -184,7 +226,11 @@ class Talk:
 
     def __init__(self, config: ChatConfig, speakers: list[Speaker], reward: Scorer | None, has_person: bool):
         self.config, self.speakers, self.reward, self.has_person = config, speakers, reward, has_person
-        self.system, self.question, self.num_answers = config.system, "", 0
+        self.system = config.system
+        self.question = ""
+        self.images: Images = ()  # of the question
+        self.attached: Images = ()  # for the next message
+        self.num_answers = 0
         self.sampling = SamplingConfig(
             max_new_tokens=config.max_new_tokens, temperature=config.temperature, top_k=config.top_k, top_p=config.top_p
         )
@@ -196,7 +242,12 @@ class Talk:
         match command and command[0]:
             case None:
                 self.question = line
+                self.images = self.attached
+                self.attached = ()
                 self.ask()
+            case "/image":
+                with self.reporting_errors():
+                    self.attach(typed_path(line.removeprefix("/image").strip()))
             case "/again" if self.question:
                 for speaker in self.speakers:
                     speaker.dialogue = speaker.earlier
@@ -207,6 +258,7 @@ class Talk:
                 for speaker in self.speakers:
                     speaker.dialogue = speaker.earlier = ()
                 self.question = ""
+                self.attached = ()
                 tell("new conversation")
             case "/system":
                 self.system = line.removeprefix("/system").strip() or None
@@ -219,6 +271,36 @@ class Talk:
                 tell(f"unknown command {unknown}; /help lists the commands")
         return True
 
+    def attach(self, path: str) -> None:
+        """Add an image to the next message. Raises RlhfError unless it is valid and every model can read it."""
+        if self.config.environment.is_enabled:
+            raise DataError("/image: images are not supported with tools or an environment")
+        for speaker in self.speakers:
+            speaker.check_reads_images()
+        for source in self.reward.rewards.sources if self.reward is not None else ():
+            assert isinstance(source, ModelSource)
+            if not source.info.processor.reads_images:
+                raise ModelError(
+                    f"reward={self.config.reward}: this reward model cannot read images; use one that was trained from"
+                    " a multimodal model, or none"
+                )
+            source.expect_images()
+        image = read_image(path)
+        for speaker in self.speakers:
+            speaker.expect_images()
+        self.attached += (image,)
+        tell(f"{name_mark(image.path)} is attached to the next message")
+
+    @contextmanager
+    def reporting_errors(self) -> Iterator[None]:
+        """Show an RlhfError to the user of a terminal, who can try again. With a pipe it ends the program."""
+        try:
+            yield
+        except RlhfError as error:
+            if not self.has_person:
+                raise
+            tell(f"error: {error}")
+
     def ask(self) -> None:
         """Have every policy answer the question, one after the other. Ctrl-C stops the answer that is being written.
 
@@ -227,12 +309,8 @@ class Talk:
         with interruptible(self.has_person) as interrupted:
             for speaker in self.speakers:
                 interrupted.clear()
-                try:
+                with self.reporting_errors():
                     self.answer(speaker, interrupted)
-                except RlhfError as error:
-                    if not self.has_person:
-                        raise
-                    tell(f"error: {error}")
         self.num_answers += 1
         if self.has_person:
             print()
@@ -241,7 +319,7 @@ class Talk:
         """Show an answer as it is written, its score below it, and keep it in the dialogue. interrupted: not empty when
         it is to end."""
         speaker.earlier = speaker.dialogue
-        prompt = speaker.prompt(self.system, self.question, self.config.max_new_tokens)
+        prompt = speaker.prompt(self.system, self.question, self.config.max_new_tokens, self.images)
         page = Page(self.console, speaker if len(self.speakers) > 1 else None)
         if speaker.episodes is not None:
             self.answer_with_tools(speaker, prompt, page, interrupted)
@@ -256,7 +334,8 @@ class Talk:
                 raise StopRequested
 
         model, tokenizer, template = speaker.policy
-        request = Request(prompt, self.num_answers, self.config.max_new_tokens)
+        images = images_in(speaker.dialogue) + self.images
+        request = Request(prompt, self.num_answers, self.config.max_new_tokens, images=images)
         note = "stopped"
         with suppress(StopRequested):
             (response,) = generate(
@@ -268,7 +347,7 @@ class Talk:
                 is_limit = len(response.token_ids) == self.config.max_new_tokens  # else the model's last position
                 note = f"truncated after {len(response.token_ids)} tokens{' (max_new_tokens)' if is_limit else ''}"
         page.show(text, is_whole=True)
-        speaker.remember(self.question, text)
+        speaker.remember(user_message(self.question, self.images), text)
         if self.reward is not None:
             page.note(f"reward {self.score(speaker):.3f}")
         if note:

@@ -224,27 +224,34 @@ def _chat_key(key: str) -> str:
 
 
 def _chat_options(words: list[str]) -> dict[str, object]:
-    """The values stay text, except for template arguments and tools, which are read as YAML."""
+    """The values stay text, except for mappings, tools and a list of images, which are read as YAML."""
+    examples = {"chat_template_kwargs": "enable_thinking=false", "processor_kwargs": "do_image_splitting=false"}
     options: dict[str, object] = {}
-    arguments: dict[str, object] = {}
+    mappings: dict[str, dict[str, object]] = {section: {} for section in examples}
     environment: dict[str, object] = {}
     for key, text in (word.split("=", 1) for word in words):
         key = _chat_key(key)
         section, _, name = key.partition(".")
-        if section != "chat_template_kwargs" and not key.startswith("environment."):
+        if key == "image" and not text.startswith("["):
+            options[key] = [text]
+            continue
+        if section not in mappings and key != "image" and not key.startswith("environment."):
             options[key] = text
             continue
         try:
             value = yaml.safe_load(text)
         except yaml.YAMLError:
             value = text
+        if key == "image":
+            options[key] = value
+            continue
         if section == "environment":
             environment[name] = value
             continue
         if not (name or isinstance(value, dict)):
-            raise ConfigError(Problem(key, f"got {text!r}; give one argument as {key}.enable_thinking=false"))
-        arguments |= {name: value} if name else value
-    return {"environment": environment} | options | {"chat_template_kwargs": arguments}
+            raise ConfigError(Problem(key, f"got {text!r}; give one argument as {key}.{examples[section]}"))
+        mappings[section] |= {name: value} if name else value
+    return {"environment": environment} | options | mappings
 
 
 def _chat(words: list[str]) -> int:

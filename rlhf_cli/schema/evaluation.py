@@ -147,6 +147,10 @@ class ChatConfig:
     max_new_tokens: int = opt(512, "maximum tokens per response", ge=1)
     seed: int = opt(0, "sampling seed; the same input and seed give the same response", ge=0)
     system: str | None = opt(None, "system prompt, as set by /system")
+    image: list[str] = opt([], "image files to attach to the first message, as by /image")
+    processor_kwargs: dict[str, Any] = opt(
+        {}, "settings of the policies' image processors, e.g. {do_image_splitting: false}"
+    )
     reward: str | None = opt(
         None, "a reward model whose score is shown below each response: run directory, model directory or Hub id"
     )
@@ -169,5 +173,7 @@ class ChatConfig:
 
     def check(self) -> Iterator[Problem]:
         yield from template_problems(self.template)
+        if self.image and self.environment.is_enabled:
+            yield Problem("image", "images are not supported with tools or an environment; remove one of the two")
         if self.reward is None:
             yield from unread(self, ("label",), "reward=RUN")
