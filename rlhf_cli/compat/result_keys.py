@@ -28,7 +28,7 @@ GRADING = 3
 # Options of a reward source that release 0.1.0 did not have.
 SECOND_RELEASE_OPTIONS = ("headers_env", "sandbox", "time_limit", "memory_limit", "workers")
 # Images enter a digest by their content, so that the keys of text stay the same.
-IMAGE_OPTIONS = ("images", "image_dir", "max_image_megapixels")
+IMAGE_OPTIONS = ("images", "image_dir", "image_urls", "max_image_megapixels")
 
 
 def result_keys(made_from: Any) -> list[str]:

@@ -41,7 +41,7 @@ MAY_DIFFER = (
     "run_dir", "resume", "launch.", "logging.", "deepspeed.", "model.gradient_checkpointing", "model.tiled_mlp",
     "train.micro_batch_size", "train.save_every", "train.keep_checkpoints", "data.cache_dir",
     "train.micro_batch_tokens", "train.share_prompts", "ppo.kl_samples", "raft.kl_samples",
-    "data.max_row_mb", "ppo.ptx.data.max_row_mb",
+    "data.max_row_mb", "ppo.ptx.data.max_row_mb", "data.image_dir", "data.image_urls", "data.max_image_megapixels",
     "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.", "ppo.importance_cap",
     "ppo.frozen", "raft.frozen", "raft.keep_models", "ppo.ptx.data.cache_dir", "annotate.host", "annotate.port",
     "environment.timeout", "environment.max_concurrent", "export.llama_cpp", "export.python",

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any, BinaryIO, Protocol
 
 from PIL import ExifTags, Image, UnidentifiedImageError
 
@@ -110,7 +110,7 @@ def image_bytes(image: ImageRef) -> bytes:
     except OSError as error:
         raise DataError(
             f"{image.path}: the image cannot be read ({error.strerror}); it must stay in place during the run, and"
-            " every node needs it"
+            " every node needs it. Embedded images are extracted to data.cache_dir, which the nodes must share"
         ) from error
     if digest_of(content) != image.digest:
         raise DataError(f"{image.path}: the image has changed since the data was read; restore it, or start a new run")
@@ -125,16 +125,16 @@ def load_image(image: ImageRef) -> Image.Image:
         raise DataError(": ".join(error.args)) from None
 
 
-def open_image(content: bytes, name: str) -> Image.Image:
+def open_image(file: BinaryIO, name: str) -> Image.Image:
     """Read only the header. Raises BadImage."""
     Image.init()
     with _decoding(name):
-        return Image.open(io.BytesIO(content), formats=[kind for kind in FORMATS if kind in Image.OPEN])
+        return Image.open(file, formats=[kind for kind in FORMATS if kind in Image.OPEN])
 
 
 def decode_image(content: bytes, name: str) -> Image.Image:
     """`load_image` for the bytes of a file; of an animation, the first frame. Raises BadImage."""
-    pixels = open_image(content, name)
+    pixels = open_image(io.BytesIO(content), name)
     with _decoding(name):
         pixels.load()
         pixels = _in_8_bits(_upright(pixels))

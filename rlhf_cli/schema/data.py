@@ -62,6 +62,7 @@ class SourceConfig:
         "auto", "auto = read the column images or image, and image parts; ignore = skip that column", before="ignore"
     )
     image_dir: str | None = opt(None, "folder at which relative image paths start; null = that of the data file")
+    image_urls: bool = opt(False, "download the images that rows give as http or https URLs into the cache")
     max_image_megapixels: float = opt(100.0, "an image with more pixels than this, in millions, is invalid", gt=0)
 
     def check(self) -> Iterator[Problem]:

@@ -40,7 +40,10 @@ def load_on_all_ranks(run: Run, role: Role, data: Any, prepare: Prepare[Prepared
     if len(set(gather_objects(entry and entry.name))) > 1:
         entry = None
     with local_first(run.ranks):
-        return _load(run, role, data, prepare, record, entry)
+        prepared = _load(run, role, data, prepare, record, entry)
+    if len(set(gather_objects(tuple(source.get("images_digest") for source in prepared.info)))) > 1:
+        raise DataError("data.path: the nodes have different images; give all of them the same files")
+    return prepared
 
 
 def load_on_main_rank(run: Run, role: Role, data: Any, prepare: Prepare[PreparedT]) -> PreparedT:
@@ -149,11 +152,14 @@ def _data_changed(run: Run, changed: list[str]) -> CheckpointError:
 
 def _edited_files(old: Record, new: Record) -> list[str]:
     """Single files only: releases differ in which files of a directory they read."""
-    return [
-        now["path"]
-        for then, now in zip(old.sources, new.sources, strict=False)
-        if then.get("digest") != now["digest"] and Path(now["path"]).expanduser().is_file()
-    ]
+    edited = []
+    for then, now in zip(old.sources, new.sources, strict=False):
+        is_same = then.get("digest") == now["digest"]
+        if not is_same and Path(now["path"]).expanduser().is_file():
+            edited.append(now["path"])
+        elif is_same and then.get("images_digest") != now.get("images_digest"):
+            edited.append(f"the images of {now['path']}")
+    return edited
 
 
 def _report_change(run: Run, changes: list[str]) -> None:

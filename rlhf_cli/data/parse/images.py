@@ -12,7 +12,7 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
-from rlhf_cli.data.parse.messages import parse_literal
+from rlhf_cli.data.parse.messages import is_message, parse_literal
 from rlhf_cli.data.read.image_files import ImageFiles, image_source
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 
@@ -134,7 +134,7 @@ class RowImages:
         if not present:
             return self._in_front(messages, images)
         if len(slots) != len(images):
-            detail = f"the column has {len(images)} images for {len(slots)} {PLACEHOLDER} placeholders or empty parts"
+            detail = f"{len(images)} in the column `images`, but {len(slots)} marked by {PLACEHOLDER} or an empty part"
             raise self._error(MISMATCH, detail)
         if any(slot.index not in (None, number) for number, slot in enumerate(slots)):
             raise self._error("image parts out of order", "their `index` must count from 0 through the conversation")
@@ -156,6 +156,9 @@ class RowImages:
             return value
         if media_kind(value) == "image" and (image := self.found.get(image_source(value) or "")):
             return {"type": "image", "path": ImagePath(image)}
+        if is_message(value) and isinstance(value.get("images"), list):
+            own = (self.found.get(image_source(entry) or "") for entry in value["images"])
+            value = value | {"images": [ImagePath(image) for image in own if image]}
         return {key: self._with_paths(item) for key, item in value.items()}
 
 

@@ -8,6 +8,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
 from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError
 
@@ -58,13 +59,23 @@ class BadMessage(ValueError):
     """The arguments are a reason that can be counted, such as "an unknown role", and the details."""
 
 
+def image_at_path(part: Mapping[str, Any]) -> ImageRef:
+    """Read an image part as `Message.as_dict` writes it."""
+    if not isinstance(part.get("path"), str):
+        raise BadMessage("a content part that is not text", f"got {part!r:.60}; an image needs a `path` here")
+    try:
+        return image_ref(part["path"])
+    except OSError as error:
+        raise BadMessage("a missing image", f"{part['path']}: {error.strerror}") from None
+
+
 def parse_messages(
-    items: Sequence[Any], source: str, field: str = "messages", read_image: ImageReader | None = None
+    items: Sequence[Any], source: str, field: str = "messages", read_image: ImageReader | None = image_at_path
 ) -> tuple[Message, ...]:
     """Messages from OpenAI's `{"role", "content"}`, ShareGPT's `{"from", "value"}` or `{"human", "assistant"}` pairs.
 
     Args:
-        read_image: Without it, image parts are rejected.
+        read_image: None rejects image parts.
 
     Raises:
         RowError: It names the source, the field and the message.
@@ -88,7 +99,7 @@ def parse_messages(
 
 
 def parse_prompt(
-    items: Sequence[Any], source: str, field: str = "prompt", read_image: ImageReader | None = None
+    items: Sequence[Any], source: str, field: str = "prompt", read_image: ImageReader | None = image_at_path
 ) -> tuple[Message, ...]:
     """`parse_messages` for a prompt: a last message of the assistant is a prefill, which the response continues."""
     messages = parse_messages(items, source, field, read_image)
@@ -250,6 +261,9 @@ def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message
         content, part_reasoning, part_calls, images = _parts(content, read_image)
         reasoning = reasoning or part_reasoning
         calls += part_calls
+    if read_image is not None and isinstance(item.get("images"), list) and item["images"]:  # Ollama's layout
+        images = (*(PlacedImage(0, read_image({"image": entry})) for entry in item["images"]), *images)
+        item = {key: value for key, value in item.items() if key != "images"}
     if content is None and (calls or reasoning):
         content = ""
     if role != "assistant" and (calls or reasoning):
@@ -318,7 +332,7 @@ def _parts(
         else:
             problem = "video and audio are not supported"
             if media_kind(part) == "image":
-                problem = "images are read only from data files, with data.images=auto"
+                problem = "image parts need data.images=auto"
             raise BadMessage("a content part that is not text", f"got {part!r:.60}; {problem}")
         if any(parse_flag(part.get(key)) is False for key in LOSS_KEYS):
             raise BadMessage("loss flags for parts of a message", "only whole messages can be excluded from the loss")

@@ -32,7 +32,7 @@ COMPARABLE_READING = 3  # of release 0.3.0, whose digests are computed as today
 BESIDE_TOKENS = {
     *("path", "eval_path", "split", "eval_split", "revision", "filters", "weights", "packing", "cache_dir"),
     *("template", "chat_template_kwargs", "add_special_tokens", "max_row_mb"),
-    *("images", "image_dir", "max_image_megapixels"),
+    *("images", "image_dir", "image_urls", "max_image_megapixels"),
 }
 
 Columns = dict[str, np.ndarray]
@@ -85,6 +85,11 @@ def append_columns(folder: Path, chunk: Columns) -> None:
 def cache_root(cache_dir: str | None) -> Path:
     """data.cache_dir, else $RLHF_CACHE, else ~/.cache/rlhf."""
     return Path(cache_dir or os.environ.get("RLHF_CACHE") or Path.home() / ".cache" / "rlhf").expanduser()
+
+
+def image_store(data: SourceConfig) -> Path:
+    """The folder in the cache for extracted images and for what is known about image files."""
+    return cache_root(getattr(data, "cache_dir", None)) / "images"
 
 
 def load_entry(entry: Path) -> Entry | None:

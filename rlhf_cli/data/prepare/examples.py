@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import cached_property
@@ -12,16 +13,18 @@ from typing import Any
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
-from rlhf_cli.data.images import Images
+from rlhf_cli.data.images import Images, digest_of
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
-from rlhf_cli.data.parse.images import RowImages
+from rlhf_cli.data.parse.images import IGNORE, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
+from rlhf_cli.data.prepare.cache import image_store
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.read.image_files import ImageFiles
 from rlhf_cli.data.read.sources import Source, SourceStats, read_files
 from rlhf_cli.data.render.images import ImageSpans
 from rlhf_cli.data.render.templates import Template, render
 from rlhf_cli.data.rows import RowColumns, RowError
+from rlhf_cli.errors import DataError
 from rlhf_cli.schema import PromptDataConfig, SourceConfig
 from rlhf_cli.schema.data import PromptSourceConfig, TokenSourceConfig
 
@@ -75,6 +78,13 @@ def parsed_rows(
     Args:
         row_format: Builds a plain text from the columns (`data.row_format`).
     """
+    with closing(ImageFiles(data, image_store(data))) as image_files:
+        yield from _parsed_rows(data, sources, row_format, image_files if data.images == "auto" else None)
+
+
+def _parsed_rows(
+    data: SourceConfig, sources: Sequence[Source], row_format: str | None, image_files: ImageFiles | None
+) -> Iterator[tuple[Source, rows.ParsedRow]]:
     for source in sources:
         source.stats = SourceStats()
     usable = usable_formats(data)
@@ -82,7 +92,6 @@ def parsed_rows(
     if isinstance(data, TokenSourceConfig) and not data.allow_missing_prompt:
         missing_prompts = MissingPrompts(data)
     only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
-    image_files = ImageFiles(data) if data.images == "auto" else None
     formats: dict[tuple[int, int, str | None], str] = {}
     found = (
         (source, file_number, row)
@@ -137,8 +146,11 @@ def _parse(
         if images.has_media and source.on_media:
             source.on_media(source, (), error.reason)
         raise
-    if images.has_media and source.on_media:
-        source.on_media(source, tuple(images.found.values()), "")
+    if images.has_media:
+        found = tuple(images.found.values())
+        source.stats.images_digest = digest_of(repr((source.stats.images_digest, found)).encode())
+        if source.on_media:
+            source.on_media(source, found, "")
     return parsed, values, images.read_columns
 
 
@@ -194,5 +206,7 @@ def shown(read: Callable[[], Iterator[Example]], percentage: float, template: Te
     """
     undecided = sum(example.held_out is None for example in read()) if percentage else 0
     for example in islice(read(), undecided - eval_count(undecided, percentage) if undecided else None):
+        if example.images:
+            raise DataError(f"{example.texts[0].source}: has images, which a new tokenizer cannot represent; {IGNORE}")
         for text in () if example.held_out else example.texts:
             yield text.text if isinstance(text, rows.TextRow) else render(template, {}, text.messages, False)

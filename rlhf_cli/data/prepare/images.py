@@ -87,15 +87,15 @@ def survey_images(data: TokenSourceConfig, *sides: Sequence[Source]) -> Survey |
                 pass
     if digest.hexdigest() == nothing:
         return None
-    places = _stored_places(data.cache_dir, digests, paths, np.array(offsets)) if digests else {}
+    places = _stored_places(cache.image_store(data), digests, paths, np.array(offsets)) if digests else {}
     return Survey(digest.hexdigest(), places)
 
 
-def _stored_places(cache_dir: str | None, digests: bytearray, paths: bytearray, offsets: np.ndarray) -> cache.Columns:
+def _stored_places(store: Path, digests: bytearray, paths: bytearray, offsets: np.ndarray) -> cache.Columns:
     """The table is memory-mapped, so that the ranks of a node share it."""
     name = blake2b(digests, digest_size=16)
     name.update(paths)
-    entry = cache.cache_root(cache_dir) / "images" / f"paths-{name.hexdigest()}"
+    entry = store / f"paths-{name.hexdigest()}"
     if (found := cache.load_entry(entry)) is None:
         distinct, first = np.unique(np.frombuffer(digests, DIGEST), return_index=True)
         columns = {"digests": distinct.view(np.uint8), "starts": offsets[first], "ends": offsets[first + 1]}

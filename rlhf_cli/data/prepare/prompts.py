@@ -21,7 +21,7 @@ import numpy as np
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens, repeats_from_weights
-from rlhf_cli.data.images import Images, ImageTokens, without_paths
+from rlhf_cli.data.images import ImagePath, ImageRef, Images, ImageTokens, without_paths
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
@@ -242,6 +242,8 @@ def open_row(row: rows.ParsedRow) -> rows.TrainingRow:
             if response is None:
                 return row
             columns = RowColumns({REFERENCE: Reply(response.content), **row.columns}, original_row(row.columns))
+            if unused := set(rows.images_in(row.messages)) - set(rows.images_in(prompt)):  # after the last response
+                columns.update({name: _without_images(value, unused) for name, value in columns.items()})
             return rows.DialogueRow(prompt, row.source, columns)
         case rows.PromptRow() | rows.RankedRow():
             return rows.DialogueRow(row.prompt, row.source, row.columns)
@@ -249,6 +251,15 @@ def open_row(row: rows.ParsedRow) -> rows.TrainingRow:
             if row.prompt is None:
                 raise RowError(row.source, "two raw texts without a prompt", "name it with data.columns={prompt: ...}")
             return rows.DialogueRow(row.prompt, row.source, row.columns)
+
+
+def _without_images(value: Any, images: set[ImageRef]) -> Any:
+    def is_kept(entry: Any) -> bool:
+        return not (isinstance(entry, ImagePath) and entry.image in images)
+
+    if isinstance(value, list):
+        return list(filter(is_kept, value))
+    return value if is_kept(value) else None
 
 
 def with_tools(row: rows.TrainingRow, tools: ToolsOfRow) -> rows.DialogueRow:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -88,6 +89,23 @@ def load_saved(folder: Path, split: str) -> Any:
         return splits[split]
     ranges = split_ranges(split, {name: len(splits[name]) for name in names})
     return datasets.concatenate_datasets([splits[name].select(rows) for name, rows in ranges])
+
+
+def without_decoding(dataset: Any) -> Any:
+    """Return a copy of a dataset whose images, videos and audio are read as `{"bytes", "path"}`."""
+    import datasets
+
+    copy = deepcopy(dataset)  # its memory-mapped table is shared
+    pending = [copy.info.features]
+    while pending:
+        feature = pending.pop()
+        if isinstance(feature, datasets.Image | datasets.Audio | datasets.Video):
+            feature.decode = False
+        elif isinstance(feature, dict | list):
+            pending += feature.values() if isinstance(feature, dict) else feature
+        elif hasattr(feature, "feature"):
+            pending.append(feature.feature)
+    return copy
 
 
 def split_names(expression: str) -> list[str]:

@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import base64
+import io
+import json
 import os
 import re
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
 from rlhf_cli.data.images import BadImage, ImageRef, digest_of, open_image
+from rlhf_cli.data.read.image_urls import download_image, shown_url
+from rlhf_cli.data.read.known_images import ImageFacts, KnownImages
+from rlhf_cli.errors import DataError
 from rlhf_cli.schema import SourceConfig
 
 # The keys under which an object holds its image, in the layouts of datasets, verl, transformers, OpenAI, Anthropic,
@@ -20,8 +27,11 @@ SOURCE_KEYS = (
     *("inlineData", "inline_data", "fileData", "file_data", "fileUri", "file_uri", "s3Location", "uri"),
 )
 EXTENSION = re.compile(r"\.(a?png|jpe?g|jfif|gif|webp|bmp|tiff?|avif|p[bgnp]m|hei[cf]|svg|eps)\s*$", re.IGNORECASE)
-BASE64_STARTS = ("iVBORw0KGgo", "/9j/", "R0lGOD", "UklGR")  # of PNG, JPEG, GIF and WebP
+BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, JPEG, GIF or WebP
+WEB = re.compile(r"https?://", re.IGNORECASE)
 URL = re.compile(r"(?!file:)[a-z][a-z0-9+]+://", re.IGNORECASE)
+MISSING = "a missing image"
+EMBEDDED = "the embedded image"
 
 
 def image_source(value: Any) -> str | bytes | None:
@@ -34,49 +44,140 @@ def image_source(value: Any) -> str | bytes | None:
 
 
 class ImageFiles:
-    """Finds the images of one pass over the data."""
+    """Finds the images of one pass over the data. Images that are not files are extracted to `store`."""
 
-    def __init__(self, data: SourceConfig):
+    def __init__(self, data: SourceConfig, store: Path):
         self._data = data
+        self._store = store.absolute()
+        self._known = KnownImages(store / "known.sqlite")
+
+    def close(self) -> None:
+        self._known.close()
 
     def is_image(self, source: str | bytes, folder: Path) -> bool:
         """Whether the value of a column is meant as an image. It could also name a container image, for example."""
-        if isinstance(source, bytes) or source.startswith(("data:image/", "file:", "http:", "https:", *BASE64_STARTS)):
+        if isinstance(source, bytes) or source.startswith(("data:", "file:/")) or WEB.match(source):
             return True
-        return bool(EXTENSION.search(source)) or os.path.isfile(self._path(source, folder))
+        return bool(BASE64.match(source) or EXTENSION.search(source)) or os.path.isfile(self._path(source, folder))
 
     def find(self, source: str | bytes, folder: Path) -> ImageRef:
-        """Return the reference to an image whose header is valid. Raises BadImage.
+        """Return the reference to an image whose header is valid.
 
         Args:
             folder: That of the data file.
+
+        Raises:
+            BadImage: The row cannot be used.
+            DataError: The cache cannot be written, or the image is at a URL without `data.image_urls`.
         """
-        if isinstance(source, bytes) or source.startswith(("data:", *BASE64_STARTS)) or URL.match(source):
-            raise BadImage("an image that is not a file", "save it, and give its path")
-        return self._local(self._path(source, folder))
+        if isinstance(source, bytes):
+            return self._extracted(source, EMBEDDED)
+        if source.startswith("data:") or BASE64.match(source):
+            return self._extracted(_from_base64(source), EMBEDDED)
+        if WEB.match(source):
+            return self._downloaded(source)
+        if URL.match(source):
+            raise BadImage("an image at an unsupported URL", f"{shown_url(source)}: copy it, and give its path")
+        path = self._path(source, folder)
+        facts = self._facts(path)
+        self._check_size(facts.width, facts.height, path)
+        return ImageRef(facts.digest, path)
 
     def _path(self, source: str, folder: Path) -> str:
-        if source.startswith("file:"):
-            source = re.sub(r"^file:(//(localhost)?)?", "", source)
+        source = re.sub(r"^file:(//(localhost)?)?", "", source)
         root = os.path.expanduser(self._data.image_dir or folder)
         spellings = dict.fromkeys((source, source.replace("\\", "/"), unquote(source)))
         paths = [str(Path(root, os.path.expanduser(spelling)).absolute()) for spelling in spellings]
         return next((path for path in paths if os.path.exists(path)), paths[0]) if len(paths) > 1 else paths[0]
 
-    def _local(self, path: str) -> ImageRef:
+    def _facts(self, path: str) -> ImageFacts:
         try:
-            if not stat.S_ISREG(os.stat(path).st_mode):
-                raise BadImage("a missing image", f"{path} is not a regular file")
-            content = Path(path).read_bytes()
+            status = os.stat(path)
+            if not stat.S_ISREG(status.st_mode):
+                raise BadImage(MISSING, f"{path} is not a regular file")
+            if facts := self._known.get(path, status):
+                return facts
+            with open(path, "rb") as file:
+                size = open_image(file, path).size  # first, since the file may be a huge one of another kind
+                file.seek(0)
+                facts = ImageFacts(digest_of(file.read()), *size)
         except (OSError, ValueError) as error:
             problem = error.strerror if isinstance(error, OSError) else error
             advice = "relative paths start at the data file's folder, or at data.image_dir"
-            raise BadImage("a missing image", f"{path:.300}: {problem} ({advice})") from None
-        self._check_size(open_image(content, path).size, path)
-        return ImageRef(digest_of(content), path)
+            raise BadImage(MISSING, f"{path:.300}: {problem} ({advice})") from None
+        self._known.add(path, status, facts)
+        return facts
 
-    def _check_size(self, size: tuple[int, int], name: str) -> None:
+    def _check_size(self, width: int, height: int, name: str) -> None:
         limit = self._data.max_image_megapixels
-        if size[0] * size[1] > limit * 1e6:
-            detail = f"{name} has {size[0]} x {size[1]} pixels, more than data.max_image_megapixels={limit:g}"
+        if width * height > limit * 1e6:
+            detail = f"{name} has {width} x {height} pixels, more than data.max_image_megapixels={limit:g}"
             raise BadImage("an oversized image", detail)
+
+    def _extracted(self, content: bytes, name: str) -> ImageRef:
+        header = open_image(io.BytesIO(content), name)
+        self._check_size(*header.size, name)
+        digest = digest_of(content)
+        extension = "jpg" if header.format in ("JPEG", "MPO") else str(header.format).lower()
+        image = ImageRef(digest, str(self._store / digest[:2] / f"{digest}.{extension}"))
+        if self._intact(image.path) is None:
+            _write(Path(image.path), content)
+        return image
+
+    def _intact(self, path: str) -> ImageFacts | None:
+        """The facts of an extracted file, unless it is missing or corrupt."""
+        with suppress(BadImage):
+            facts = self._facts(path)
+            return facts if facts.digest == Path(path).stem else None
+        return None
+
+    def _downloaded(self, url: str) -> ImageRef:
+        """A failure that is skipped is remembered, too, so that all ranks and a resumed run skip the same rows."""
+        if not self._data.image_urls:
+            raise DataError(
+                f"data.path: has an image at a URL ({shown_url(url)}). Set data.image_urls=true to download such"
+                " images, or data.images=ignore to read the text alone"
+            )
+        skips = self._data.on_bad_row == "skip"
+        note = self._store / "urls" / f"{digest_of(url.encode(errors='replace'))}.json"
+        with suppress(OSError, ValueError):
+            outcome = json.loads(note.read_bytes())
+            if "error" in outcome and skips:
+                raise BadImage(*outcome["error"])
+            if "file" in outcome and (facts := self._intact(path := str(self._store / outcome["file"]))):
+                self._check_size(facts.width, facts.height, shown_url(url))
+                return ImageRef(facts.digest, path)
+        try:
+            content = download_image(url)
+            open_image(io.BytesIO(content), shown_url(url))
+        except BadImage as error:
+            if skips:
+                _write(note, json.dumps({"error": error.args}).encode())
+            raise
+        image = self._extracted(content, shown_url(url))
+        _write(note, json.dumps({"file": os.path.relpath(image.path, self._store)}).encode())
+        return image
+
+
+def _from_base64(text: str) -> bytes:
+    encoded = unquote(text.partition(",")[2]) if text.startswith("data:") else text
+    try:
+        return base64.b64decode(encoded + "==", altchars="-_")  # the padding is often missing
+    except ValueError:
+        raise BadImage("a corrupt image", f"{text!r:.40} is not valid base64") from None
+
+
+def _write(path: Path, content: bytes) -> None:
+    """Atomic, and safe when several processes write the same file."""
+    aside = path.with_name(f".{path.name}.{os.urandom(4).hex()}.tmp")
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        aside.write_bytes(content)
+        aside.replace(path)
+    except OSError as error:
+        with suppress(OSError):
+            aside.unlink()
+        raise DataError(
+            f"cannot extract images to {path.parent}: {error}; set data.cache_dir or $RLHF_CACHE to a writable"
+            " directory with free space"
+        ) from error

@@ -62,6 +62,7 @@ class SourceStats:
         rows: Rows read.
         kept: Rows left after all filters, which have `sequences`, `tokens` and `trained_tokens` (those with a loss).
         images: Of these rows. `image_tokens` of the `tokens` hold their features.
+        images_digest: Of the images of all rows that were read.
         dropped: Number of rows for each reason.
         overlong: Number of rows that were kept with "truncate" or "split".
         longest: Tokens of the longest row, if it exceeds the length limit.
@@ -80,6 +81,7 @@ class SourceStats:
     trained_tokens: int = 0
     images: int = 0
     image_tokens: int = 0
+    images_digest: str = ""
     longest: int = 0
     warnings: list[str] = field(default_factory=list)
     template_notes: Counter[str] = field(default_factory=Counter)
@@ -148,7 +150,7 @@ class Source:
         info = {"path": self.path, "digest": self.digest, **vars(self.stats)}
         if not trained:
             del info["trained_tokens"]
-        for name in ("images", "image_tokens", "longest", "warnings", "template_notes"):
+        for name in ("images", "image_tokens", "images_digest", "longest", "warnings", "template_notes"):
             if not info[name]:
                 del info[name]
         if self.hub_id is not None and (commit := hub.commit_of(self.hub)):
@@ -375,7 +377,7 @@ def _dataset_rows(source: Source, options: ReadOptions) -> Rows:
     """Rows are decoded by the library, since a feature such as Json is not stored as it is read."""
     tables = source.hub.with_format("arrow").iter(ARROW_BATCH_ROWS)
     verdicts = (fits for table in tables for fits in rows_that_fit(table, options))
-    for number, (values, fits) in enumerate(zip(source.hub, verdicts, strict=True), start=1):
+    for number, (values, fits) in enumerate(zip(hub.without_decoding(source.hub), verdicts, strict=True), start=1):
         where = f"{source.path} row {number}"
         yield Row(dict(values), where, line=number, storage="arrow") if fits else options.too_large(where)
 

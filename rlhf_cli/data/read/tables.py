@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.data.read.streams import (
     FENCE,
     FENCE_ADVICE,
+    MEGABYTE,
     NOT_UTF8,
     ReadOptions,
     Rows,
@@ -30,6 +31,7 @@ ONE_COLUMN = "\x1f"  # the delimiter of a table with one column, whose cells may
 INVISIBLE = " \t\r\n\xa0\u200b\ufeff\x1a"
 MISPLACED_QUOTE = "misplaced quote"
 ARROW_BATCH_ROWS = 256
+ARROW_BATCH_BYTES = 1 << 24  # rows with images come in smaller batches
 
 
 class Record(NamedTuple):
@@ -291,9 +293,9 @@ def read_parquet(file: Path, options: ReadOptions) -> Rows:
     import pyarrow.parquet
 
     try:
-        with pyarrow.parquet.ParquetFile(file) as table:
+        with pyarrow.parquet.ParquetFile(file, buffer_size=MEGABYTE, pre_buffer=False) as table:
             number = 0
-            for batch in table.iter_batches(batch_size=ARROW_BATCH_ROWS):
+            for batch in table.iter_batches(batch_size=_batch_rows(table.metadata)):
                 verdicts = rows_that_fit(batch, options)
                 values = iter((batch if all(verdicts) else batch.filter(verdicts)).to_pylist())
                 for fits in verdicts:
@@ -302,6 +304,12 @@ def read_parquet(file: Path, options: ReadOptions) -> Rows:
                     yield Row(next(values), where, line=number, storage="arrow") if fits else options.too_large(where)
     except pyarrow.ArrowException as error:
         raise OSError(error) from error
+
+
+def _batch_rows(metadata: Any) -> int:
+    groups = map(metadata.row_group, range(metadata.num_row_groups))
+    row_bytes = max((group.total_byte_size // max(group.num_rows, 1) for group in groups), default=0)
+    return max(1, min(ARROW_BATCH_ROWS, ARROW_BATCH_BYTES // max(row_bytes, 1)))
 
 
 def count_parquet_rows(file: Path) -> int:

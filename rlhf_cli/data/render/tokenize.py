@@ -164,8 +164,8 @@ def _with_images(
     for tokens, images in zip(sequences, sequence_images(row, rendered), strict=True):
         own = expander.locate(tokens.input_ids, images, row.source)
         ids, trained = without_image_loss(tokens, own)
-        if purpose != "sft":  # the sides of a comparison share all tokens up to their last image
-            if purpose == "dpo" and trained[: own[-1].end].any():
+        if purpose in ("dpo", "reward", "prompt"):  # the sides of a comparison share all tokens up to their last image
+            if len(own) < len(images_in(row.messages)) or (purpose == "dpo" and trained[: own[-1].end].any()):
                 raise RowError(row.source, "an image in a response", "only the prompt may have images")
             trained[: own[-1].end] = False
             last = len(ids) - 1 if purpose == "prompt" else int(trained.argmax()) - 1
