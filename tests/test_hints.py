@@ -48,6 +48,11 @@ raft ppo.num_iterations=3 -> raft.num_iterations=3
 raft num_generations=8 -> raft.top_fraction=0.125
 dpo beta=0.2 -> dpo.beta=0.2
 dpo loss_type=hinge -> dpo.loss=... (allowed: one of sigmoid, ipo, simpo, orpo)
+sft media_dir=pictures -> data.image_dir=pictures
+grpo image_key=figures -> data.columns.images=figures
+sft image_max_pixels=65536 -> model.processor_kwargs.max_pixels=65536
+sft freeze_vision_tower=false -> model.train_vision=all
+sft freeze_multi_modal_projector=false -> model.train_vision=connector
 sft sp_size=2 -> train.sequence_parallel=2
 kto beta=0.2 -> kto.beta=0.2
 kto kto_rejected_weight=2 -> kto.undesirable_weight=2
@@ -175,7 +180,7 @@ def test_every_suggestion_is_accepted(stage):
     suggestions = set()
     for name, value in [*cases, *SPECIAL.items()]:
         if advice := advise(stage, name, {name: value}, is_flag=True):
-            keys = {re.sub(r"^(data\.(columns|chat_template_kwargs))\..*", r"\1", key) for key in advice.settings}
+            keys = {re.sub(r"^(data\.columns|.*_kwargs)\..*", r"\1", key) for key in advice.settings}
             assert keys <= {"conf", *command.options, *command.groups}, name
             mentioned = re.findall(r"\b[a-z]+\.[a-z_.]*[a-z]", advice.note)
             assert set(mentioned) <= {*command.options, "export.push_to_hub"}, name

@@ -44,6 +44,7 @@ SAME = {
     "data.eval_split": "dataset_test_split",
     "data.eval_path": "eval_dataset eval_dataset_path eval_data eval_file validation_file validation_path val_data"
     " val_file val_path test_file test_path data.eval data.test",
+    "data.image_dir": "media_dir image_folder image_root image_base_dir images_dir",
     "data.limit": "max_samples max_train_samples max_rows num_rows data.num_samples",
     "data.max_length": "max_length max_seq_length max_seq_len max_len seq_length seq_len cutoff_len block_size"
     " model_max_length context_length",

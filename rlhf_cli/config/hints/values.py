@@ -83,6 +83,34 @@ def column(request: Request) -> Advice | None:
     return Advice({f"data.columns.{name}": as_string(request.value)})
 
 
+def image_column(request: Request) -> Advice | None:
+    return (
+        Advice({"data.columns.images": as_string(request.value)}) if "data.columns" in request.command.options else None
+    )
+
+
+def image_pixels(request: Request) -> Advice | None:
+    key = request.command.first("model.processor_kwargs")
+    if key is None:
+        return None
+    name = request.name.removeprefix("image_").removeprefix("data.")
+    return Advice({f"{key}.{name}": request.value or UNKNOWN}, "for Qwen; other image processors have other settings")
+
+
+def frozen_vision(request: Request) -> Advice | None:
+    if "model.train_vision" not in request.command.options:
+        return None
+
+    def is_trained(*names: str) -> bool:
+        return any(as_boolean(request.given[name]) is False for name in names if name in request.given)
+
+    if is_trained("freeze_vision_tower", "freeze_vit"):
+        return Advice({"model.train_vision": "all"}, "it trains the connector too")
+    return Advice(
+        {"model.train_vision": "connector" if is_trained("freeze_multi_modal_projector", "freeze_aligner") else "none"}
+    )
+
+
 def template(request: Request) -> Advice | None:
     key = request.command.first("data.template", "template")
     value = request.value or ""
@@ -495,6 +523,9 @@ RULES: dict[Callable[[Request], Advice | None], str] = {
     data: " ".join([DATA_NAMES, *DATASET_CONFIGS]),
     column: "dataset_text_field input_key output_key prompt_key chosen_key rejected_key prompt_column response_column"
     " text_column data.prompt data.response data.text data.chosen data.rejected",
+    image_column: "image_key image_column data.image_key",
+    image_pixels: "max_pixels min_pixels image_max_pixels image_min_pixels data.max_pixels data.min_pixels",
+    frozen_vision: "freeze_vision_tower freeze_multi_modal_projector freeze_vit freeze_aligner",
     template: "template chat_template chat_template_path conversation_template",
     thinking: "enable_thinking",
     loss_mask: "completion_only_loss assistant_only_loss train_on_prompt train_on_inputs",
