@@ -1,55 +1,35 @@
 """From files with images to tokens, compared with the processors of transformers."""
 
 import json
+import pickle
+import shutil
+from functools import partial
 
 import pytest
+from PIL import Image
 
-from rlhf_cli.data.images import load_image
-from rlhf_cli.data.prepare.comparisons import prepare_comparisons
-from rlhf_cli.data.prepare.feedback import prepare_feedback
+from rlhf_cli.data.images import image_ref
+from rlhf_cli.data.prepare import parallel, workers
+from rlhf_cli.data.prepare.images import TEXT_ONLY
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
-from rlhf_cli.data.render.templates import resolve_template
-from rlhf_cli.models.tokenizer import load_tokenizer
-from rlhf_cli.schema import ComparisonDataConfig, DataConfig, FeedbackDataConfig, PreferenceDataConfig, PromptDataConfig
-from tests.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
-
-STAGES = {
-    "sft": (DataConfig, prepare_text),
-    "rm": (ComparisonDataConfig, prepare_comparisons),
-    "dpo": (PreferenceDataConfig, prepare_comparisons),
-    "kto": (FeedbackDataConfig, prepare_feedback),
-}
+from rlhf_cli.data.render.builtin_templates import TEMPLATES
+from rlhf_cli.data.render.images import WITHOUT_IMAGE
+from rlhf_cli.errors import DataError, ModelError
+from rlhf_cli.schema import DataConfig, PromptDataConfig
+from tests.image_data import Model, chat, image_model, reference_ids, write_rows
+from tests.image_families import IMAGE_FAMILIES, TEMPLATE, drawn_image, plain_processor, write_image
+from tests.stage_cases import words, words_from
 
 
-class Model:
-    def __init__(self, folder, name, **kwargs):
-        self.folder = folder
-        self.name = name
-        self.tokenizer = load_tokenizer(folder)
-        self.processor = our_processor(folder, **kwargs)
-        self.printed = []
-
-    def prepare(self, stage, path, **options):
-        options = {"path": str(path), "cache_dir": str(path.parent.parent / "cache")} | options
-        data = (PromptDataConfig if stage == "prompts" else STAGES[stage][0])(**options)
-        template = resolve_template(data, None, self.tokenizer)
-        self.printed = []
-        if stage == "prompts":
-            return prepare_prompts(data, self.tokenizer, template, self.printed.append, processor=self.processor)
-        return STAGES[stage][1](data, self.tokenizer, "t", template, self.printed.append, processor=self.processor)
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture
 def models(tmp_path_factory):
-    made = {}
+    return partial(image_model, tmp_path_factory.getbasetemp())
 
-    def model(name):
-        if name not in made:
-            made[name] = Model(write_image_model(tmp_path_factory.mktemp(name), name), name)
-        return made[name]
 
-    return model
+@pytest.fixture
+def model(models):
+    return models("qwen3_vl")
 
 
 @pytest.fixture
@@ -61,29 +41,6 @@ def folder(tmp_path):
 @pytest.fixture
 def images(folder):
     return [write_image(folder, seed) for seed in range(3)]
-
-
-def write_rows(folder, *rows, name="rows.jsonl"):
-    (folder / name).write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return folder / name
-
-
-def chat(*texts):
-    return [{"role": ("user", "assistant")[number % 2], "content": text} for number, text in enumerate(texts)]
-
-
-def reference_ids(plain, messages, images, **options):
-    """What the processor of transformers makes of messages with placeholders."""
-    remaining = iter(images)
-    typed = []
-    for message in messages:
-        first, *others = message["content"].split("<image>")
-        parts = [{"type": "text", "text": first}]
-        for text in others:
-            parts += [{"type": "image", "image": load_image(next(remaining))}, {"type": "text", "text": text}]
-        typed.append({"role": message["role"], "content": [part for part in parts if part.get("text") != ""]})
-    found = plain.apply_chat_template(typed, tokenize=True, return_dict=True, **options)
-    return [int(token) for token in found["input_ids"][0]]
 
 
 @pytest.mark.parametrize("name", IMAGE_FAMILIES)
@@ -131,3 +88,181 @@ def test_the_sides_of_a_pair_share_the_images_of_their_prompt(models, folder, im
             ids = train.ids(sequence)
             assert ids.tolist() == reference_ids(plain, chat(question, response), train.images_of(group))
             assert model.processor.token_id not in ids[train.prompt_lengths[group] :]
+
+
+def qa(image, prompt="Which?", response="a"):
+    return {"prompt": prompt, "response": response, "image": image}
+
+
+def test_split_images_have_the_tokens_of_the_processor(models, folder, images):
+    model = Model(models("idefics3").folder, "idefics3", do_image_splitting=True)
+    plain = plain_processor(model.folder, model.name)
+    plain.image_processor.do_image_splitting = True
+    messages = chat("a<image>b<image>", "c")
+    found = model.prepare("sft", write_rows(folder, {"messages": messages, "images": ["1.png", "2.png"]}))
+    ids = found.train.row(0).input_ids.tolist()
+    assert ids == reference_ids(plain, messages, images[1:])
+    assert (found.info[0]["images"], found.info[0]["image_tokens"]) == (2, ids.count(model.processor.token_id))
+    assert found.info[0]["image_tokens"] > 2 * 4
+    assert found.digest != models("idefics3").prepare("sft", folder / "rows.jsonl").digest
+
+
+@pytest.mark.parametrize("name", ["idefics3", "qwen3_vl", "gemma4", "mistral3"])
+def test_no_token_of_an_image_is_trained(models, folder, images, name):
+    model = models(name)
+    path = write_rows(folder, {"messages": chat("x<image>y<image><image>", "z"), "images": ["0.png", "1.png", "2.png"]})
+    ids, trained = model.prepare("sft", path, loss_on="all").train.row(0)
+    assert model.tokenizer.decode(ids[trained]) == f":xy{model.tokenizer.eos_token}a:z{model.tokenizer.eos_token}"
+
+
+def test_a_sequence_per_turn_has_only_its_own_images(model, folder, images):
+    template = folder / "last.jinja"
+    last_differs = "{{ '!' if loop.last and message.role == 'assistant' }}{{ eos_token }}"
+    template.write_text(
+        TEMPLATE.replace("PLACEHOLDER", IMAGE_FAMILIES[model.name]["placeholder"]).replace(
+            "{{ eos_token }}", last_differs
+        )
+    )
+    path = write_rows(folder, {"messages": chat("<image>a", "b", "<image>c", "d"), "images": ["0.png", "1.png"]})
+    train = model.prepare("sft", path, template=str(template)).train
+    assert list(train.images) == [(images[0],), (images[0], images[1])]
+
+
+@pytest.mark.parametrize("overlong", ["truncate", "split"])
+def test_an_image_is_never_cut(model, folder, images, overlong):
+    path = write_rows(folder, {"messages": chat("<image>a", "b", "<image>c", "dddd"), "images": ["0.png", "1.png"]})
+    whole = model.prepare("sft", path).train.row(0).input_ids.tolist()
+    second = len(whole) - 1 - whole[::-1].index(model.processor.token_id)
+    train = model.prepare("sft", path, max_length=second, overlong=overlong).train
+    assert list(train.images) == [(images[0],)]
+    assert train.row(0).input_ids.tolist() == reference_ids(
+        plain_processor(model.folder, model.name), chat("<image>a", "b"), images
+    )
+    train = model.prepare("sft", path, max_length=len(whole) - 1, overlong=overlong).train
+    assert list(train.images) == [tuple(images[:2])]
+    assert train.row(0).input_ids.tolist() == whole[:-1]
+
+
+@pytest.mark.parametrize("stage", ["rm", "kto", "prompts"])
+def test_a_prompt_whose_images_do_not_fit_is_dropped(model, folder, images, stage):
+    pair = {"prompt": "q", "chosen": "a", "rejected": "b"}
+    path = write_rows(folder, pair | {"images": ["1.png"] * 3}, pair)
+    limit = {"max_prompt_length" if stage == "prompts" else "max_length": 12}
+    found = model.prepare(stage, path, overlong="truncate", **limit)
+    assert found.info[0]["dropped"] == {"overlong": 1}
+    assert not (found.train[0].images if stage == "prompts" else found.train.images)
+
+
+@pytest.mark.parametrize("stage", ["sft", "prompts"])
+def test_rows_that_fail_in_tokenization_can_be_skipped(model, folder, images, stage):
+    Image.new("RGB", (900, 4)).save(folder / "strip.png")
+    (folder / "cut.png").write_bytes((folder / "1.png").read_bytes()[:-40])
+    bad = [qa("strip.png"), qa("cut.png"), qa("0.png", "<|image_pad|>"), qa("0.png", "<|video_pad|>")]
+    bad += [qa(None, "<|image_pad|>"), qa(None, "<image>")]
+    path = write_rows(folder, *bad, qa("2.png"))
+    with pytest.raises(DataError, match=r"rows.jsonl:1: .*strip.png \(900 x 4"):
+        model.prepare(stage, path)
+    assert model.prepare(stage, path, on_bad_row="skip").info[0]["dropped"] == {
+        "an image that the processor rejects": 1,
+        "a corrupt image": 1,
+        "an image or video token in the text": 3,
+        "a placeholder without an image": 1,
+    }
+
+
+def test_text_keeps_its_tokens_and_gets_a_warning_about_placeholders(model, folder):
+    path = write_rows(folder, qa("org/app:1.2", "Run <image>"), qa(None, "<|image_pad|>"), qa(None))
+    found = model.prepare("sft", path)
+    assert found.info[0]["template_notes"] == {WITHOUT_IMAGE: 2}
+    assert not {"images", "image_tokens", "images_digest"} & found.info[0].keys()
+    assert found.train.images is None
+    for stage in ("sft", "prompts"):
+        auto = model.prepare(stage, path)
+        ignored = model.prepare(stage, path, images="ignore", cache_dir=str(folder / "other"))
+        assert (auto.digest, auto.entry.name) == (ignored.digest, ignored.entry.name)
+
+
+def test_paths_without_support_reject_images(model, folder, images):
+    path = write_rows(folder, qa("0.png"))
+    for template in ("chatml", "none"):
+        with pytest.raises(ModelError, match=rf"rows.jsonl:1: .*template \({template}\)"):
+            model.prepare("sft", path, template=template)
+    with pytest.raises(DataError, match=r"data.images=ignore"):
+        prepare_text(DataConfig(path=str(path)), model.tokenizer, "t", TEMPLATES["chatml"], print)
+    data = PromptDataConfig(path=str(path))
+    with pytest.raises(DataError, match=r"rows.jsonl:1: has images.*tools"):
+        prepare_prompts(data, model.tokenizer, TEMPLATES["chatml"], print, None, lambda *_: [], model.processor)
+
+
+def test_workers_give_the_same_rows(model, folder, images, monkeypatch):
+    path = write_rows(folder, *(qa(f"{n % 3}.png" if n % 4 else None, response=str(n)) for n in range(12)))
+    alone = model.prepare("sft", path, validation_split_percentage=25)
+    monkeypatch.setattr(parallel, "CHUNK_SIZE", 1)
+    monkeypatch.setattr(workers, "available_cores", lambda: 2)
+    found = model.prepare("sft", path, validation_split_percentage=25, cache_dir=str(folder / "other"))
+    assert found.train.input_ids.tolist() == alone.train.input_ids.tolist()
+    assert [*found.train.images, *found.eval.images] == [(images[n % 3],) if n % 4 else () for n in range(12)]
+
+
+# Identity
+
+
+def test_one_question_with_two_images_is_two_rows(model, folder, images):
+    shutil.copy(folder / "0.png", folder / "copy.png")
+    path = write_rows(folder, qa("0.png"), qa("1.png"), qa("copy.png"))
+    for stage in ("sft", "prompts"):
+        assert model.prepare(stage, path, deduplicate=True).info[0]["dropped"] == {"duplicate": 1}
+    rows = [qa(f"{n // 2}.png", response=str(n)) | {"label": bool(n % 2)} for n in range(6)]
+    found = model.prepare("kto", write_rows(folder, *rows[::2], *rows[1::2]), validation_split_percentage=30)
+    assert list(found.eval.images) == [(images[2],)] * 2
+
+
+@pytest.mark.parametrize("stage", ["sft", "dpo", "prompts"])
+def test_data_is_identified_by_its_images_and_not_by_their_place(model, folder, images, stage):
+    parts = [{"role": "user", "content": [{"type": "image", "path": "1.png"}]}]
+    sides = {"chosen": "a", "rejected": "b"}
+    write_rows(folder, {"prompt": "q", "images": ["0.png"]} | sides, {"prompt": parts, "messages": parts} | sides)
+    first = model.prepare(stage, folder / "rows.jsonl")
+    moved = folder.rename(folder.with_name("moved"))
+    second = model.prepare(stage, moved / "rows.jsonl")
+    assert (second.digest, second.entry) == (first.digest, first.entry)
+    (image,) = second.train[0].images if stage == "prompts" else second.train.images_of(0)
+    assert image.path == str(moved / "0.png")
+    drawn_image(3).save(moved / "0.png")  # the same size, so the same tokens
+    edited = model.prepare(stage, moved / "rows.jsonl")
+    assert edited.digest != first.digest
+    assert edited.entry != first.entry
+
+
+def test_an_entry_that_ignored_the_images_is_not_taken(model, folder, images):
+    path = write_rows(folder, {"prompt": "q", "response": "a"}, qa("0.png"))
+    ignored = model.prepare("sft", path, images="ignore")
+    found = model.prepare("sft", path)
+    assert ignored.train.images is None
+    assert list(found.train.images) == [(), (images[0],)]
+    assert found.digest != ignored.digest
+    assert not (ignored.entry / TEXT_ONLY).exists()
+
+
+def test_deleted_extracted_files_are_restored(model, folder, images):
+    import pyarrow.parquet
+
+    rows = [qa({"bytes": (folder / "1.png").read_bytes(), "path": "gone.png"})]
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), folder / "rows.parquet")
+    first = model.prepare("sft", folder / "rows.parquet")
+    shutil.rmtree(folder.parent / "cache/images")
+    second = model.prepare("sft", folder / "rows.parquet")
+    assert second.entry == first.entry
+    assert image_ref(second.train.images_of(0)[0].path) == images[1]
+    (prompt,) = pickle.loads(pickle.dumps(model.prepare("prompts", folder / "rows.parquet").train))
+    assert json.loads(json.dumps([prompt.columns["image"], prompt.columns.row["image"]])) == [prompt.images[0].path] * 2
+
+
+def test_a_run_does_not_resume_on_an_edited_image(run_on_ranks, model, folder, images):
+    path = write_rows(folder, *(qa(f"{n % 3}.png") for n in range(8)))
+    given = words(path, data__template="tokenizer", train__max_steps=1, train__save_every=1)
+    case = {"stage": "sft", "run_dir": str(folder.parent / "run"), "words": words_from(model.folder, given)}
+    run_on_ranks(1, "tests.rl_cases:run", **case)
+    drawn_image(3).save(folder / "0.png")
+    (error,) = run_on_ranks(1, "tests.rl_cases:run", **case, refused=True)
+    assert f"the images of {path}" in error
