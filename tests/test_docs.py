@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from PIL import Image
 
 from rlhf_cli.cli import _split_flags
 from rlhf_cli.config.compose import compose_stage
@@ -19,6 +20,7 @@ from rlhf_cli.data.prepare.text import parsed_rows, text_examples
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.render.tokenize import row_sequences
+from rlhf_cli.data.rows import images_in
 from rlhf_cli.errors import DataError
 from rlhf_cli.help import command_help
 from rlhf_cli.launch.job import split
@@ -178,11 +180,16 @@ def examples() -> list[Example]:
 def test_every_data_example_is_read_as_the_format_it_claims(example: Example, tmp_path: Path) -> None:
     path = tmp_path / f"example.{example.kind}"
     path.write_text(example.content, encoding="utf-8")
+    images = re.findall(r"\w+\.png", example.content)
+    for name in images:
+        Image.new("RGB", (4, 4)).save(tmp_path / name)
     data = compose_stage("sft", [f"data.path={path}", *example.words]).config.data
     sources = open_sources(data, data.path)
     rows = [row for _, row in parsed_rows(data, sources, data.row_format)]
     assert sources[0].stats.formats == [example.format]
     assert rows
+    found = [image for row in rows for image in images_in(getattr(row, "messages", getattr(row, "prompt", None)))]
+    assert [Path(image.path).name for image in found] == images
     if example.format in ("labelled", "prompts"):
         with pytest.raises(DataError, match="row_format"):
             list(text_examples(data, sources))
