@@ -19,6 +19,10 @@ from peft import PeftModel
 from torch import nn
 from transformers import PretrainedConfig
 
+# The modules that map a vision tower's output into the language model. Qwen has them inside its tower.
+CONNECTORS = {"connector", "multi_modal_projector", "embed_vision", "merger", "deepstack_merger_list"}
+VISION_TOWERS = {"vision_model", "vision_tower", "visual"}
+
 
 def plain_model(model: nn.Module) -> Any:
     """The transformers model inside a PEFT one (its adapters stay in place), or the model itself."""
@@ -106,6 +110,12 @@ def tower_parameters(model: nn.Module) -> dict[str, nn.Parameter]:
     """The parameters that text never reaches, by their names in the plain model. Empty for a text-only model."""
     used = {id(p) for module in text_modules(model).values() for p in module.parameters(recurse=False)}
     return {name: p for name, p in plain_model(model).named_parameters() if id(p) not in used}
+
+
+def is_trained_vision(name: str, train_vision: str) -> bool:
+    """Whether model.train_vision includes the module or parameter with this full name."""
+    parts = {"none": set(), "connector": CONNECTORS, "all": CONNECTORS | VISION_TOWERS}[train_vision]
+    return not parts.isdisjoint(name.split("."))
 
 
 def has_varying_rope(model: nn.Module) -> bool:

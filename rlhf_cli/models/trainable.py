@@ -11,17 +11,28 @@ from torch import nn
 from transformers import PreTrainedModel
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.architecture import decoder, has_tied_head, num_layers, plain_model, tower_parameters
+from rlhf_cli.models.architecture import (
+    decoder,
+    has_tied_head,
+    is_trained_vision,
+    num_layers,
+    plain_model,
+    tower_parameters,
+)
 from rlhf_cli.schema import TrainableConfig
 
 
 def apply_trainable(
-    model: PreTrainedModel, trainable: TrainableConfig, seed: int = 0, train_towers: bool = False
+    model: PreTrainedModel,
+    trainable: TrainableConfig,
+    seed: int = 0,
+    train_towers: bool = False,
+    train_vision: str = "none",
 ) -> None:
     """Set requires_grad of every parameter as model.trainable says. Mode lisa: the draw number 0.
 
     The score head of a reward model is trained in every mode: it starts at random. The other towers of a multimodal
-    wrapper are frozen, unless `train_towers` (model.multimodal=legacy).
+    wrapper are frozen, unless `train_towers` (model.multimodal=legacy) or as far as `train_vision` names them.
     Raises ModelError: more last layers than there are, a pattern that no name matches.
     """
     if trainable.mode == "all":
@@ -37,8 +48,8 @@ def apply_trainable(
     if isinstance(score, nn.Module):
         score.requires_grad_(True)
     if not train_towers:
-        for parameter in tower_parameters(model).values():
-            parameter.requires_grad_(False)
+        for name, parameter in tower_parameters(model).items():
+            parameter.requires_grad_(is_trained_vision(name, train_vision))
 
 
 def lisa_draw(num_blocks: int, lisa_layers: int, seed: int, draw_index: int) -> list[int]:

@@ -19,12 +19,12 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.artifacts import find_readable
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import lora
-from rlhf_cli.models.architecture import vocab_size
+from rlhf_cli.models.architecture import is_trained_vision, vocab_size
 from rlhf_cli.models.classes import is_classifier, without_towers
 from rlhf_cli.models.load import grow_embeddings, load_config, load_policy, meta_model
 from rlhf_cli.models.lora.merge import merge_adapter
 from rlhf_cli.models.lora.plan import describe_targets, plan_lora
-from rlhf_cli.models.lora.stored import adapter_settings, holds_base_tensors
+from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, holds_base_tensors
 from rlhf_cli.models.reward_head import load_reward_model
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
 from rlhf_cli.runtime.engine import sharded_loading
@@ -108,17 +108,24 @@ def make_trainable(
         trainable = settings.trainable
         if is_classifier(base.config) and isinstance(config, RlConfig):  # a critic lacks the policy's head
             trainable = replace(trainable, patterns=matching_patterns(base, trainable.patterns))
-        apply_trainable(base, trainable, config.train.seed, train_towers=is_legacy)
+        apply_trainable(base, trainable, config.train.seed, is_legacy, settings.train_vision)
         return base
     say(f"LoRA: {describe_adapter(base, config, start)}")
     sharding = sharded_loading(config.deepspeed, base.dtype)  # DoRA's initialization then gathers the base's weights
     if start.adapter is None:
         task: Literal["CAUSAL_LM", "SEQ_CLS"] = "SEQ_CLS" if is_classifier(base.config) else "CAUSAL_LM"
         with sharding:
-            return lora.add_lora(base, config.lora, task, has_new_tokens, config.train.seed)
+            return lora.add_lora(base, config.lora, task, has_new_tokens, config.train.seed, settings.train_vision)
     peft_rows = settings.untrained_tokens == "legacy"
     with sharding:
-        model = lora.load_adapter(base, start.adapter, trainable=True, train_towers=is_legacy, peft_rows=peft_rows)
+        model = lora.load_adapter(
+            base,
+            start.adapter,
+            trainable=True,
+            train_towers=is_legacy,
+            peft_rows=peft_rows,
+            train_vision=settings.train_vision,
+        )
     if has_new_tokens or vocab_size(model) < num_tokens:
         raise ModelError(
             f"model.path: this run adds tokens, which the adapter {start.adapter} cannot learn. Merge it first"
@@ -134,16 +141,31 @@ def describe_adapter(
 ) -> str:
     """One line on the adapter that a run with lora.enabled=true trains."""
     if start.adapter is not None:
+        _check_adapts_vision(start.adapter, config.model.train_vision)
         stored = adapter_settings(Path(start.adapter))
         size = f"rank {stored.r}, alpha {stored.lora_alpha:g}" if hasattr(stored, "lora_alpha") else "size"
         return f"continues {start.adapter} with its own targets and {size}; of the lora options only dropout applies"
     settings = config.lora
-    plan = plan_lora(meta_model(base) if isinstance(base, PretrainedConfig) else base, settings)
+    plan = plan_lora(
+        meta_model(base) if isinstance(base, PretrainedConfig) else base, settings, config.model.train_vision
+    )
     variants = [name for name, is_on in (("rsLoRA", settings.use_rslora), ("DoRA", settings.use_dora)) if is_on]
     line = ", ".join([f"rank {settings.r}", f"alpha {settings.alpha:g}", *variants]) + f" on {plan.summary()}"
     if settings.dropout and plan.parameters:
         line += f"; lora.dropout does not apply to {describe_targets(plan.parameters)}"
     return line
+
+
+def _check_adapts_vision(adapter: str, train_vision: str) -> None:
+    """Raise ModelError if an adapter that is continued lacks the layers that model.train_vision asks for."""
+    names = [name for name in adapter_shapes(Path(adapter)) if is_trained_vision(name, train_vision)]
+    if train_vision == "all":
+        names = [name for name in names if not is_trained_vision(name, "connector")]
+    if train_vision != "none" and not names:
+        raise ModelError(
+            f"model.train_vision: got {train_vision}, but the adapter {adapter}, which this run continues, lacks those"
+            f" layers. Merge it first (rlhf merge-lora merge.adapter={adapter}), or set lora.enabled=false"
+        )
 
 
 def load_reference(

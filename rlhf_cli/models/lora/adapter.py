@@ -34,7 +34,14 @@ from transformers.pytorch_utils import Conv1D
 from rlhf_cli.artifacts import find
 from rlhf_cli.errors import ModelError
 from rlhf_cli.files import directory_aside
-from rlhf_cli.models.architecture import has_tied_head, head, num_layers, plain_model, tower_parameters
+from rlhf_cli.models.architecture import (
+    has_tied_head,
+    head,
+    is_trained_vision,
+    num_layers,
+    plain_model,
+    tower_parameters,
+)
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import adapted_layers
@@ -164,21 +171,23 @@ def adapted_names(model: nn.Module) -> list[str]:
     return names
 
 
-def adapter_size(shell: PreTrainedModel, lora: LoraConfig, start: str | None = None) -> int:
+def adapter_size(shell: PreTrainedModel, lora: LoraConfig, start: str | None = None, train_vision: str = "none") -> int:
     """Number of parameters that a LoRA run trains on this model, including a classifier's head.
 
     Args:
         shell: The model, which may be on the meta device.
         lora: The settings of a new adapter.
         start: The run's model.path. If it holds an adapter, the run continues that one.
+        train_vision: See model.train_vision.
     """
     score = shell.score.weight.numel() if is_classifier(shell.config) else 0
     found = find(start) if start else None
     if found is None or not found.is_adapter:
-        return score + plan_lora(shell, lora).num_parameters
+        return score + plan_lora(shell, lora, train_vision).num_parameters
     settings = adapter_settings(Path(found.path))
     copied = {*(settings.modules_to_save or ())} - {"score"}
-    towers = tuple(PREFIX + name.rpartition(".")[0] for name in tower_parameters(shell))
+    frozen = [name for name in tower_parameters(shell) if not is_trained_vision(name, train_vision)]
+    towers = tuple(PREFIX + name.rpartition(".")[0] for name in frozen)
     shapes = stored.without_duplicates(shell, adapter_shapes(Path(found.path)))
     trained = [name for name in shapes if stored.is_adapter_tensor(name, settings) or copied & {*name.split(".")}]
     trained += [name for name in shapes if name.endswith(ROWS_SUFFIX)]
@@ -191,6 +200,7 @@ def add_lora(
     task_type: Literal["CAUSAL_LM", "SEQ_CLS"] = "CAUSAL_LM",
     train_embeddings: bool = False,
     seed: int = 0,
+    train_vision: str = "none",
 ) -> PeftModel:
     """Wrap `model` with a trainable adapter as `plan_lora` plans it, and freeze everything else.
 
@@ -203,11 +213,12 @@ def add_lora(
         train_embeddings: Train embeddings and head in full and save them with the adapter, for new tokens. A new pad
             token alone does not need this: no position attends to it, and grow_embeddings remakes its row.
         seed: Seed of the A matrices.
+        train_vision: See model.train_vision.
 
     Raises:
         ModelError: The targets do not fit the model, or PEFT adapted other layers than planned.
     """
-    plan = plan_lora(model, lora)
+    plan = plan_lora(model, lora, train_vision)
     modules = dict(model.named_modules())
     ends = (model.get_input_embeddings(), head(model))
     embeddings = [name.rpartition(".")[2] for name, module in modules.items() if module in ends]
@@ -266,6 +277,7 @@ def load_adapter(
     full_precision: bool = False,
     train_towers: bool = False,
     peft_rows: bool = False,
+    train_vision: str = "none",
 ) -> PeftModel:
     """Wrap `base` with the adapter in a folder of PEFT's layout, and freeze everything else.
 
@@ -277,6 +289,7 @@ def load_adapter(
         full_precision: Keep the adapter in fp32, whatever the base's dtype.
         train_towers: Do not freeze adapters in the other towers of a wrapper (model.multimodal=legacy).
         peft_rows: Leave trainable tokens to PEFT's own layers (model.untrained_tokens=legacy).
+        train_vision: Do not freeze adapters in these parts (model.train_vision).
 
     Raises:
         ModelError: The adapter is corrupt, of an unsupported kind, or does not fit the base.
@@ -315,14 +328,15 @@ def load_adapter(
     if not trainable:
         return wrapped.eval()
     _tie_trained_copies(wrapped)
-    frozen = {} if train_towers else _freeze_tower_adapters(wrapped)
+    frozen = {} if train_towers else _freeze_tower_adapters(wrapped, train_vision)
     wrapped.inherited_tensors = InheritedTensors(base_tensors | frozen)
     return wrapped
 
 
-def _freeze_tower_adapters(model: PeftModel) -> dict[str, Tensor]:
-    """Freeze the adapters that text never reaches. Returns them under their names in an adapter's file."""
-    towers = {PREFIX + name: p.requires_grad_(False) for name, p in tower_parameters(model).items() if p.requires_grad}
+def _freeze_tower_adapters(model: PeftModel, train_vision: str) -> dict[str, Tensor]:
+    """Freeze the towers' adapters, except as `train_vision` says. Returns them by their names in an adapter's file."""
+    unused = {name: p for name, p in tower_parameters(model).items() if not is_trained_vision(name, train_vision)}
+    towers = {PREFIX + name: p.requires_grad_(False) for name, p in unused.items() if p.requires_grad}
     saved = get_peft_model_state_dict(model, model.state_dict(keep_vars=True), save_embedding_layers=False)
     frozen = set(map(id, towers.values()))
     return {name: tensor.detach().cpu().clone() for name, tensor in saved.items() if id(tensor) in frozen}

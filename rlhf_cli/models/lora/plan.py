@@ -22,7 +22,7 @@ from transformers import PreTrainedModel
 from transformers.pytorch_utils import Conv1D
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.architecture import head, text_modules
+from rlhf_cli.models.architecture import head, is_trained_vision, text_modules
 from rlhf_cli.schema import LoraConfig
 
 ALL_LINEAR = "all-linear"
@@ -67,8 +67,10 @@ def describe_targets(names: Iterable[str]) -> str:
     )
 
 
-def plan_lora(model: PreTrainedModel, lora: LoraConfig) -> LoraPlan:
+def plan_lora(model: PreTrainedModel, lora: LoraConfig, train_vision: str = "none") -> LoraPlan:
     """Resolve lora.target_modules on a model, which may be sharded or on the meta device.
+
+    All linear layers of the parts that `train_vision` names are adapted in addition.
 
     Raises:
         ModelError: A name matches no layer, or PEFT cannot adapt a layer as requested.
@@ -102,7 +104,18 @@ def plan_lora(model: PreTrainedModel, lora: LoraConfig) -> LoraPlan:
             f"lora.use_dora: PEFT has no DoRA for {describe_targets(parameters)}; set lora.use_dora=false, or adapt"
             f" the other layers only: lora.target_modules=[{','.join(dict.fromkeys(map(_leaf, modules)))}]"
         )
+    modules += _vision_modules(model, train_vision)
     return LoraPlan(tuple(modules), tuple(parameters), skipped, _adapter_size(model, modules, parameters, lora))
+
+
+def _vision_modules(model: PreTrainedModel, train_vision: str) -> list[str]:
+    found = [name for name in linear_modules(model) if is_trained_vision(name, train_vision)]
+    if train_vision != "none" and not found:
+        raise ModelError(
+            f"model.train_vision: the connector of {type(model).__name__} has no linear layer for LoRA; use all or"
+            " none, or set lora.enabled=false"
+        )
+    return found
 
 
 def peft_targets(model: PreTrainedModel, plan: LoraPlan) -> dict[str, Any]:
@@ -112,6 +125,9 @@ def peft_targets(model: PreTrainedModel, plan: LoraPlan) -> dict[str, Any]:
     wrapper's text-only class.
     """
     parameters = _shortest_names(plan.parameters, dict(model.named_parameters()), at_least=2)
+    if not text_modules(model).keys() >= set(plan.modules):
+        names = _shortest_names(plan.modules, dict(model.named_modules()), at_least=1)
+        return {"target_modules": names, "target_parameters": parameters or None}
     return module_targets(model, plan.modules) | {"target_parameters": parameters or None}
 
 
