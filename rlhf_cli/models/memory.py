@@ -15,6 +15,7 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     head        logits of one chunk three times in fp32, hidden states of the trained positions twice, and the fp32
                 gradient of the head's weight if it is trained; of a reward model (whose micro-batch is one of
                 sequences) the hidden states and their gradient alone, the rest is a few rows
+    vision tower see models/tower_sizes.py
     libraries   on a CPU, where they count as the run's memory
 
 Without a backward: `reading_bytes` (one block's activations, and what the head makes), `cache_bytes` (keys and values,
@@ -37,6 +38,7 @@ from rlhf_cli.models.dense_mlps import dense_mlps
 from rlhf_cli.models.load import check_gradient_checkpointing, is_classifier, meta_model
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
+from rlhf_cli.models.tower_sizes import tower_bytes
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
 from rlhf_cli.ops.logprobs import chunk_rows
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig
@@ -75,15 +77,19 @@ def estimate_memory(
     on_cpu: bool,
     sequence_parallel: int = 1,
     is_packed: bool = False,
+    image_tokens: int = 0,
 ) -> MemoryEstimate:
-    """What one rank needs for micro-batches of (micro_batch_size, length) tokens; formulas at the top of this file."""
+    """What one rank needs for micro-batches of (micro_batch_size, length) tokens; formulas at the top of this file.
+
+    image_tokens: the most in a row.
+    """
     kernel = None if model.attn_implementation == "auto" else model.attn_implementation
     shell = meta_model(config, attn_implementation=kernel)
     if lora.enabled:
-        trained = adapter_size(shell, lora, model.path)
+        trained = adapter_size(shell, lora, model.path, model.train_vision)
         total = count_parameters(shell).total + trained
     else:
-        apply_trainable(shell, model.trainable)
+        apply_trainable(shell, model.trainable, train_vision=model.train_vision)
         trained, total = count_parameters(shell)
     w = torch.finfo(dtype).bits // 8
     stage = max(1, deepspeed.zero_stage)  # zero0 is run as stage 1
@@ -119,6 +125,8 @@ def estimate_memory(
         "head": head,
         "libraries": LIBRARIES if on_cpu else 0,
     }
+    if image_tokens:
+        sizes["vision tower"] = tower_bytes(config, model, dtype, micro_batch_size, image_tokens)
     if steps_in_place(deepspeed, dtype, world_size):
         sizes["buckets"] = 0
     host = 0

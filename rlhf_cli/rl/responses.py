@@ -17,6 +17,7 @@ from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, with_columns
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
+from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
@@ -37,7 +38,7 @@ from rlhf_cli.rollout.storage import (
 )
 from rlhf_cli.rollout.vllm import open_vllm
 from rlhf_cli.runtime.distributed import broadcast_object, long_work
-from rlhf_cli.training import fit
+from rlhf_cli.training import fit, images
 from rlhf_cli.training.partial import Progress, input_digest, open_unfinished
 from rlhf_cli.training.session import Run
 
@@ -67,6 +68,8 @@ def read_questions(
     tools = toolbox.tools_of if toolbox else None
     options = schema.PromptDataConfig(**vars(data))
     found = prepare_prompts(options, tokenizer, template, report, tools=tools, processor=open_processor(model))
+    if model.processor_kwargs and not images.has_images(found):
+        raise ConfigError(Problem("model.processor_kwargs", images.UNUSED))
     return Questions(found.train, response_format(tokenizer, template), found.info, found.digest)
 
 

@@ -6,6 +6,7 @@ import math
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,9 +35,11 @@ from rlhf_cli.training import fit, overrides
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.build import check_rows, model_config
 from rlhf_cli.training.derived import BATCH, resolve_options
+from rlhf_cli.training.images import describe_images, for_data, has_images, most_image_tokens
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle, describe_template, load_tokenizer_bundle, prepare_rows
 from rlhf_cli.training.leakage import eval_rows_seen
 from rlhf_cli.training.lengths import resolve_lengths
+from rlhf_cli.training.samples import decode_prompt
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.start import Start, describe_adapter, find_start
 from rlhf_cli.training.untrained_tokens import describe_check
@@ -52,6 +55,7 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
         bundle = load_tokenizer_bundle(config, Path(scratch), None)
         data: Dataset = prepare_rows(config.data, bundle, print)
         _, warnings = eval_rows_seen(Path(scratch), data)
+    bundle = for_data(bundle, data, config)
     print(describe_template(bundle, data), *warnings, sep="\n")
     if isinstance(config, KtoConfig) and isinstance(data, PreparedComparisons):
         report_balance(config.kto, data, print)
@@ -66,10 +70,13 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
     # Several ranks are several GPUs, also when they are planned on a machine without.
     for_gpu = torch.cuda.is_available() or world_size > 1
     rows = describe_run(config, data, architecture, world_size, for_gpu)
+    rows += describe_images(bundle, config.model)
     rows += describe_check(config, data.train, bundle.tokenizer)
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
-    display.table("the first row to train on, as the model reads it", first_example(data, bundle.tokenizer.decode))
+    display.table(
+        "the first row to train on, as the model reads it", first_example(data, partial(decode_prompt, bundle))
+    )
     if alarm := few_steps(config, num_rows, world_size):
         print(alarm.text)
     for warning in slow_kernel_warnings(architecture) if for_gpu else []:
@@ -112,7 +119,7 @@ def override_search(config: SupervisedConfig, data: Dataset, architecture: Any, 
         smallest = resolved(overrides.with_overrides(config, {"train.micro_batch_size": 1}))
         # A derived batch is at least one micro-batch, and would shrink with it.
         pinned = {} if smallest.train.global_batch_size == batch_size else {BATCH: batch_size}
-        can_split = memo.call(why_unsplittable, architecture, config.model) is None
+        can_split = not has_images(data) and memo.call(why_unsplittable, architecture, config.model) is None
         return [
             *overrides.smaller_micro_batches(config, batch_size, pinned),
             *overrides.recomputation(config),
@@ -156,6 +163,7 @@ def planned_memory(
         on_cpu=not for_gpu,
         sequence_parallel=config.train.sequence_parallel,
         is_packed=isinstance(config, SftConfig) and config.data.packing,
+        image_tokens=most_image_tokens(data, architecture.image_token_id) if has_images(data) else 0,
     )
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+import numpy as np
 import torch
 import transformers
 from torch import nn
@@ -21,6 +23,13 @@ from rlhf_cli.schema import DistillConfig, LoadedModelConfig, RlConfig, Supervis
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle
 from rlhf_cli.training.layout_probes import Call, decoder_output
 
+UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
+NUM_LONGEST = 1000
+TRAINED_PARTS = {
+    "none": "vision tower and connector are frozen",
+    "connector": "the connector is trained, the vision tower is frozen",
+    "all": "vision tower and connector are trained",
+}
 PROBE_TEXT = "Look: {} What is this?"
 # Of the hidden states' norm. Both paths run the same kernels, unless one of them builds an attention mask.
 TOLERANCE = 1e-3
@@ -31,6 +40,24 @@ def has_images(data: Dataset | PreparedPrompts) -> bool:
     if isinstance(data, PreparedPrompts):
         return any(prompt.images for prompt in (*data.train, *(data.eval or ())))
     return any(side is not None and side.images is not None for side in (data.train, data.eval))
+
+
+def most_image_tokens(data: Dataset | PreparedPrompts, token_id: int) -> int:
+    """Of a training row, among the longest ones."""
+    if isinstance(data, PreparedPrompts):
+        rows = heapq.nlargest(NUM_LONGEST, (prompt.token_ids for prompt in data.train if prompt.images), key=len)
+    else:
+        offsets = data.train.offsets
+        longest = np.argsort(-data.train.lengths)[:NUM_LONGEST]
+        rows = [data.train.input_ids[offsets[row] : offsets[row + 1]] for row in longest]
+    return max((int((token_ids == token_id).sum()) for token_ids in rows), default=0)
+
+
+def describe_images(bundle: TokenizerBundle, model: LoadedModelConfig) -> list[tuple[str, str]]:
+    """The dry run's line, if there are images."""
+    if not bundle.has_images:
+        return []
+    return [("images", f"up to {bundle.image_tokens:,} image tokens in a row; {TRAINED_PARTS[model.train_vision]}")]
 
 
 def for_data(
@@ -44,7 +71,10 @@ def for_data(
     found = has_images(data)
     if problems := list(_problems_with_images(config) if found else _problems_without_images(config.model)):
         raise ConfigError(problems)
-    return bundle._replace(has_images=found)
+    if not found:
+        return bundle
+    assert bundle.processor is not None, "it has tokenized them"
+    return bundle._replace(has_images=True, image_tokens=most_image_tokens(data, bundle.processor.token_id))
 
 
 def _problems_with_images(config: SupervisedConfig | RlConfig) -> Iterator[Problem]:
@@ -55,11 +85,10 @@ def _problems_with_images(config: SupervisedConfig | RlConfig) -> Iterator[Probl
 
 
 def _problems_without_images(model: LoadedModelConfig) -> Iterator[Problem]:
-    unused = "is set, but the data has no images; remove it, or put the images into a column `images`"
     if model.processor_kwargs:
-        yield Problem("model.processor_kwargs", unused)
+        yield Problem("model.processor_kwargs", UNUSED)
     if model.train_vision != "none":
-        yield Problem("model.train_vision", unused)
+        yield Problem("model.train_vision", UNUSED)
 
 
 def image_mismatch(bundle: TokenizerBundle, path: str, revision: str | None) -> str | None:

@@ -52,13 +52,15 @@ Dataset = PreparedText | PreparedComparisons
 
 class TokenizerBundle(NamedTuple):
     """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt.
-    processor: of images; None for a model that is trained from scratch. has_images: see `training.images.for_data`."""
+    processor: of images; None for a model that is trained from scratch.
+    has_images, image_tokens: of the data, and the most in a row; see `training.images.for_data`."""
 
     tokenizer: Any
     template: Template
     new_tokens: int
     processor: Processor | None = None
     has_images: bool = False
+    image_tokens: int = 0
 
     @property
     def used_processor(self) -> Processor | None:

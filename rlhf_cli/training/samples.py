@@ -105,6 +105,8 @@ class SampleWriter:
         lines = []
         for before, after in self.pairs(step)[:NUM_SHOWN]:
             prompt = last_user_message(after["prompt"], self.bundle.template, self.bundle.tokenizer)
+            for token in self.bundle.tokenizer.get_added_vocab() if "images" in after else ():
+                prompt = prompt.replace(token, "")  # the marks around an image
             lines += ["", f"  prompt: {_on_one_line(prompt)}"]
             lines += [f"  image:  {path}" for path in after.get("images", ())]
             if before is not None:

@@ -29,6 +29,7 @@ from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.commands import command_name
 from rlhf_cli.training.derived import with_micro_batch
 from rlhf_cli.training.estimate import Rows, attention_shell, describe_data_ranks, planned_dtype
+from rlhf_cli.training.images import describe_images, for_data
 from rlhf_cli.training.inputs import TokenizerBundle, pretrained_tokenizer_bundle
 from rlhf_cli.training.lengths import resolve_lengths
 from rlhf_cli.training.overrides import as_requested
@@ -51,6 +52,7 @@ def show_plan(
     prompts = prompts or prepare_prompts(
         config.data, bundle.tokenizer, bundle.template, print, tools=tools_of, processor=bundle.processor
     )
+    bundle = for_data(bundle, prompts, config)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config.generation.max_new_tokens)
     longest = prompts.longest(config.generation.max_new_tokens)
     # Several ranks are several GPUs, also when they are planned on a node without any.
@@ -76,6 +78,7 @@ def show_plan(
     rows = [
         ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {num_tokens} tokens")
     ]
+    rows += describe_images(bundle, config.model)
     if isinstance(config, PpoConfig):
         rows += describe_ppo(config, world_size)
     elif isinstance(config, DistillConfig):

@@ -89,6 +89,7 @@ class Estimate:
     ):
         self.config = config
         self.search = search
+        self.image_tokens = bundle.image_tokens
         self.world_size = world_size
         self.on_cpu = not for_gpu
         self.gpu_bytes = gpu_bytes
@@ -115,7 +116,8 @@ class Estimate:
 
         needs = [needed for _, needed in self._trained]
         gradients = {name: sum(m.device[name] for m in needs) for name in ("gradients", "buckets")}
-        passes = [{name: m.device[name] for name in ("gathered", "activations", "head")} for m in needs]
+        names = ("gathered", "activations", "head", "vision tower")
+        passes = [{name: m.device[name] for name in names if name in m.device} for m in needs]
         training = max(passes, key=lambda sizes: sum(sizes.values()))
         if config.deepspeed.zero_stage == 3:
             self.at_rest |= gradients
@@ -282,6 +284,7 @@ class Estimate:
             self.on_cpu,
             sequence_parallel=config.train.sequence_parallel,
             is_packed=is_packed,
+            image_tokens=self.image_tokens,
         )
         own = self.dtype.itemsize * needs.trainable_params
         own = self._share(own) if self.is_sharded else own

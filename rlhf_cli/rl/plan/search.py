@@ -32,12 +32,13 @@ def override_search(
             return estimate.host if estimate.fits else None
 
         length = longest_prompt + config.generation.max_new_tokens
-        return overrides.suggest(config, _changes(config, length, world_size, models), world_size, plan)
+        changes = _changes(config, length, world_size, models, bundle.has_images)
+        return overrides.suggest(config, changes, world_size, plan)
 
     return search
 
 
-def _changes(config: RlConfig, length: int, world_size: int, models: PlannedModels) -> list[Change]:
+def _changes(config: RlConfig, length: int, world_size: int, models: PlannedModels, has_images: bool) -> list[Change]:
     """The cheapest first, for sequences of up to `length` tokens."""
     generation = config.generation
     has_vllm = (choose_engine(config, True)[0] if generation.engine == "auto" else generation.engine) == "vllm"
@@ -53,7 +54,7 @@ def _changes(config: RlConfig, length: int, world_size: int, models: PlannedMode
     if has_vllm:
         key = "generation.vllm.tensor_parallel"
         changes += overrides.larger_groups(key, generation.vllm.tensor_parallel, _ranks_per_node(config, world_size))
-    changes += overrides.sequence_splits(config, world_size if can_split else 1)
+    changes += overrides.sequence_splits(config, world_size if can_split and not has_images else 1)
     if has_vllm and not generation.vllm.offload_trainer:
         changes.append(Change(overrides.OFFLOAD_TRAINER, True))
     if is_movable and config.algorithm.frozen != "offload":
