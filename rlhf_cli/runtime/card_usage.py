@@ -16,7 +16,7 @@ from rlhf_cli.models.save.chat_template import stored_templates
 
 QUESTION = '{"role": "user", "content": "Name a prime."}'
 RESPONSE = '{"role": "assistant", "content": "Seven."}'
-GENERATE = "print(tokenizer.decode(model.generate(**inputs, max_new_tokens=64)[0]))"
+GENERATE = "print({}.decode(model.generate(**inputs, max_new_tokens=64)[0]))"
 SCORE = "print(model(**inputs).logits)"
 
 
@@ -29,8 +29,8 @@ def adapter_usage(folder: Path, has_hub_base: bool) -> list[str]:
     return lines
 
 
-def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool) -> list[str]:
-    """trusts_code: Whether the run loaded the model with trust_remote_code."""
+def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, has_images: bool = False) -> list[str]:
+    """trusts_code: Whether the run loaded the model with trust_remote_code. has_images: It was trained on some."""
     config = read_settings(folder / CONFIG)
     scores = manifest["output"].get("task") == "sequence_classification"
     has_code = bool(config.get("auto_map") or read_settings(folder / TOKENIZER_CONFIG).get("auto_map"))
@@ -47,15 +47,20 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool) ->
         inputs = ['inputs = tokenizer("The text to score." + tokenizer.eos_token, return_tensors="pt")']
     else:
         inputs = ['inputs = tokenizer("Once upon a time", return_tensors="pt")']
+    reader, reader_class = "tokenizer", "AutoTokenizer"
+    if has_images:
+        reader, reader_class = "processor", "AutoProcessor"
+        inputs = _image_inputs(shown, scores)
+        auto_class = auto_class if scores else "AutoModelForImageTextToText"
     source = "repo, trust_remote_code=True" if runs_code else "repo"
     code = [
-        f"from transformers import {auto_class}, AutoTokenizer",
+        f"from transformers import {auto_class}, {reader_class}",
         "",
         'repo = "MODEL"  # the id of this repository, or a directory with its files',
-        f"tokenizer = AutoTokenizer.from_pretrained({source})",
+        f"{reader} = {reader_class}.from_pretrained({source})",
         f"model = {auto_class}.from_pretrained({source})",
         *inputs,
-        SCORE if scores else GENERATE,
+        SCORE if scores else GENERATE.format(reader),
     ]
     lines = ["\n".join(["```python", *code, "```"])]
     if hidden := [f"`{name}`" for name in arguments if name not in shown]:
@@ -71,6 +76,19 @@ def _auto_class(config: Mapping[str, Any], scores: bool) -> str | None:
         return AUTO_CLASSIFIER if is_known else None
     is_known = model_type in auto.MODEL_FOR_CAUSAL_LM_MAPPING_NAMES or AUTO_CAUSAL_LM in own_code
     return AUTO_CAUSAL_LM if is_known else "AutoModelForMultimodalLM"
+
+
+def _image_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
+    options = [] if scores else ["add_generation_prompt=True"]
+    options += [f"{name}={value!r}" for name, value in arguments.items()]
+    options += ["tokenize=True", "return_dict=True", 'return_tensors="pt"']
+    question = '{"role": "user", "content": parts}'
+    response = '{"role": "assistant", "content": [{"type": "text", "text": "A cat."}]}'
+    return [
+        'parts = [{"type": "image", "path": "image.png"}, {"type": "text", "text": "What is this?"}]',
+        f"chat = [{question}, {response}]" if scores else f"chat = [{question}]",
+        f"inputs = processor.apply_chat_template(chat, {', '.join(options)})",
+    ]
 
 
 def _chat_inputs(manifest: Mapping[str, Any], arguments: Mapping[str, Any], scores: bool) -> list[str]:

@@ -129,7 +129,7 @@ def _card(run_dir: Path, folder: Path, manifest: Mapping[str, Any]) -> str:
         CARD_MARK,
         *_summary(stages, folder),
         "## Usage",
-        *_usage(stages[-1], folder),
+        *_usage(stages[-1], folder, _has_images(stages)),
         "## Training",
         _table(["Stage", "Method", "Data", "Rewards", "Settings"], _training_rows(stages)),
         *([ROWS_NOTE] if any(stage.manifest.get("data") for stage in stages) else []),
@@ -212,12 +212,17 @@ def _is_reward_model(manifest: Mapping[str, Any]) -> bool:
     return bool(manifest["output"].get("task") == "sequence_classification")
 
 
+def _has_images(stages: Sequence[Stage]) -> bool:
+    return any(source.get("images") for stage in stages for source in stage.sources[0])
+
+
 def _metadata(stages: Sequence[Stage]) -> dict[str, Any]:
     """The YAML header. The Hub rejects one whose base_model or datasets are not its own ids."""
     manifest = stages[-1].manifest
+    generates = "image-text-to-text" if _has_images(stages) else "text-generation"
     metadata: dict[str, Any] = {
         "library_name": "peft" if manifest["output"]["format"] == "peft" else "transformers",
-        "pipeline_tag": "text-classification" if _is_reward_model(manifest) else "text-generation",
+        "pipeline_tag": "text-classification" if _is_reward_model(manifest) else generates,
     }
     # The Hub takes an adapter's base_model for the weights that it applies to, not for an ancestor of them.
     origin = stages[-1] if metadata["library_name"] == "peft" else _merge_into_other_base(stages) or stages[0]
@@ -233,7 +238,7 @@ def _metadata(stages: Sequence[Stage]) -> dict[str, Any]:
 def _summary(stages: Sequence[Stage], folder: Path) -> list[str]:
     manifest = stages[-1].manifest
     is_adapter = manifest["output"]["format"] == "peft"
-    kind = "language model"
+    kind = "vision-language model" if _has_images(stages) else "language model"
     if _is_reward_model(manifest):
         kind = "text classifier" if _labels(manifest) else "reward model"
     if is_adapter:
@@ -267,11 +272,11 @@ def _describe_base(stage: Stage) -> str:
     return f"the local model {_name(stage.manifest['base_model'])}"
 
 
-def _usage(stage: Stage, folder: Path) -> list[str]:
+def _usage(stage: Stage, folder: Path, has_images: bool) -> list[str]:
     if stage.manifest["output"]["format"] == "peft":
         return adapter_usage(folder, stage.hub_base is not None)
     trusts_code = any(value for name, value in stage.settings.items() if name.endswith(".trust_remote_code"))
-    return model_usage(folder, stage.manifest, trusts_code)
+    return model_usage(folder, stage.manifest, trusts_code, has_images)
 
 
 def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
