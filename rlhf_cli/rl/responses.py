@@ -142,7 +142,9 @@ def generate_responses(
             run.say("starting vLLM")
             seed = [settings.seed, len(known)]  # a resumed run must not replay the same noise
             engine = stack.enter_context(
-                open_vllm(policy.on_cpu, policy.tokenizer, rollout, ranks, folder / "vllm", length, seed)
+                open_vllm(
+                    policy.on_cpu, policy.tokenizer, rollout, ranks, folder / "vllm", length, seed, policy.processor
+                )
             )
         else:
             run.announce("loading the model")

@@ -21,11 +21,13 @@ from transformers import PretrainedConfig
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.models import architecture, block_sizes, memory
 from rlhf_cli.models.load import meta_model, num_positions
-from rlhf_cli.models.save import copy_processor_files
+from rlhf_cli.models.processor import Processor
+from rlhf_cli.models.save import write_processor_files
 from rlhf_cli.rollout import sampler
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops
 from rlhf_cli.rollout.vllm_generation import VllmGeneration, sampling_parameters
+from rlhf_cli.rollout.vllm_images import adapt_config, check_images, image_arguments
 from rlhf_cli.rollout.vllm_memory import gpu_arguments
 from rlhf_cli.rollout.vllm_process import VllmProcess
 from rlhf_cli.rollout.vllm_weights import served_model, tied_head_name, weight_files
@@ -47,6 +49,7 @@ class VllmClient:
         folder: A directory that all ranks can see. It exists only while vLLM starts.
         length: Tokens of the longest prompt with its response.
         seed: What the sampling noise depends on, besides the rank.
+        processor: The policy's, if the prompts have images. vLLM then also gets the vision tower.
         sleeps: Whether vLLM releases its GPU memory while it is not `awake`.
     """
 
@@ -59,22 +62,26 @@ class VllmClient:
         folder: Path,
         length: int,
         seed: Sequence[int],
+        processor: Processor | None = None,
         sleeps: bool = False,
     ):
+        on_cpu = ranks.device.type == "cpu"
+        check_images(config.vllm, processor, not on_cpu)
+        self.has_images = processor is not None
         self.base = architecture.plain_model(model)
         self.tokenizer = tokenizer
         self.ranks = ranks
-        self.tied_head = tied_head_name(model)
+        self.tied_head = tied_head_name(model, self.has_images)
         self._is_awake = False
         self._is_generating = False
         self._weight_loads = 0
-        served = served_model(model).config
-        on_cpu = ranks.device.type == "cpu"
+        served = served_model(model, self.has_images).config
         group_size = config.vllm.tensor_parallel
         dtype = self.base.get_input_embeddings().weight.dtype
         rows = config.batch_size
         if rows == "auto":
             rows = sampler.CPU_ROWS if on_cpu else GPU_ROWS
+        self._window = rows if self.has_images else None
         arguments = {
             "model": str(folder),
             "load_format": "dummy",
@@ -90,6 +97,9 @@ class VllmClient:
             "scheduling_policy": "priority",
             "seed": int(np.random.SeedSequence([*seed, ranks.rank]).generate_state(1)[0]),
         }
+        if processor is not None:
+            adapt_config(served, processor)
+            arguments |= image_arguments(processor, length)
         settings = {}
         if on_cpu:
             sequence = memory.cache_bytes(self.base.config, dtype, 1, length)
@@ -98,9 +108,11 @@ class VllmClient:
                 arguments["block_size"] = CPU_BLOCK_TOKENS
             settings = {"VLLM_CPU_KVCACHE_SPACE": str(cache // 2**30 + 1), "VLLM_CPU_OMP_THREADS_BIND": "nobind"}
         else:
-            arguments |= gpu_arguments(config.vllm, self.base.config, dtype, length, rows * group_size, ranks)
+            arguments |= gpu_arguments(
+                config.vllm, self.base.config, dtype, length, rows * group_size, ranks, self.has_images
+            )
         self.process = VllmProcess(config.vllm.python_path, ranks, group_size, settings)
-        with _model_folder(folder, served, tokenizer, ranks):
+        with _model_folder(folder, served, tokenizer, processor, ranks):
             self.process.call("start", **arguments | config.vllm.arguments)
 
     def load_weights(self, files: list[str]) -> None:
@@ -135,7 +147,8 @@ class VllmClient:
         stops = find_stops(self.base, self.tokenizer, (*stop, *sampling.stop))
         with self.awake():
             self.process.send("generate", sampling=sampling_parameters(sampling, stops, self.tokenizer))
-            generation = VllmGeneration(self.process, stops, num_positions(self.base.config), demand.version)
+            context_length = num_positions(self.base.config)
+            generation = VllmGeneration(self.process, stops, context_length, demand.version, self._window)
             self._is_generating = True
             yield generation
             generation.counts.weight_loads = generation.total_weight_loads - self._weight_loads
@@ -170,6 +183,7 @@ class LearnerClient(VllmClient):
         length: int,
         seed: Sequence[int],
         make_room: Callable[[], AbstractContextManager[None]] = nullcontext,
+        processor: Processor | None = None,
     ):
         self.policy = policy
         self.make_room = make_room
@@ -177,14 +191,14 @@ class LearnerClient(VllmClient):
         self._synced_step: int | None = None
         sleeps = policy.ranks.device.type != "cpu"
         with make_room():
-            super().__init__(policy.module, tokenizer, config, policy.ranks, folder, length, seed, sleeps)
+            super().__init__(policy.module, tokenizer, config, policy.ranks, folder, length, seed, processor, sleeps)
 
     def sync_weights(self) -> None:
         step = self.policy.inner.global_steps
         if step == self._synced_step:
             return
         self._files.close()  # first, so that CPU memory never holds two copies
-        self.load_weights(self._files.enter_context(weight_files(self.policy.unhooked, self.ranks)))
+        self.load_weights(self._files.enter_context(weight_files(self.policy.unhooked, self.ranks, self.has_images)))
         self._synced_step = step
 
     def close(self) -> None:
@@ -204,33 +218,35 @@ def open_vllm(
     folder: Path,
     length: int,
     seed: Sequence[int],
+    processor: Processor | None = None,
 ) -> Iterator[VllmClient]:
     """Yield vLLM with the weights of a policy that is not trained. All ranks enter; see VllmClient for the arguments.
 
     Args:
         load: Loads the policy into CPU memory. Called on one rank per node.
     """
+    check_images(config.vllm, processor, ranks.device.type != "cpu")
     with long_work():
         model = load() if ranks.local_rank == 0 else None
-    shell, tied_head = _shared_shell(model)
-    with weight_files(model, ranks) as files:
+    shell, tied_head = _shared_shell(model, processor is not None)
+    with weight_files(model, ranks, processor is not None) as files:
         del model
         gc.collect()
         length = min(length, architecture.context_length(shell))
-        client = VllmClient(shell, tokenizer, config, ranks, folder, length, seed)
+        client = VllmClient(shell, tokenizer, config, ranks, folder, length, seed, processor)
         client.tied_head = tied_head
         client.load_weights(files)
     with closing(client):
         yield client
 
 
-def _shared_shell(model: nn.Module | None) -> tuple[nn.Module, str | None]:
+def _shared_shell(model: nn.Module | None, with_towers: bool) -> tuple[nn.Module, str | None]:
     """Rank 0's model without its weights, and its `tied_head_name`, on every rank."""
     description = None
     if model is not None:
         plain = architecture.plain_model(model)
         dtype = plain.get_input_embeddings().weight.dtype
-        description = (plain.config, plain.generation_config, dtype, tied_head_name(model))
+        description = (plain.config, plain.generation_config, dtype, tied_head_name(model, with_towers))
     description = broadcast_object(description)
     assert description is not None
     config, generation_config, dtype, tied_head = description
@@ -240,8 +256,10 @@ def _shared_shell(model: nn.Module | None) -> tuple[nn.Module, str | None]:
 
 
 @contextmanager
-def _model_folder(folder: Path, config: PretrainedConfig, tokenizer: Any, ranks: Ranks) -> Iterator[None]:
-    """Inside, `folder` holds the config and the tokenizer from which vLLM builds its model."""
+def _model_folder(
+    folder: Path, config: PretrainedConfig, tokenizer: Any, processor: Processor | None, ranks: Ranks
+) -> Iterator[None]:
+    """Inside, `folder` holds the config, the tokenizer and the processor from which vLLM builds its model."""
     if ranks.is_main:
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
@@ -249,7 +267,7 @@ def _model_folder(folder: Path, config: PretrainedConfig, tokenizer: Any, ranks:
             part.tie_word_embeddings = False  # vLLM does not reload a tied head
         config.save_pretrained(folder)
         tokenizer.save_pretrained(folder)
-        copy_processor_files(config, folder)
+        write_processor_files(processor, config, folder)
     barrier()
     with long_work():  # vLLM compiles its kernels, which can take much longer on one GPU than on the others
         yield

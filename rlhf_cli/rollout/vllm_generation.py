@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any
 
 import numpy as np
@@ -10,6 +12,7 @@ import numpy as np
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Response, Sampled, fit_request, starting_order
 from rlhf_cli.rollout.stops import Stops, finished_response, state_after
+from rlhf_cli.rollout.vllm_images import encoded_pixels
 from rlhf_cli.rollout.vllm_process import VllmProcess
 from rlhf_cli.schema import RolloutConfig
 
@@ -17,16 +20,26 @@ POLL_SECONDS = 0.05  # that `collect` waits for a response
 
 
 class VllmGeneration:
-    """vLLM's prefix cache keeps the earlier turns of an episode, for as long as it has room."""
+    """vLLM's prefix cache keeps the earlier turns of an episode, for as long as it has room.
+
+    Args:
+        window: In a run with images, further prompts wait here while vLLM has this many requests of the rank, since
+            vLLM keeps the pixel tensors of all its requests in CPU memory. None sends all at once.
+    """
 
     is_repeatable = False
 
-    def __init__(self, process: VllmProcess, stops: Stops, context_length: int, version: int | None):
+    def __init__(
+        self, process: VllmProcess, stops: Stops, context_length: int, version: int | None, window: int | None = None
+    ):
         self.process = process
         self.stops = stops
         self.context_length = context_length
         self.version = version
         self.requests: dict[int, Request] = {}
+        self.window = window
+        self.waiting: dict[int, Request] = {}  # those of `requests` that have not been sent
+        self._groups: deque[list[int]] = deque()  # their keys by prompt, in starting order
         self.num_rounds = 0
         self.counts = Counts()
         self.total_weight_loads = 0  # since vLLM started; known after `pause`
@@ -42,12 +55,14 @@ class VllmGeneration:
     def submit(self, requests: Mapping[int, Request]) -> None:
         fitted = {key: fit_request(request, self.context_length) for key, request in requests.items()}
         self.requests |= fitted
-        sent = []
-        for key in starting_order(fitted):
-            request = fitted[key]
-            tokens_left = request.max_new_tokens - len(request.begun.token_ids)
-            sent.append((key, request.context.tolist(), tokens_left, request.priority))
-        self.process.send("submit", requests=sent)
+        if self.window is None:
+            assert not any(request.images for request in fitted.values()), "vLLM was started without images"
+            self._send(starting_order(fitted))
+            return
+        self.waiting |= fitted
+        groups = groupby(starting_order(self.waiting), lambda key: self.waiting[key].prompt_key)
+        self._groups = deque(list(keys) for _, keys in groups)
+        self._fill_window()
 
     def collect(self) -> list[tuple[int, Response]]:
         responses = []
@@ -58,6 +73,7 @@ class VllmGeneration:
                 found = self._take(message)
                 assert isinstance(found, Response)
                 responses.append((message["key"], found))
+        self._fill_window()
         self.num_rounds += bool(responses)
         return responses
 
@@ -66,13 +82,32 @@ class VllmGeneration:
 
     def pause(self) -> dict[int, Response | Sampled]:
         self.process.send("pause")
-        paused = {}
+        paused: dict[int, Response | Sampled] = {key: self.requests.pop(key).begun for key in self.waiting}
+        self.waiting.clear()
+        self._groups.clear()
         while not (message := self.process.receive()).get("done"):
             if "key" in message:
                 paused[message["key"]] = self._take(message)
         assert not self.requests
         self.total_weight_loads = message["weight_loads"]
         return paused
+
+    def _fill_window(self) -> None:
+        """Send whole groups, so that the pixels of a prompt are read and sent once."""
+        while self.window and self._groups and len(self.requests) - len(self.waiting) < self.window:
+            keys = self._groups[0]
+            images = self.waiting[keys[0]].images
+            self._send(keys, images=[image.digest for image in images], pixels=encoded_pixels(images))
+            for key in self._groups.popleft():
+                del self.waiting[key]
+
+    def _send(self, keys: Sequence[int], **of_images: Any) -> None:
+        sent = []
+        for key in keys:
+            request = self.requests[key]
+            tokens_left = request.max_new_tokens - len(request.begun.token_ids)
+            sent.append((key, request.context.tolist(), tokens_left, request.priority))
+        self.process.send("submit", requests=sent, **of_images)
 
     def _take(self, message: dict[str, Any]) -> Response | Sampled:
         """Cut the tokens where the built-in engine would have stopped.

@@ -19,6 +19,8 @@ from rlhf_cli.schema.generation import VllmConfig
 
 RESIDENT = 2 * 2**30  # vLLM's CUDA context, graphs and NCCL buffers, which it keeps while it sleeps
 WORKSPACE = 3 * 2**29  # activations and logits of one step
+STEP_TOKENS = 8192  # in a run with images, of one step; vLLM reserves the tower's activations for as many image tokens
+LARGEST_IMAGE_PATCHES = 2**16  # or for the largest image, if that has more: this is Qwen3-VL's default limit
 
 
 class VllmNeeds:
@@ -27,9 +29,11 @@ class VllmNeeds:
     Args:
         length: The limit for a prompt with its response, in tokens.
         longest: The longest that will occur, if that is known to be less.
+        has_images: Whether it also holds the vision tower.
 
     Attributes:
-        weights: Its shard of the language model, whose head is never tied.
+        weights: Its shard of the language model, whose head is never tied. With images, also the whole vision tower.
+        workspace: The activations of one step.
         sequence: Its shard of the KV cache for the longest sequence that will occur.
         recurrent_state: The part of that which does not grow with the length; 0 unless the model is a hybrid.
         minimum: What it needs to start: also a KV cache for one sequence of the length limit.
@@ -45,6 +49,7 @@ class VllmNeeds:
         dtype: torch.dtype,
         length: int,
         longest: int | None = None,
+        has_images: bool = False,
     ):
         self.settings = settings
         size = settings.tensor_parallel
@@ -53,12 +58,18 @@ class VllmNeeds:
         if heads % size:
             problem = f"{size} does not divide the number of attention heads, which is {heads}"
             raise ConfigError(Problem("generation.vllm.tensor_parallel", problem))
-        layers = architecture.text_modules(meta_model(config)).values()
+        shell = meta_model(config)
+        layers = architecture.text_modules(shell).values()
         self.weights = dtype.itemsize * sum(p.numel() for layer in layers for p in layer.parameters(False)) // size
+        self.workspace = WORKSPACE
+        if has_images:  # vLLM does not split every tower, and builds none for audio
+            towers = architecture.tower_parameters(shell)
+            self.weights += dtype.itemsize * sum(p.numel() for name, p in towers.items() if "audio" not in name)
+            self.workspace += dtype.itemsize * _tower_activations(config)
         cache_shards = min(size, block_sizes.kv_heads(config))
         self.sequence = memory.cache_bytes(config, dtype, 1, longest or length) // cache_shards
         self.recurrent_state = memory.cache_bytes(config, dtype, 1, 0) // cache_shards
-        self.minimum = self.weights + WORKSPACE + memory.cache_bytes(config, dtype, 1, length) // cache_shards
+        self.minimum = self.weights + self.workspace + memory.cache_bytes(config, dtype, 1, length) // cache_shards
 
     def share(self, free: int, total: int) -> float:
         """generation.vllm.memory as a number, for a GPU of `total` bytes of which the trainer leaves `free`."""
@@ -68,11 +79,11 @@ class VllmNeeds:
 
     def num_sequences(self, num_bytes: int) -> int:
         """How many sequences of full length the KV cache holds if vLLM gets `num_bytes` of each GPU."""
-        return max(0, num_bytes - self.weights - WORKSPACE) // max(1, self.sequence)
+        return max(0, num_bytes - self.weights - self.workspace) // max(1, self.sequence)
 
     def num_states(self, num_bytes: int) -> int:
         """As `num_sequences`, for the recurrent states alone; at least 1."""
-        return max(1, (num_bytes - self.weights - WORKSPACE) // self.recurrent_state)
+        return max(1, (num_bytes - self.weights - self.workspace) // self.recurrent_state)
 
     def describe(self, gpu_sizes: Sequence[int], taken: int) -> list[tuple[str, str]]:
         """A line of the dry run for each size of GPU, of which the trainer takes `taken` bytes."""
@@ -114,16 +125,23 @@ def plan_vllm(
     length: int,
     world_size: int,
     longest: int | None = None,
+    has_images: bool = False,
 ) -> VllmNeeds:
     """VllmNeeds for a job that has not started. Raises ConfigError if its ranks cannot be grouped."""
     if world_size % settings.tensor_parallel:
         problem = f"{settings.tensor_parallel} does not divide the number of ranks, which is {world_size}"
         raise ConfigError(Problem("generation.vllm.tensor_parallel", problem))
-    return VllmNeeds(settings, config, dtype, length, longest)
+    return VllmNeeds(settings, config, dtype, length, longest, has_images)
 
 
 def gpu_arguments(
-    settings: VllmConfig, config: PretrainedConfig, dtype: torch.dtype, length: int, max_num_seqs: int, ranks: Ranks
+    settings: VllmConfig,
+    config: PretrainedConfig,
+    dtype: torch.dtype,
+    length: int,
+    max_num_seqs: int,
+    ranks: Ranks,
+    has_images: bool = False,
 ) -> dict[str, Any]:
     """The arguments of vLLM that depend on the memory that is free now on the fullest GPU. All ranks call it.
 
@@ -133,14 +151,29 @@ def gpu_arguments(
     gc.collect()
     torch.cuda.empty_cache()
     free, total = min(gather_objects(torch.cuda.mem_get_info(ranks.device)), key=lambda gpu: gpu[0] / gpu[1])
-    needs = VllmNeeds(settings, config, dtype, length)
+    needs = VllmNeeds(settings, config, dtype, length, has_images=has_images)
     if problem := needs.problem(free, total):
         raise ConfigError(problem)
     share = needs.share(free, total)
     arguments: dict[str, Any] = {"gpu_memory_utilization": share}
+    if has_images:
+        arguments["max_num_batched_tokens"] = max(STEP_TOKENS, max_num_seqs)
     if needs.recurrent_state:
         # vLLM does not start unless its cache has a recurrent state for every concurrent sequence.
         arguments["max_num_seqs"] = min(max_num_seqs, needs.num_states(round(share * total)))
         if not shutil.which("nvcc"):  # which FlashInfer needs to compile its kernel
             arguments["gdn_prefill_backend"] = "triton"
     return arguments
+
+
+def _tower_activations(config: Any) -> int:
+    """The values that a block of the vision tower holds at once for the images of one step, and their features."""
+    vision = config.vision_config
+    if config.model_type == "gemma3":
+        per_token = (vision.image_size // vision.patch_size) ** 2 // config.mm_tokens_per_image
+    else:
+        names = ("scale_factor", "spatial_merge_size", "pooling_kernel_size")  # patches along the side of a token
+        per_token = next(getattr(part, name) for part in (config, vision) for name in names if hasattr(part, name)) ** 2
+    patches = max(STEP_TOKENS * per_token, LARGEST_IMAGE_PATCHES)
+    per_patch = 4 * vision.hidden_size + 2 * vision.intermediate_size
+    return int(patches * per_patch + STEP_TOKENS * architecture.hidden_size(config))

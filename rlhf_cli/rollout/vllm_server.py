@@ -8,6 +8,8 @@ Both sides write JSON, one object per line:
 While `generate` runs, each rank sends these when it likes:
 
     {"submit": {"requests": [[KEY, PROMPT, MAXIMUM LENGTH, PRIORITY], ...]}}
+    {"submit": {"requests": [...], "images": [DIGEST, ...], "pixels": {DIGEST: [WIDTH, HEIGHT, BASE64 RGB]}}}
+                           requests whose prompts have the tokens of these images, in this order
     {"pause": {}}          ends its requests; `generate` is done when all ranks have paused
 
 It receives {"key": KEY, "token_ids": [...], "logprobs": [...], "num_cached": N, "is_finished": BOOL} for each request,
@@ -18,6 +20,7 @@ An exception is sent as {"error": TEXT}, and the program exits.
 
 from __future__ import annotations
 
+import base64
 import ctypes
 import itertools
 import json
@@ -28,8 +31,9 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
@@ -67,6 +71,66 @@ class Connection:
         self.arrived.set()
 
 
+class ImagePrompts:
+    """Makes vLLM's input from prompts that already have the tokens of their images.
+
+    Args:
+        placeholder_id: The token that vLLM expands to those of an image.
+        token_id: The token at whose positions the model reads image features.
+        reserved_ids: The tokens that are never sampled.
+        backend: Of the trainer's image processor. The backends resize differently.
+    """
+
+    def __init__(self, placeholder_id: int, token_id: int, reserved_ids: list[int], backend: str):
+        from transformers.models.auto.image_processing_auto import AutoImageProcessor
+
+        self.placeholder_id = placeholder_id
+        self.token_id = token_id
+        self.logit_bias = dict.fromkeys(reserved_ids, float("-inf"))
+        # vLLM would pass such an argument to the tokenizer as well, where it has another meaning.
+        auto_class: Any = AutoImageProcessor
+        auto_class.from_pretrained = partial(AutoImageProcessor.from_pretrained, backend=backend)
+
+    def engine_input(self, renderer: Any, prompt: list[int], digests: Sequence[str], pixels: dict[str, Any]) -> Any:
+        """An input with exactly the tokens of `prompt`.
+
+        vLLM expands bare placeholders, and each image is then located in the prompt. Expanding the whole prompt again
+        could tokenize the text next to an image differently.
+
+        Raises:
+            ValueError: vLLM has other tokens for an image than the prompt.
+        """
+        from vllm.multimodal.inputs import PlaceholderRange
+
+        bare = {
+            "prompt_token_ids": [self.placeholder_id] * len(digests),
+            "multi_modal_data": {"image": [pixels[digest] for digest in digests]},
+            "multi_modal_uuids": {"image": list(digests)},  # the key in its processor, encoder and prefix caches
+        }
+        (rendered,) = renderer.render_cmpl([bare])
+        positions = [index for index, token in enumerate(prompt) if token == self.token_id]
+        ranges = []
+        num_located = 0
+        for digest, placed in zip(digests, rendered["mm_placeholders"]["image"], strict=True):
+            tokens = rendered["prompt_token_ids"][placed.offset : placed.offset + placed.length]
+            own = [index for index, token in enumerate(tokens) if token == self.token_id]
+            inner = slice(own[0], own[-1] + 1)
+            length = inner.stop - inner.start
+            start = positions[num_located] if num_located < len(positions) else len(prompt)
+            num_located += len(own)
+            is_last = len(ranges) + 1 == len(digests)
+            following = prompt[start + length : None if is_last else start + length + 1]
+            if prompt[start : start + length] != tokens[inner] or self.token_id in following:
+                raise ValueError(
+                    f"it makes {len(own)} image tokens of image {len(ranges) + 1} of a prompt"
+                    f" ({pixels[digest].width}x{pixels[digest].height} pixels), which are not those in the prompt;"
+                    " check that it supports model.processor_kwargs"
+                )
+            is_embed = None if placed.is_embed is None else placed.is_embed[inner]
+            ranges.append(PlaceholderRange(offset=start, length=length, is_embed=is_embed))
+        return rendered | {"prompt_token_ids": prompt, "mm_placeholders": {"image": ranges}}
+
+
 class Server:
     """One vLLM. In sleep mode it holds GPU memory only from `wake` to `sleep`, and reads its weights in `wake`."""
 
@@ -74,6 +138,7 @@ class Server:
         self.arrived = threading.Event()
         self.connections = [Connection(descriptor, self.arrived) for descriptor in descriptors]
         self.llm: Any = None
+        self.images: ImagePrompts | None = None
         self.sleeps = False
         self.weights: dict[str, Any] = {}
         self.weight_loads = 0
@@ -91,11 +156,13 @@ class Server:
                 for connection in self.connections:
                     connection.send(done=True, weight_loads=self.weight_loads)
 
-    def start(self, **arguments: Any) -> None:
-        """Construct `vllm.LLM` with these arguments."""
+    def start(self, images: dict[str, Any] | None = None, **arguments: Any) -> None:
+        """Construct `vllm.LLM` with `arguments`. In a run with images, `images` are the arguments of ImagePrompts."""
         from vllm import LLM
 
         register_loader()
+        if images is not None:
+            self.images = ImagePrompts(**images)
         self.llm = LLM(**arguments)
         self.sleeps = arguments.get("enable_sleep_mode", False)
         self.sleep()
@@ -119,6 +186,8 @@ class Server:
     def generate(self, sampling: dict[str, Any]) -> None:
         """Serve requests with these `vllm.SamplingParams` until all ranks have paused."""
         engine = self.llm.llm_engine
+        if self.images is not None:
+            sampling = sampling | {"logit_bias": self.images.logit_bias}
         submitting = list(self.connections)
         next_report = 0.0
         lengths = None
@@ -146,6 +215,8 @@ class Server:
         if missing:
             raise ValueError(f"{len(missing)} of its parameters received no weights: {', '.join(missing[:3])}")
         self.llm.reset_prefix_cache()
+        if self.images is not None:
+            self.llm.llm_engine.reset_encoder_cache()  # the processor cache holds pixels, which stay valid
         self.weight_loads += 1
 
     def _take_calls(self, connection: Connection, sampling: dict[str, Any]) -> bool:
@@ -158,19 +229,32 @@ class Server:
             self._submit(connection, sampling, **arguments)
         return True
 
-    def _submit(self, connection: Connection, sampling: dict[str, Any], requests: list[list[Any]]) -> None:
+    def _submit(
+        self,
+        connection: Connection,
+        sampling: dict[str, Any],
+        requests: list[list[Any]],
+        images: Sequence[str] = (),
+        pixels: dict[str, list[Any]] | None = None,
+    ) -> None:
         from vllm import SamplingParams
         from vllm.sampling_params import RequestOutputKind
 
         # Without these two, vLLM builds several Python objects per token, which takes longer than a step on a GPU.
         fast = {"flat_logprobs": True, "detokenize": bool(sampling["stop"])}
+        engine = self.llm.llm_engine
+        decoded = {digest: decode_pixels(*encoded) for digest, encoded in (pixels or {}).items()}
         for key, prompt, length, priority in requests:
             parameters = SamplingParams(
                 **sampling, **fast, max_tokens=length, logprobs=0, output_kind=RequestOutputKind.FINAL_ONLY
             )
             request_id = next(self.request_ids)
             self.requests[request_id] = connection, key
-            self.llm.llm_engine.add_request(request_id, {"prompt_token_ids": prompt}, parameters, priority=priority)
+            given = {"prompt_token_ids": prompt}
+            if images:
+                assert self.images is not None, "vLLM was started without images"
+                given = self.images.engine_input(engine.renderer, prompt, images, decoded)
+            engine.add_request(request_id, given, parameters, priority=priority)
 
     def _pause(self, connection: Connection) -> None:
         """Send every token of a rank's requests, and abort them.
@@ -195,6 +279,12 @@ class Server:
         assert len(logprobs) == len(token_ids)
         num_cached = output.num_cached_tokens or 0
         connection.send(key=key, token_ids=token_ids, logprobs=logprobs, num_cached=num_cached, is_finished=is_finished)
+
+
+def decode_pixels(width: int, height: int, values: str) -> Any:
+    from PIL import Image
+
+    return Image.frombytes("RGB", (width, height), base64.b64decode(values))
 
 
 def register_loader() -> None:

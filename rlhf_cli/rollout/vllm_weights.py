@@ -34,28 +34,29 @@ BLOCK_NAME = re.compile(r".*?\.\d+(?=\.|$)")  # model.layers.3
 
 
 @contextmanager
-def weight_files(model: nn.Module | None, ranks: Ranks) -> Iterator[list[str]]:
+def weight_files(model: nn.Module | None, ranks: Ranks, with_towers: bool = False) -> Iterator[list[str]]:
     """Yield the paths of files that hold all weights of a causal LM. All ranks enter and leave.
 
     Args:
         model: Plain or with adapters. If it is sharded by ZeRO-3, it must be without DeepSpeed's hooks. If not, all
             but one rank per node may pass None.
+        with_towers: See `served_model`.
     """
     host = socket.gethostname()
     writers = gather_objects(host if model is not None else None)
     with ExitStack() as stack:
         paths = []
         if model is not None:
-            for file in write_weights(model, writers[: ranks.rank].count(host), writers.count(host)):
+            for file in write_weights(model, writers[: ranks.rank].count(host), writers.count(host), with_towers):
                 stack.enter_context(file)
                 paths.append(f"/proc/{os.getpid()}/fd/{file.fileno()}")
         yield [path for node, written in gather_objects((host, paths)) if node == host for path in written]
 
 
-def write_weights(model: nn.Module, part: int, num_parts: int) -> Iterator[BinaryIO]:
+def write_weights(model: nn.Module, part: int, num_parts: int, with_towers: bool = False) -> Iterator[BinaryIO]:
     """Write every `num_parts`-th block, starting at block `part`, to a file each. The caller closes the files."""
-    shell = served_model(model)
-    blocks = _layers_by_block(model, shell)
+    shell = served_model(model, with_towers)
+    blocks = _layers_by_block(model, shell, with_towers)
     # Nothing is converted or written until every rank has its block: gathering would make the others wait for it.
     for first in range(0, len(blocks), num_parts):
         weights: dict[str, Tensor] = {}
@@ -68,14 +69,15 @@ def write_weights(model: nn.Module, part: int, num_parts: int) -> Iterator[Binar
             yield _write_file(checkpoint_weights(shell, weights))
 
 
-def served_model(model: nn.Module) -> Any:
+def served_model(model: nn.Module, with_towers: bool = False) -> Any:
     """The model that vLLM builds for a policy, without storage.
 
-    Of a multimodal wrapper that is the language model alone, if transformers has a class for it. vLLM's multimodal
-    classes would need image processors and torchvision.
+    Of a multimodal model that is the language model alone, if transformers has a class for it, since vLLM's multimodal
+    classes need image processors and torchvision. A run with images needs it `with_towers`.
     """
     config = architecture.plain_model(model).config
-    if architecture.is_wrapper(config) and type(architecture.text_config(config)) in MODEL_FOR_CAUSAL_LM_MAPPING:
+    has_text_class = type(architecture.text_config(config)) in MODEL_FOR_CAUSAL_LM_MAPPING
+    if architecture.is_wrapper(config) and has_text_class and not with_towers:
         config = architecture.text_config(config)
     shell = meta_model(copy.deepcopy(config))
     shell.config.architectures = [type(shell).__name__]
@@ -93,22 +95,22 @@ def checkpoint_weights(shell: Any, weights: dict[str, Tensor]) -> dict[str, Tens
     return {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in converted.items()}
 
 
-def tied_head_name(model: nn.Module) -> str | None:
+def tied_head_name(model: nn.Module, with_towers: bool = False) -> str | None:
     """The checkpoint name of the head's weight if it always equals the input embeddings, else None."""
     plain = architecture.plain_model(model)
     head = architecture.head(model)
     layers = [wrapped_copies(layer)[-1] for layer in (head, plain.get_input_embeddings())]
     if any(isinstance(layer, BaseTunerLayer) for layer in layers) or layers[0].weight is not layers[1].weight:
         return None
-    shell = served_model(model)
+    shell = served_model(model, with_towers)
     (name,) = checkpoint_weights(shell, {f"{_name_of(architecture.head(shell), shell)}.weight": torch.empty(0)})
     return name
 
 
-def _layers_by_block(model: nn.Module, shell: nn.Module) -> list[dict[str, nn.Module]]:
-    """The layers that text passes through, by their names in `shell`. A layer outside the blocks is its own group."""
+def _layers_by_block(model: nn.Module, shell: nn.Module, with_towers: bool) -> list[dict[str, nn.Module]]:
+    """The layers that vLLM computes with, by their names in `shell`. A layer outside the blocks is its own group."""
     roots = {"": architecture.plain_model(model)}
-    if architecture.is_wrapper(model):
+    if architecture.is_wrapper(model) and not with_towers:
         roots = {_name_of(part(shell), shell): part(model) for part in (architecture.decoder, architecture.head)}
     blocks: dict[str, dict[str, nn.Module]] = {}
     for prefix, root in roots.items():
