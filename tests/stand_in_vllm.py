@@ -1,5 +1,6 @@
 """Stands in for the package vllm, which lives in an environment of its own: the parts of its interface that
-rollout/vllm_server.py uses, for Llamas, without transformers. `write_python` makes the "Python" of that environment.
+rollout/vllm_server.py uses, for Llamas without transformers, and for Idefics3 with it. `write_python` makes
+the "Python" of that environment.
 
 What it cannot show: that vLLM's own interface is still this. `rlhf install-vllm` pins the tested version.
 """
@@ -7,6 +8,8 @@ What it cannot show: that vLLM's own interface is still this. `rlhf install-vllm
 from __future__ import annotations
 
 import json
+import multiprocessing
+import runpy
 import sys
 import time
 import types
@@ -40,7 +43,32 @@ def install() -> None:
     loader.__dict__.update(DummyModelLoader=object, register_model_loader=lambda name: lambda loader: loader)
     engine = types.ModuleType("vllm.v1.engine")
     engine.__dict__.update(FinishReason=types.SimpleNamespace(ABORT="abort"))
-    sys.modules |= {module.__name__: module for module in (vllm, sampling, loader, engine)}
+    inputs = types.ModuleType("vllm.multimodal.inputs")
+    inputs.__dict__.update(PlaceholderRange=types.SimpleNamespace)
+    sys.modules |= {module.__name__: module for module in (vllm, sampling, loader, engine, inputs)}
+
+
+class ForkedServer:
+    """Replaces `subprocess.Popen` for the server, which then does not have to import transformers again."""
+
+    def __init__(self, command, **_):
+        self.process = multiprocessing.get_context("fork").Process(target=self._serve, args=(command,))
+        self.process.start()
+        self.pid = self.process.pid
+        self.kill = self.process.kill
+
+    def poll(self):
+        return self.process.exitcode
+
+    def wait(self, timeout=None):
+        self.process.join(timeout)
+        return self.process.exitcode
+
+    @staticmethod
+    def _serve(command):
+        install()
+        sys.argv = [str(word) for word in command[2:]]
+        runpy.run_path(sys.argv[0], run_name="__main__")
 
 
 class ParallelLMHead:
@@ -72,12 +100,55 @@ class Model:
         return set(loaded)
 
 
+class ImageModel(Model):
+    """An Idefics3 and its renderer. Like vLLM's, it keeps pixel tensors and image features by the ID of the image."""
+
+    def __init__(self, folder: str):
+        import transformers
+
+        self.processor = transformers.AutoProcessor.from_pretrained(folder)
+        self.inner = transformers.Idefics3ForConditionalGeneration(transformers.AutoConfig.from_pretrained(folder))
+        self.weights = dict(self.inner.eval().state_dict())
+        self.processed = {}
+        self.features = {}
+
+    def load_weights(self, weights: Any) -> set[str]:
+        loaded = super().load_weights(weights)
+        self.inner.load_state_dict(self.weights)
+        return loaded
+
+    def render_cmpl(self, prompts):
+        (prompt,) = prompts
+        names = prompt["multi_modal_uuids"]["image"]
+        assert prompt["prompt_token_ids"] == [self.processor.image_token_id] * len(names)
+        tokens = []
+        ranges = []
+        for name, pixels in zip(names, prompt["multi_modal_data"]["image"], strict=True):
+            if name not in self.processed:
+                self.processed[name] = self.processor(text=["<image>"], images=[[pixels]], return_tensors="pt")
+            ids = self.processed[name]["input_ids"][0]
+            is_embed = ids == self.processor.image_token_id
+            ranges.append(types.SimpleNamespace(offset=len(tokens), length=len(ids), is_embed=is_embed))
+            tokens += ids.tolist()
+        return [{"prompt_token_ids": tokens, "mm_hashes": {"image": names}, "mm_placeholders": {"image": ranges}}]
+
+    def next_logits(self, given: dict[str, Any], ids: list[int]) -> Tensor:
+        embeddings = self.inner.get_input_embeddings()(torch.tensor(ids))
+        if "mm_hashes" in given:
+            for name, placed in zip(given["mm_hashes"]["image"], given["mm_placeholders"]["image"], strict=True):
+                if name not in self.features:
+                    output = self.inner.model.get_image_features(self.processed[name]["pixel_values"])
+                    self.features[name] = torch.cat(list(output.pooler_output)).flatten(0, -2)
+                embeddings[placed.offset : placed.offset + placed.length][placed.is_embed] = self.features[name]
+        return self.inner(inputs_embeds=embeddings[None]).logits[0, -1]
+
+
 class RequestState:
     """A request with its tokens so far. It is its own detokenizer."""
 
-    def __init__(self, request_id, prompt, sampling, priority):
+    def __init__(self, request_id, given, sampling, priority):
         self.external_req_id = request_id
-        self.prompt = prompt
+        self.given = given
         self.sampling = sampling
         self.priority = priority
         self.token_ids = []
@@ -101,7 +172,9 @@ class LLM:
         torch.manual_seed(seed)
         torch.set_num_threads(1)
         self.config = json.loads(Path(model, "config.json").read_text())
-        self.model = Model(self.config["num_hidden_layers"])
+        self.has_images = "limit_mm_per_prompt" in arguments
+        self.model = ImageModel(model) if self.has_images else Model(self.config["num_hidden_layers"])
+        self.renderer = self.model
         self.llm_engine = self
         self.output_processor = self
         self.request_states = {}
@@ -133,8 +206,11 @@ class LLM:
     def reset_prefix_cache(self) -> None:
         """There is none."""
 
+    def reset_encoder_cache(self):
+        self.model.features.clear()
+
     def add_request(self, request_id, prompt, sampling, priority):
-        self.request_states[request_id] = RequestState(request_id, prompt["prompt_token_ids"], sampling, priority)
+        self.request_states[request_id] = RequestState(request_id, prompt, sampling, priority)
 
     def abort_request(self, request_ids):
         for request_id in request_ids:
@@ -149,7 +225,13 @@ class LLM:
         outputs = []
         for state in sorted(self.request_states.values(), key=lambda state: state.priority)[: self.max_num_seqs]:
             sampling = state.sampling
-            scores = next_logits(self.config, self.model.weights, state.prompt + state.token_ids).float()
+            ids = state.given["prompt_token_ids"] + state.token_ids
+            if self.has_images:
+                scores = self.model.next_logits(state.given, ids)
+            else:
+                scores = next_logits(self.config, self.model.weights, ids).float()
+            for token, bias in getattr(sampling, "logit_bias", {}).items():
+                scores[token] += bias
             if sampling.top_k:
                 scores[scores < scores.topk(sampling.top_k).values[-1]] = float("-inf")
             logs = (scores / (sampling.temperature or 1.0)).log_softmax(-1)
