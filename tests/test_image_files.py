@@ -95,6 +95,13 @@ def test_placeholders_take_the_images_in_order(read, images):
     assert [message.parts for message in row.messages] == [["a", images[1], "b"], ["<image>"], [images[0]], ["c"]]
 
 
+def test_other_columns_stay_as_they_are(read, images):
+    path = images[0].path
+    others = {"type": "image", "extra": {"image": path, "level": 2}, "image": path}
+    (row,) = read(QA | others)
+    assert (row.columns, row.columns.row) == (others, QA | others)
+
+
 def test_a_written_prompt_reads_back_the_same(read, images):
     (row,) = read({"messages": chat("a<image>b", "c", "<image>d"), "images": ["1.png", "0.png"]})
     opened = open_row(row)

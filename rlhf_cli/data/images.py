@@ -125,16 +125,17 @@ def load_image(image: ImageRef) -> Image.Image:
         raise DataError(": ".join(error.args)) from None
 
 
-def open_image(file: BinaryIO, name: str) -> Image.Image:
+def open_image(content: bytes | BinaryIO, name: str) -> Image.Image:
     """Read only the header. Raises BadImage."""
     Image.init()
+    file = io.BytesIO(content) if isinstance(content, bytes) else content
     with _decoding(name):
         return Image.open(file, formats=[kind for kind in FORMATS if kind in Image.OPEN])
 
 
 def decode_image(content: bytes, name: str) -> Image.Image:
     """`load_image` for the bytes of a file; of an animation, the first frame. Raises BadImage."""
-    pixels = open_image(io.BytesIO(content), name)
+    pixels = open_image(content, name)
     with _decoding(name):
         pixels.load()
         pixels = _in_8_bits(_upright(pixels))

@@ -12,7 +12,7 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
-from rlhf_cli.data.parse.messages import is_message, parse_literal
+from rlhf_cli.data.parse.messages import is_conversation, parse_literal
 from rlhf_cli.data.read.image_files import ImageFiles, image_source
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 
@@ -80,8 +80,8 @@ class RowImages:
         placed = self._placed(prompt, _responses(parsed), images)
         paths = {column: _as_paths(values[column], found) for column, found in listed.items()}
         changes: dict[str, Any] = {"messages" if isinstance(parsed, rows.DialogueRow) else "prompt": placed}
-        changes["columns"] = self._with_paths({**parsed.columns, **paths})
-        return replace(parsed, **changes), self._with_paths(values | paths)
+        changes["columns"] = {name: self._with_paths(value) for name, value in parsed.columns.items()} | paths
+        return replace(parsed, **changes), {name: self._with_paths(value) for name, value in values.items()} | paths
 
     def _find(self, source: str | bytes) -> ImageRef:
         if source not in self.found:
@@ -154,12 +154,20 @@ class RowImages:
             return [self._with_paths(item) for item in value]
         if not isinstance(value, dict):
             return value
-        if media_kind(value) == "image" and (image := self.found.get(image_source(value) or "")):
+        if not is_conversation([value]):
+            return {key: self._with_paths(item) for key, item in value.items()}
+        lists = {key: value[key] for key in ("content", "value", "parts", "images") if isinstance(value.get(key), list)}
+        return value | {key: [self._part_with_path(part, key) for part in parts] for key, parts in lists.items()}
+
+    def _part_with_path(self, part: Any, key: str) -> Any:
+        image = self.found.get(image_source(part) or "")
+        if image is not None and key == "images":
+            return ImagePath(image)
+        if image is not None and isinstance(part, dict) and media_kind(part) == "image":
             return {"type": "image", "path": ImagePath(image)}
-        if is_message(value) and isinstance(value.get("images"), list):
-            own = (self.found.get(image_source(entry) or "") for entry in value["images"])
-            value = value | {"images": [ImagePath(image) for image in own if image]}
-        return {key: self._with_paths(item) for key, item in value.items()}
+        if isinstance(part, dict) and isinstance(part.get("content"), list):  # the result of a tool
+            return part | {"content": [self._part_with_path(inner, key) for inner in part["content"]]}
+        return part
 
 
 @lru_cache(maxsize=256)

@@ -17,7 +17,6 @@ from rlhf_cli.data.images import Images, digest_of
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
-from rlhf_cli.data.prepare.cache import image_store
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.read.image_files import ImageFiles
 from rlhf_cli.data.read.sources import Source, SourceStats, read_files
@@ -78,7 +77,7 @@ def parsed_rows(
     Args:
         row_format: Builds a plain text from the columns (`data.row_format`).
     """
-    with closing(ImageFiles(data, image_store(data))) as image_files:
+    with closing(ImageFiles(data)) as image_files:
         yield from _parsed_rows(data, sources, row_format, image_files if data.images == "auto" else None)
 
 

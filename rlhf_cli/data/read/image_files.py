@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import io
 import json
 import os
 import re
@@ -15,6 +14,7 @@ from typing import Any
 from urllib.parse import unquote
 
 from rlhf_cli.data.images import BadImage, ImageRef, digest_of, open_image
+from rlhf_cli.data.prepare.cache import image_store
 from rlhf_cli.data.read.image_urls import download_image, shown_url
 from rlhf_cli.data.read.known_images import ImageFacts, KnownImages
 from rlhf_cli.errors import DataError
@@ -44,12 +44,12 @@ def image_source(value: Any) -> str | bytes | None:
 
 
 class ImageFiles:
-    """Finds the images of one pass over the data. Images that are not files are extracted to `store`."""
+    """Finds the images of one pass over the data. Images that are not files are extracted to the cache."""
 
-    def __init__(self, data: SourceConfig, store: Path):
+    def __init__(self, data: SourceConfig):
         self._data = data
-        self._store = store.absolute()
-        self._known = KnownImages(store / "known.sqlite")
+        self._store = image_store(data).absolute()
+        self._known = KnownImages(self._store / "known.sqlite")
 
     def close(self) -> None:
         self._known.close()
@@ -115,7 +115,7 @@ class ImageFiles:
             raise BadImage("an oversized image", detail)
 
     def _extracted(self, content: bytes, name: str) -> ImageRef:
-        header = open_image(io.BytesIO(content), name)
+        header = open_image(content, name)
         self._check_size(*header.size, name)
         digest = digest_of(content)
         extension = "jpg" if header.format in ("JPEG", "MPO") else str(header.format).lower()
@@ -149,7 +149,7 @@ class ImageFiles:
                 return ImageRef(facts.digest, path)
         try:
             content = download_image(url)
-            open_image(io.BytesIO(content), shown_url(url))
+            open_image(content, shown_url(url))
         except BadImage as error:
             if skips:
                 _write(note, json.dumps({"error": error.args}).encode())
