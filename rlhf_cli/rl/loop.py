@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 from torch import Tensor
 
+from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
@@ -140,6 +141,8 @@ class IterationLoop(Generic[StateT]):
         self._checkpoint = checkpoint
         if checkpoint is not None:
             run.load_checkpoint(checkpoint, self.parts)
+        if bundle.has_images:
+            models.rewards.expect_images()
         for side in filter(None, (prompts.train, prompts.eval)):
             models.rewards.check_columns([prompt.columns for prompt in side], config.environment.is_enabled)
             models.rewards.check_tests(side)
@@ -362,6 +365,7 @@ class IterationLoop(Generic[StateT]):
                 | ({"score": scores[i].item()} if scored.by_source else {})
                 for i, sample in enumerate(samples)
             ]
+            rows = with_kept_images(rows, run.run_dir)
             write_rows(run.run_dir / "samples" / f"eval_{self.state.iteration:08d}.jsonl", rows)
         metrics = {}
         if scored.by_source:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -18,6 +19,7 @@ from rlhf_cli.compat import padded_prompts
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch, collate_groups
+from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.files import write_json, write_rows
@@ -31,7 +33,7 @@ from rlhf_cli.schema import ComparisonConfig, TrainConfig
 from rlhf_cli.training.inputs import TokenizerBundle
 from rlhf_cli.training.layout_probes import sharing_obstacle
 from rlhf_cli.training.movement import Movement, probe_rows, score_movement
-from rlhf_cli.training.samples import image_column
+from rlhf_cli.training.samples import image_column, shown_text
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.trainer import Objective, StepData, plan_steps
 
@@ -224,12 +226,13 @@ class ComparisonObjective(Objective):
         return table
 
     def _write(self, evaluation: RewardEvaluation, step: int) -> None:
-        run_dir, decode = self.run.run_dir, self.bundle.tokenizer.decode
+        run_dir, decode = self.run.run_dir, partial(shown_text, self.bundle)
         write_json(run_dir / "evaluation" / f"step_{step:08d}.json", {"step": step, **evaluation.report})
         write_rows(run_dir / "evaluation" / f"scores_{step:08d}.jsonl", evaluation.scores)
         if evaluation.worst:
             as_text = lambda row: {k: decode(v) if isinstance(v, np.ndarray) else v for k, v in row.items()}
-            write_rows(run_dir / "samples" / f"worst_{step:08d}.jsonl", map(as_text, evaluation.worst))
+            worst = with_kept_images(map(as_text, evaluation.worst), run_dir)
+            write_rows(run_dir / "samples" / f"worst_{step:08d}.jsonl", worst)
 
 
 def class_weights(data: PreparedComparisons) -> torch.Tensor:

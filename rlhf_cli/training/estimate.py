@@ -39,7 +39,7 @@ from rlhf_cli.training.images import describe_images, for_data, has_images, most
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle, describe_template, load_tokenizer_bundle, prepare_rows
 from rlhf_cli.training.leakage import eval_rows_seen
 from rlhf_cli.training.lengths import resolve_lengths
-from rlhf_cli.training.samples import decode_prompt
+from rlhf_cli.training.samples import shown_text
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.start import Start, describe_adapter, find_start
 from rlhf_cli.training.untrained_tokens import describe_check
@@ -74,9 +74,7 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
     rows += describe_check(config, data.train, bundle.tokenizer)
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
-    display.table(
-        "the first row to train on, as the model reads it", first_example(data, partial(decode_prompt, bundle))
-    )
+    display.table("the first row to train on, as the model reads it", first_example(data, partial(shown_text, bundle)))
     if alarm := few_steps(config, num_rows, world_size):
         print(alarm.text)
     for warning in slow_kernel_warnings(architecture) if for_gpu else []:

@@ -11,6 +11,7 @@ import numpy as np
 
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images
+from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import read_rows, write_rows
@@ -81,7 +82,7 @@ class SampleWriter:
         rows = [
             {
                 "step": step,
-                "prompt": decode_prompt(self.bundle, self.prompts[i].token_ids),
+                "prompt": shown_text(self.bundle, self.prompts[i].token_ids),
                 **image_column(self.prompts[i].images),
                 "response": response.text,
                 "ending": response.ending,
@@ -89,6 +90,7 @@ class SampleWriter:
             }
             for i, response in responses.items()
         ]
+        rows = with_kept_images(rows, self.run.run_dir)
         if step and isinstance(self.config, PreferenceConfig):
             self._mark_endless(engine, rows)
         if self.run.ranks.is_main:
@@ -167,7 +169,7 @@ def image_column(images: Images) -> dict[str, list[str]]:
     return {"images": [image.path for image in images]} if images else {}
 
 
-def decode_prompt(bundle: TokenizerBundle, token_ids: np.ndarray) -> str:
+def shown_text(bundle: TokenizerBundle, token_ids: np.ndarray) -> str:
     """The text of tokens, with one image token in place of each run of them."""
     if (processor := bundle.used_processor) is not None:
         is_image = token_ids == processor.token_id

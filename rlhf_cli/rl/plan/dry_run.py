@@ -16,7 +16,7 @@ from rlhf_cli.models.sequence_shard import check_split
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.reward.dry_run import training_workload, try_on_prompt
-from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rl.plan.memory import Estimate, agree_on_training_engine, choose_training_engine, with_engine
 from rlhf_cli.rl.plan.models import find_models
@@ -70,6 +70,9 @@ def show_plan(
     found = Estimate(config, bundle, longest, world_size, for_gpu, fit.gpu_bytes(), models, search)
     others = [source for source in config.reward.sources if source.type not in ("model", "classifier")]
     rewards = open_rewards(replace(config.reward, sources=others), device=None)
+    if bundle.has_images:
+        check_reward_models_read_images(config.reward)
+        rewards.expect_images()
     for side in filter(None, (prompts.train, prompts.eval)):
         rewards.check_columns([prompt.columns for prompt in side], config.environment.is_enabled)
         rewards.check_tests(side)

@@ -114,7 +114,7 @@ def sample_cells(selection: Selection, config: RaftConfig) -> list[list[str]]:
     cells = []
     for i in first_responses(config):
         rank = "discarded" if selection.scores[i].item() == -math.inf else f"{int(selection.ranks[i])} of {count}"
-        cells.append([selection.samples[i].prompt.text, selection.samples[i].shown, f"{rewards[i]:.3f}", rank])
+        cells.append([selection.samples[i].shown_prompt, selection.samples[i].shown, f"{rewards[i]:.3f}", rank])
     return cells
 
 
