@@ -21,7 +21,7 @@ import torch.distributed as dist
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.checkpoint import CheckpointPart, rng_state, seed_everything, set_rng_state
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.zero_state import export_state
 from tests.dist_cases import make
 from tests.ranks import fork_context
@@ -134,6 +134,7 @@ def test_no_rank_waits_for_one_that_cannot_write(ranks: Ranks, tmp_path: Path, f
     ):
         checkpoint.save(tmp_path, 1, ranks, {"policy": part, "critic": part}, {}, 1)
     engine.destroy()
+    barrier()  # rank 0 removes what was written
     assert list(root.iterdir()) == []
 
 

@@ -186,6 +186,7 @@ def test_the_loss_scaler_goes_on(ranks: Ranks, tmp_path: Path) -> None:
     # The scale starts at 2^16; the first overflow uses up the hysteresis of 2, the second halves the scale.
     assert scaler(engine) == (32768, 4)
     zero_state.export_state(engine, tmp_path)
+    barrier()  # rank 0 writes the index
     engine.destroy()
     engine = make(ranks, 2, "fp16", steps=zero_state.saved_steps(tmp_path))
     assert scaler(engine) == (65536, 0)
