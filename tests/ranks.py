@@ -104,6 +104,7 @@ def _join(rank: int, world_size: int, folder: str) -> None:
     global ranks
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: a killed pytest leaves no rank behind
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    os.fsync = os.fstat  # no test cuts the power, and a small run would wait for the disk dozens of times
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world_size), RLHF_STORE=f"{folder}/store")
     os.environ.update(LOCAL_WORLD_SIZE=str(world_size), MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     os.chdir(ROOT)
