@@ -117,12 +117,12 @@ IMAGE_FAMILIES = {
 }
 
 
-def write_image_model(folder: Path, name: str = "idefics3", seed: int = 0, **text_changes) -> Path:
-    """Weights, config, processor settings and a byte-level tokenizer with a template that renders image parts."""
+def write_image_model(folder: Path, name: str = "idefics3", seed: int = 0, tokenizer=None, **text_changes) -> Path:
+    """Weights, config, processor settings and a tokenizer, by default with a template that renders image parts."""
     family = IMAGE_FAMILIES[name]
-    tokenizer = tiny_tokenizer("bpe")
+    tokenizer = tokenizer or tiny_tokenizer("bpe")
     tokenizer.add_tokens([*family["tokens"].values(), *family.get("more_tokens", [])], special_tokens=True)
-    tokenizer.chat_template = TEMPLATE.replace("PLACEHOLDER", family["placeholder"])
+    tokenizer.chat_template = (tokenizer.chat_template or TEMPLATE).replace("PLACEHOLDER", family["placeholder"])
     tokenizer.save_pretrained(folder)
     _update(folder / "tokenizer_config.json", family["tokens"])
     class_name, settings = family["processor"]
@@ -133,7 +133,7 @@ def write_image_model(folder: Path, name: str = "idefics3", seed: int = 0, **tex
     inner = type(outer().get_text_config())
     known = vars(inner()).keys() | inner.attribute_map.keys()
     text = {key: value for key, value in SIZES.items() if key in known}
-    text |= {"vocab_size": VOCABULARY, "max_position_embeddings": 512, "bos_token_id": None}
+    text |= {"vocab_size": max(VOCABULARY, len(tokenizer)), "max_position_embeddings": 512, "bos_token_id": None}
     text |= {"pad_token_id": tokenizer.pad_token_id, "eos_token_id": tokenizer.eos_token_id}
     text |= family["text"] | text_changes
     config = outer(

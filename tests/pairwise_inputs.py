@@ -7,11 +7,13 @@ import zlib
 from pathlib import Path
 
 import torch
+from transformers import AutoModelForImageTextToText
 
 from rlhf_cli.data.render.builtin_templates import CHATML
 from tests.chat_templates import ASK, BLOCK, END, HEADER, SPLIT
 from tests.data_tokenizers import byte_bpe
 from tests.families import family_model
+from tests.image_families import write_image, write_image_model
 from tests.reward_models import write_decoder, write_run
 from tests.stage_cases import sentence, write_rows
 from tests.tool_cases import TOOLS, call
@@ -52,6 +54,14 @@ PLAIN = chat_template("{{ m.content }}", ASK)
 # Opens the reasoning block in the prompt, and drops the reasoning of earlier exchanges.
 REASONING = chat_template("{% if is_current %}" + BLOCK + "{% endif %}{{ words }}", ASK + "{{ '<think>\n' }}")
 DATED = "{{ strftime_now('%B %Y') }} " + PLAIN
+# Makes the content of each message a string, with the family's placeholder for an image.
+JOIN_PARTS = (
+    "{% set joined = namespace(messages=[]) %}{% for m in messages %}{% set content %}"
+    "{% if m.content is string %}{{ m.content }}{% else %}"
+    "{% for part in m.content or [] %}{{ 'PLACEHOLDER' if part.type == 'image' else part.text }}{% endfor %}{% endif %}"
+    "{% endset %}{% set joined.messages = joined.messages + [dict(m, content=content)] %}{% endfor %}"
+    "{% set messages = joined.messages %}"
+)
 
 # Single tokens, with the logits that make a random policy close its reasoning, call a tool, answer and end.
 LIKELY = {
@@ -66,18 +76,23 @@ TESTS = ["assert is_low(random.random())"] * 8  # the fraction that passes depen
 
 
 def write_policy(
-    folder: Path, family: str, template: str, untrained: str | None = None, has_code: bool = False
+    folder: Path, family: str, template: str, untrained: str | None = None, has_code: bool = False, sees: bool = False
 ) -> Path:
     """A random model of a family in tests/families.py that often samples the tokens of LIKELY.
 
-    The head's row of the token `untrained` has a duplicate. With `has_code`, it also samples PROGRAM.
+    The head's row of the token `untrained` has a duplicate. With `has_code`, it also samples PROGRAM. With `sees`,
+    it is of a family in tests/image_families.py.
     """
     tokenizer = byte_bpe()
     likely = {PROGRAM: 7.7} | LIKELY if has_code else LIKELY
     tokenizer.add_tokens(list(likely)[:-1])
     tokenizer.chat_template = template
     tokens = {"pad_token_id": tokenizer.pad_token_id, "eos_token_id": tokenizer.eos_token_id}
-    model = family_model(family, vocab_size=len(tokenizer), max_position_embeddings=512, **tokens)
+    if sees:
+        tokenizer.chat_template = JOIN_PARTS + template
+        model = AutoModelForImageTextToText.from_pretrained(write_image_model(folder, family, tokenizer=tokenizer))
+    else:
+        model = family_model(family, vocab_size=len(tokenizer), max_position_embeddings=512, **tokens)
     with torch.no_grad():
         # One feature dominates every hidden state, so its output weights act as a bias. The final norm makes it 5.
         model.get_input_embeddings().weight[:, 0] = 4.0
@@ -88,7 +103,8 @@ def write_policy(
         if untrained is not None:
             head[tokenizer.convert_tokens_to_ids("~")] = head[tokenizer.convert_tokens_to_ids(untrained)]
     model.save_pretrained(folder)
-    tokenizer.save_pretrained(folder)
+    if not sees:
+        tokenizer.save_pretrained(folder)
     return folder
 
 
@@ -98,8 +114,11 @@ def write_shared_inputs(root: Path) -> None:
     write_run(root / "reward_model", template="chatml_tools")
 
 
-def write_data(path: Path, stage: str, has_calls: bool) -> Path:
-    """Rows for a stage. With `has_calls`, the responses of supervised data call a tool and read its result."""
+def write_data(path: Path, stage: str, has_calls: bool, has_images: bool = False) -> Path:
+    """Rows for a stage. With `has_calls`, the responses of supervised data call a tool and read its result.
+
+    With `has_images`, rows have none, one or two.
+    """
     draw = random.Random(0)
 
     def response() -> list[dict]:
@@ -120,11 +139,13 @@ def write_data(path: Path, stage: str, has_calls: bool) -> Path:
             rows.append({"prompt": prompt, "completion": response(), "label": number % 2 == 0, **tools})
         else:
             rows.append({"prompt": prompt, "reference": "3", "start": number % 3, "tests": TESTS})
+        if has_images:
+            rows[-1]["images"] = [write_image(path.parent, number + 30 * i).path for i in range(number % 3)]
     return write_rows(path, rows)
 
 
 def grade(request: dict) -> dict:
     """The mock judge's reply, which depends only on the request."""
-    verdict = zlib.crc32(request["messages"][0]["content"].encode()) % 11
+    verdict = zlib.crc32(str(request["messages"][0]["content"]).encode()) % 11
     choice = {"message": {"content": f"[[{verdict}]]"}, "finish_reason": "stop"}
     return {"choices": [choice], "usage": {"prompt_tokens": 100, "completion_tokens": 10}}

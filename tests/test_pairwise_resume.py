@@ -78,6 +78,8 @@ FUNCTION = "{type: function, path: $root/code.py, function: checksum}"
 TOOLS = ("environment.tools=[{path: $root/code.py, function: add}]", *EPISODES)
 ENVIRONMENT = ("environment.path=$root/code.py", "environment.factory=$environment", *EPISODES)
 SOURCES = ("function", "model", "math", "code", "judge", "environment")
+WITH_IMAGES = {"stage": (*SUPERVISED, *REWARDED), "tools": ("no_tools",), "reward": ("no_reward", *SOURCES[:-1])}
+SEEING = ("images", "trained_tower")  # the models whose data has images
 
 FACTORS = {
     "stage": {
@@ -121,7 +123,7 @@ FACTORS = {
     },
     "mlp": {
         "whole": Choice(),
-        "tiled": Choice(("model.tiled_mlp=true",), only={"model": ("untied", "tied", "wrapper", "hybrid")}),
+        "tiled": Choice(("model.tiled_mlp=true",), only={"model": ("untied", "tied", "wrapper", "hybrid", *SEEING)}),
     },
     "lag": {"on_policy": Choice(), "lag": Choice(LAG, only={"stage": ("ppo", "grpo")}, rejected_as="ppo.lag")},
     "tools": {
@@ -139,7 +141,7 @@ FACTORS = {
             only={"stage": (*SUPERVISED, "raft", "distill"), "lag": ("on_policy",)}, rejected_as="reward.sources"
         ),
         "function": reward(FUNCTION, "reward/function"),
-        "model": reward("{type: model, path: $root/reward_model}", "reward/model"),
+        "model": reward("{type: model, path: $root/reward_model, images: ignore}", "reward/model"),
         "math": reward("{type: math}, " + FUNCTION, "reward/math"),  # alone, it may tie a whole batch
         "code": reward("{type: code, partial_credit: true}, " + FUNCTION, "reward/code"),
         "judge": reward("{type: judge, url: '$judge', model: mock}", "reward/judge"),
@@ -151,6 +153,8 @@ FACTORS = {
         "moe": Choice(value="qwen3_moe"),
         "wrapper": Choice(value="gemma3"),
         "hybrid": Choice(value="lfm2"),
+        "images": Choice(only=WITH_IMAGES, value="qwen3_vl"),
+        "trained_tower": Choice(("model.train_vision=all",), only=WITH_IMAGES, value="idefics3"),
     },
     "evaluation": {
         "no_eval": Choice(),
@@ -217,7 +221,7 @@ def policy_of(case, root):
     folder = root / f"{case['model']}_{case['template']}_{case['weights']}_{has_code}"
     if not folder.exists():
         values = [FACTORS[name][case[name]].value for name in ("model", "template", "weights")]
-        inputs.write_policy(folder, *values, has_code=has_code)
+        inputs.write_policy(folder, *values, has_code=has_code, sees=case["model"] in SEEING)
     return folder
 
 
@@ -227,7 +231,9 @@ def options_of(case, root, judge, folder):
         "root": root,
         "model": policy_of(case, root),
         "teacher": policy_of(case | {"model": "tied" if case["model"] == "untied" else "untied"}, root),
-        "data": inputs.write_data(folder / "data.jsonl", case["stage"], case["tools"] == "tools"),
+        "data": inputs.write_data(
+            folder / "data.jsonl", case["stage"], case["tools"] == "tools", case["model"] in SEEING
+        ),
         "cache": folder / "cache",
         "judge": judge.url,
         "environment": "Scored" if case["reward"] == "environment" else "Unscored",
@@ -317,6 +323,7 @@ def assert_features_were_used(case, run_dir, policy):
         base = {name.partition(":")[2]: tensor for name, tensor in tensors(policy).items()}
         trained = {name.partition(":")[2]: tensor for name, tensor in trained.items()}
         assert any(not torch.equal(base[name], trained[name]) for name in base.keys() & trained.keys())
+    assert ("images" in read_manifest(run_dir)["data"][0]) == (case["model"] in SEEING)
     last = read_metrics(run_dir)[-1]
     if metric := FACTORS["reward"][case["reward"]].value:
         assert metric in last
@@ -356,7 +363,9 @@ def differing(one, two):
 
 
 def modification_times(cache):
-    return {file: file.stat().st_mtime_ns for file in cache.rglob("*") if file.is_file()}
+    """Without the index of image digests, which takes a file only once that is a few seconds old."""
+    files = [file for file in cache.rglob("*") if file.is_file() and file.suffix != ".sqlite"]
+    return {file: file.stat().st_mtime_ns for file in files}
 
 
 def test_every_possible_pair_is_in_a_case_and_no_impossible_one():
