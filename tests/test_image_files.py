@@ -67,6 +67,7 @@ def test_the_ways_to_give_an_image(read, images, tmp_path, monkeypatch):
     rows += [asking(part, {"text": "q"}) for part in parts]
     rows.append(asking({"type": "image", "text": None, "index": 0}, "q") | {"images": ["0.png"]})
     rows.append({"messages": [{"role": "user", "content": "q", "images": [encoded]}, *chat("", "a")[1:]]})
+    rows.append(asking({"text": "q", "image": uri}))
     found = read(*rows)
     assert [row.messages[0].parts for row in found] == [[images[0], "q"]] * len(rows)
     for row in found:
@@ -160,6 +161,17 @@ def test_columns_that_hold_no_media_are_left_alone(read, images):
     assert (row.messages[0].parts, row.columns) == (["docker run <image>"], others)
     (row,) = read(QA | {"image": "0.png", "videos": ["a.mp4"]}, images="ignore")
     assert (row.messages[0].parts, row.columns["image"]) == (["q"], "0.png")
+
+
+def test_a_mistyped_image_is_not_taken_for_other_text(read, images, monkeypatch):
+    rows = [QA | {"image": name} for name in ("IMG_1", "0.png", "IMG_2")]
+    with pytest.raises(DataError, match=r"rows.jsonl:1: a missing image: .*IMG_1"):
+        read(*rows)
+    monkeypatch.setattr("rlhf_cli.data.parse.images.LOOKAHEAD_ROWS", 1)
+    with pytest.raises(DataError, match=r"rows.jsonl:3: a missing image: .*IMG_2"):
+        read(*rows)
+    with pytest.raises(DataError, match="a missing image"):
+        read(QA | {"image": '["0.png",\xa0"1.png"]'})
 
 
 def test_the_pixel_limit_is_ours_alone(read, images, monkeypatch):

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import lru_cache
+from functools import cached_property, lru_cache
+from itertools import islice
+from pathlib import Path
 from typing import Any
 
 from rlhf_cli.data import rows
@@ -14,11 +16,13 @@ from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
 from rlhf_cli.data.parse.messages import is_conversation, parse_literal
 from rlhf_cli.data.read.image_files import ImageFiles, image_source
+from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 
 IMAGE_COLUMNS = ("images", "image")
 OTHER_MEDIA = {"videos": "video", "video": "video", "audios": "audio", "audio": "audio"}
 OTHER_EXTENSION = re.compile(r"\.(mp[34]|m4[av]|avi|mov|mkv|webm|mpe?g|gif|wav|flac|ogg|opus|aac|jpe?g|png)$", re.I)
+LOOKAHEAD_ROWS = 1000
 MISMATCH = "images and placeholders differ in number"
 IN_RESPONSE = "an image in a response"
 IGNORE = "data.images=ignore reads the text alone"
@@ -33,6 +37,36 @@ class Slot(ImageRef):
     index: int | None = None
 
 
+class FileImages:
+    """Tells whether the image column of a file holds images, so that a mistyped one is not taken for other text.
+
+    Args:
+        read_again: Starts to read the file's rows.
+    """
+
+    def __init__(self, files: ImageFiles, read_again: Callable[[], Rows]):
+        self.files = files
+        self._read_again = read_again
+        self._has_seen_one = False
+
+    def are_images(self, sources: Sequence[str | bytes], folder: Path) -> bool:
+        """Whether the values of a cell are meant as images."""
+        self._has_seen_one = self._has_seen_one or any(self.files.is_image(source, folder) for source in sources)
+        return self._has_seen_one or self._starts_with_one
+
+    @cached_property
+    def _starts_with_one(self) -> bool:
+        for row in islice(self._read_again(), LOOKAHEAD_ROWS):
+            if isinstance(row, rows.Row):
+                cells = (
+                    row.values[column] for column, name in _media_columns(tuple(row.values)) if name in IMAGE_COLUMNS
+                )
+                sources = (image_source(entry) for cell in cells for entry in _entries(cell))
+                if any(source and self.files.is_image(source, row.folder) for source in sources):
+                    return True
+        return False
+
+
 class RowImages:
     """The images of one row.
 
@@ -42,8 +76,8 @@ class RowImages:
         read_columns: The columns that are meant for images.
     """
 
-    def __init__(self, files: ImageFiles, row: rows.Row):
-        self._files = files
+    def __init__(self, file: FileImages, row: rows.Row):
+        self._file = file
         self._row = row
         self._has_parts = False
         self.found: dict[str | bytes, ImageRef] = {}
@@ -86,7 +120,7 @@ class RowImages:
     def _find(self, source: str | bytes) -> ImageRef:
         if source not in self.found:
             try:
-                self.found[source] = self._files.find(source, self._row.folder)
+                self.found[source] = self._file.files.find(source, self._row.folder)
             except BadImage as error:
                 raise self._error(*error.args) from None
         return self.found[source]
@@ -108,7 +142,7 @@ class RowImages:
             sources = [source for source in map(image_source, entries) if source]
             if not entries:
                 self.read_columns.append(column)
-            elif is_needed or any(self._files.is_image(source, self._row.folder) for source in sources):
+            elif is_needed or self._file.are_images(sources, self._row.folder):
                 self.has_media = True
                 self.read_columns.append(column)
                 if len(sources) < len(entries):
@@ -165,6 +199,8 @@ class RowImages:
             return ImagePath(image)
         if image is not None and isinstance(part, dict) and media_kind(part) == "image":
             return {"type": "image", "path": ImagePath(image)}
+        if image is not None and isinstance(part, dict) and part.get("image"):
+            return part | {"image": ImagePath(image)}
         if isinstance(part, dict) and isinstance(part.get("content"), list):  # the result of a tool
             return part | {"content": [self._part_with_path(inner, key) for inner in part["content"]]}
         return part

@@ -322,6 +322,8 @@ def _parts(
         if kind in ("thinking", "reasoning") and isinstance(value, list):
             value = _parts(value)[0]
         if kind in TEXT_PARTS and isinstance(value, str):
+            if read_image is not None and part.get("image"):  # one part with both
+                images.append(PlacedImage(sum(map(len, texts)), read_image({"image": part["image"]})))
             texts.append(value)
         elif kind in ("thinking", "reasoning") and isinstance(value, str):
             thoughts.append(value)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any
 
@@ -15,11 +15,12 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images, digest_of
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
-from rlhf_cli.data.parse.images import IGNORE, RowImages
+from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
 from rlhf_cli.data.read.image_files import ImageFiles
 from rlhf_cli.data.read.sources import Source, SourceStats, read_files
+from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.render.images import ImageSpans
 from rlhf_cli.data.render.templates import Template, render
 from rlhf_cli.data.rows import RowColumns, RowError
@@ -92,13 +93,14 @@ def _parsed_rows(
         missing_prompts = MissingPrompts(data)
     only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
     formats: dict[tuple[int, int, str | None], str] = {}
-    found = (
-        (source, file_number, row)
-        for source in sources
-        for file_number, file_rows in enumerate(read_files(source, data.columns))
-        for row in file_rows
-    )
-    for source, file_number, raw in islice(found, data.limit):
+
+    def found() -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
+        for source in sources:
+            for number, file_rows in enumerate(read_files(source, data.columns)):
+                images = image_files and FileImages(image_files, partial(_file_rows, source, number))
+                yield from ((source, number, images, row) for row in file_rows)
+
+    for source, file_number, file_images, raw in islice(found(), data.limit):
         source.stats.rows += 1
         key = (source.number, file_number, raw.kind if isinstance(raw, rows.Row) else None)
         row = raw if row_format else standard_row(data, raw, formats.get(key))
@@ -111,7 +113,7 @@ def _parsed_rows(
             formats[key] = detect_format(row, usable) if chosen == "auto" else chosen
             _add_new(source.stats.formats, [formats[key]])
         try:
-            parsed, values, image_columns = _parse(source, row, formats[key], row_format, image_files)
+            parsed, values, image_columns = _parse(source, row, formats[key], row_format, file_images)
             if isinstance(parsed, rows.PairRow) and parsed.prompt is None:
                 if missing_prompts:
                     missing_prompts.check(source, file_number, parsed)
@@ -132,13 +134,17 @@ def _parsed_rows(
         yield source, replace(parsed, columns=RowColumns(parsed.columns, values), line=row.line)
 
 
+def _file_rows(source: Source, file_number: int) -> Rows:
+    return next(islice(read_files(source, source.data.columns), file_number, None))
+
+
 def _parse(
-    source: Source, row: rows.Row, format: str, row_format: str | None, files: ImageFiles | None
+    source: Source, row: rows.Row, format: str, row_format: str | None, file: FileImages | None
 ) -> tuple[rows.ParsedRow, dict[str, Any], list[str]]:
     """Return a row with its images, its raw values, and the names of its image columns. Raises RowError."""
-    if files is None:
+    if file is None:
         return parse_row(row, format, row_format), row.values, []
-    images = RowImages(files, row)
+    images = RowImages(file, row)
     try:
         parsed, values = images.attach(parse_row(row._replace(read_image=images.of_part), format, row_format))
     except RowError as error:

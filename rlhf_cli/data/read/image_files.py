@@ -26,7 +26,9 @@ SOURCE_KEYS = (
     *("bytes", "base64", "data", "image", "path", "url", "image_url", "source", "value", "content"),
     *("inlineData", "inline_data", "fileData", "file_data", "fileUri", "file_uri", "s3Location", "uri"),
 )
-EXTENSION = re.compile(r"\.(a?png|jpe?g|jfif|gif|webp|bmp|tiff?|avif|p[bgnp]m|hei[cf]|svg|eps)\s*$", re.IGNORECASE)
+EXTENSION = re.compile(
+    r"\.(a?png|jpe?g|jfif|gif|webp|bmp|tiff?|avif|p[bgnp]m|hei[cf]|svg|eps)(?![\w.:/-])", re.IGNORECASE
+)
 BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, JPEG, GIF or WebP
 WEB = re.compile(r"https?://", re.IGNORECASE)
 URL = re.compile(r"(?!file:)[a-z][a-z0-9+]+://", re.IGNORECASE)
