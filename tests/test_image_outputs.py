@@ -22,6 +22,7 @@ from rlhf_cli.data.rows import Message, PlacedImage, images_in, prompt_value
 from rlhf_cli.report import images as report_images
 from rlhf_cli.report.page import compare_responses, render
 from rlhf_cli.report.runs import read_run
+from rlhf_cli.reward import open_reward
 from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages.score import survey_rows
@@ -161,6 +162,37 @@ def test_a_study_groups_by_image_and_serves_only_its_own_copies(tmp_path):
         judge_all(address)
     write_results(study, run_dir)
     assert images_of(run_dir / "comparisons.jsonl") == [(a,), (b,)]
+
+
+def test_a_reward_adapter_on_the_shared_base_reads_the_images(generated, run_on_ranks, tmp_path):
+    folder, _, _ = generated
+    paths = [write_image(tmp_path, seed).path for seed in (0, 3)]
+    pairs = [{"prompt": "What?", "image": path, "chosen": "Yes", "rejected": "No"} for path in paths]
+    common = [f"model.path={folder / 'policy'}", f"data.path={write_rows(tmp_path / 'pairs.jsonl', pairs)}"]
+    common += [
+        "lora=r16",
+        "data.validation_split_percentage=0",
+        "train.micro_batch_size=2",
+        "logging.tensorboard=false",
+    ]
+    words = [*common, "train.max_steps=1", "train.global_batch_size=2"]
+    run_on_ranks(1, f"{__name__}:stage", name="rm", run_dir=str(tmp_path / "rm"), overrides=words)
+    words = [*common, f"reward.sources=[{{path: {tmp_path / 'rm'}}}]", "ppo.sharing=hydra", "ppo.num_iterations=1"]
+    words += ["ppo.rollout_batch_size=48", "ppo.num_mini_batches=1", "generation.max_new_tokens=1"]
+    (shown,) = run_on_ranks(1, f"{__name__}:stage", name="ppo", run_dir=str(tmp_path / "ppo"), overrides=words)
+    samples = tmp_path / "ppo" / "samples" / "iteration_00000000.jsonl"
+    # The text of these gives the sampled token again.
+    letters = [(row, *images) for row, images in zip(rows(samples), images_of(samples), strict=True) if is_letter(row)]
+    assert {image.path for _, image in letters} == set(paths)
+    expected = open_reward(tmp_path / "rm", device="cpu").score(
+        [prompt_value(asked(image)) for _, image in letters], [row["response"] for row, _ in letters]
+    )
+    assert [row["reward/model"] for row, _ in letters] == pytest.approx(expected, abs=1e-5)
+    assert "[image: " in shown
+
+
+def is_letter(row):
+    return len(row["response"]) == 1 and row["response"].isascii() and row["response"].isalnum()
 
 
 def sft_run(place, *steps):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 from rlhf_cli.data.images import BadImage, ImageRef, Images, load_image
@@ -35,7 +35,8 @@ def read_image(path: str) -> ImageRef:
     if not os.path.isfile(file):
         raise DataError(f"{path}: no such image file; give one path for each /image")
     try:
-        image = ImageFiles(SourceConfig()).find(file, Path())
+        with closing(ImageFiles(SourceConfig())) as files:
+            image = files.find(file, Path())
     except BadImage as error:
         raise DataError(": ".join(error.args)) from None
     load_image(image)
