@@ -1,0 +1,176 @@
+"""From scored texts to the tokens of a reward model. A text that is too long keeps its end."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cache, partial
+from typing import Any, NamedTuple
+
+from rlhf_cli.data.images import Images
+from rlhf_cli.data.render.images import ImageSpans
+from rlhf_cli.data.render.templates import Template
+from rlhf_cli.data.render.tokenize import (
+    EncodedRow,
+    Encoder,
+    Purpose,
+    rendered_text,
+    renders_as_generated,
+    response_end,
+    tokenize_rows,
+)
+from rlhf_cli.data.rows import DialogueRow, RowError, TextRow, TrainingRow, contents, plain_prompt
+from rlhf_cli.errors import DataError
+from rlhf_cli.reward.image_inputs import truncated_around
+from rlhf_cli.reward.source import ScoredText
+
+log = logging.getLogger(__name__)
+
+
+class Inputs(NamedTuple):
+    """token_ids: of each text; type_ids: the segment of each token, from tokenizers that number them (BERT);
+    truncated: how many texts lost their start; images: by index, of the texts that have some."""
+
+    token_ids: list[list[int]]
+    type_ids: list[list[int]] | None
+    truncated: int
+    images: Mapping[int, Images] = {}
+
+
+class ImagesTooLong(DataError):
+    """The tokens of a prompt's images alone reach the maximum length."""
+
+
+def decoder_inputs(
+    encoder: Encoder,
+    template: Template,
+    tokenizer_digest: str,
+    texts: Sequence[ScoredText],
+    max_length: int,
+    is_published: bool = False,
+    pad_id: int | None = None,
+) -> Inputs:
+    """The tokens that the reward model was trained on, whether or not the response has ended.
+
+    A policy's own tokens are used if it has the same tokenizer and template, and rendering would not change its text.
+    A prompt with images is always tokenized again, since the two processors may differ. Truncation keeps its images.
+
+    Args:
+        tokenizer_digest: Of the reward model's tokenizer.
+        is_published: The model was trained elsewhere, on the output of `apply_chat_template`, so no EOS is added.
+        pad_id: Of a published model. transformers reads its score at the last token that is not this one.
+
+    Raises:
+        DataError: The template rejects a conversation.
+        ImagesTooLong: Its images leave no room for text.
+    """
+    special = encoder.tokenizer.special_tokens_map
+    reserved = set(() if encoder.processor is None else encoder.processor.reserved_ids())
+    end = cache(partial(response_end, encoder, template, "reward"))
+
+    def known_tokens(text: ScoredText) -> list[int] | None:
+        if text.token_ids is None or text.format is None or text.format.tokenizer_digest != tokenizer_digest:
+            return None
+        ids = list(text.token_ids)
+        if text.response_ids is not None and not reserved.isdisjoint(text.response_ids.tolist()):
+            return None
+        if isinstance(text.prompt, str):  # raw text has no template
+            return ids if ids[-1] == encoder.eos_id else [*ids, encoder.eos_id]
+        if is_published or not text.format.template.renders_like(template):
+            return None
+        generated = replace(text, response=text.response.removeprefix(text.opening))
+        return [*ids, *end().tolist()] if renders_as_generated(template, special, generated.conversation) else None
+
+    def as_row(text: ScoredText) -> TrainingRow:
+        if isinstance(text.prompt, str):
+            return TextRow(text.prompt + text.response.removeprefix(text.opening), text.source)
+        return text.conversation if any(contents(text.conversation)) else TextRow("", text.source)
+
+    def with_own_prompt(text: ScoredText, ids: list[int]) -> tuple[list[int], ImageSpans]:
+        assert text.prompt_ids is not None
+        assert not isinstance(text.prompt, str)
+        key = (text.prompt, id(text.columns))
+        if key not in prompts:
+            (prompts[key],) = encode([DialogueRow(text.prompt, text.source, text.columns)], "prompt")
+        return prompts[key].sequences[0].input_ids.tolist() + ids[len(text.prompt_ids) :], prompts[key].spans[0]
+
+    encode = partial(_encoded_rows, encoder, template)
+    prompts: dict[Any, EncodedRow] = {}
+    known = [known_tokens(text) for text in texts]
+    rows = [as_row(text) for text, ids in zip(texts, known, strict=True) if ids is None]
+    encoded = encode(rows, "published_reward" if is_published else "reward")
+    token_ids, truncated = [], 0
+    for text, ids in zip(texts, known, strict=True):
+        spans: ImageSpans = ()
+        if ids is None:
+            row = next(encoded)
+            ids = row.sequences[0].input_ids.tolist()
+            spans = row.spans[0] if row.spans else ()
+        elif text.images:
+            ids, spans = with_own_prompt(text, ids)
+        while is_published and not isinstance(text.prompt, str) and len(ids) > 1 and ids[-1] == pad_id:
+            ids.pop()
+        if len(ids) > max_length:
+            truncated += 1
+            ids = truncated_around(ids, spans, int(ids[0] == encoder.bos_id), max_length)
+            if ids is None:
+                num_tokens = sum(span.end - span.start for span in spans)
+                raise ImagesTooLong(
+                    f"{text.source or 'a prompt'}: its images take {num_tokens} tokens, and the reward model reads"
+                    f" {max_length}"
+                )
+        token_ids.append(ids)
+    return Inputs(token_ids, None, truncated, {i: text.images for i, text in enumerate(texts) if text.images})
+
+
+def _encoded_rows(
+    encoder: Encoder, template: Template, rows: Sequence[TrainingRow], purpose: Purpose
+) -> Iterator[EncodedRow]:
+    for row in tokenize_rows(encoder, template, rows, purpose):
+        if isinstance(row, RowError):
+            raise row
+        for note in row.notes:
+            _warn_once(note)
+        yield row
+
+
+@cache
+def _warn_once(note: str) -> None:
+    log.warning("reward model: %s", note)
+
+
+def encoder_inputs(tokenizer: Any, template: Template, texts: Sequence[ScoredText], max_length: int) -> Inputs:
+    """What the tokenizer itself makes of a text, special tokens included. Without a template prompt and response are a
+    pair of texts, which is how such models are trained to judge an answer."""
+    encoded, truncated = [], 0
+    for text in texts:
+        parts: tuple[str, ...]
+        if isinstance(text.prompt, str):
+            parts = (text.prompt + text.response.removeprefix(text.opening),)
+        elif template.name == "none":
+            parts = (plain_prompt(text.prompt), text.transcript)
+        else:
+            parts = (rendered_text(text.conversation, template, tokenizer.special_tokens_map),)
+        found = tokenizer(*parts, verbose=False)
+        if len(found["input_ids"]) > max_length:
+            found = _truncated(tokenizer, parts, max_length)
+            truncated += 1
+        encoded.append(found)
+    token_ids = [list(found["input_ids"]) for found in encoded]
+    has_types = bool(encoded) and "token_type_ids" in encoded[0]
+    return Inputs(token_ids, [list(found["token_type_ids"]) for found in encoded] if has_types else None, truncated)
+
+
+def _truncated(tokenizer: Any, parts: tuple[str, ...], max_length: int) -> Any:
+    """Cut from the start: first of the prompt; the response loses its own start when the prompt is gone."""
+    before = tokenizer.truncation_side
+    tokenizer.truncation_side = "left"
+    try:
+        if len(parts) == 2:
+            response = len(tokenizer(parts[1], add_special_tokens=False).input_ids)
+            if response + tokenizer.num_special_tokens_to_add(pair=True) < max_length:
+                return tokenizer(*parts, truncation="only_first", max_length=max_length)
+        return tokenizer(parts[-1], truncation=True, max_length=max_length)
+    finally:
+        tokenizer.truncation_side = before
