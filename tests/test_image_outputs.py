@@ -42,7 +42,7 @@ def f(prompts, responses, images):
 
 def stage(ranks, name, run_dir, overrides):
     terminal = io.StringIO()
-    run_stage(name, ranks, run_dir, [*overrides, "logging.progress=none"], terminal=terminal)
+    run_stage(name, ranks, run_dir, overrides, terminal=terminal)
     return terminal.getvalue()
 
 

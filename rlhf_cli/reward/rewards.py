@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, RowColumns
@@ -412,14 +411,4 @@ def _messages(prompt: Any, number: int) -> tuple[Message, ...] | str:
         return (Message("user", prompt),)
     if not isinstance(prompt, Sequence):
         raise DataError(f'prompts[{number}] is neither a string nor a list of {{"role", "content"}}: {prompt!r:.60}')
-
-    def read_image(part: Mapping[str, Any]) -> ImageRef:
-        try:
-            return image_ref(part["path"])
-        except (KeyError, TypeError, OSError) as error:
-            raise DataError(
-                f'prompts[{number}] has an image that is not {{"type": "image", "path": FILE}}: {part!r:.80}'
-            ) from error
-
-    messages = [dict(m) if isinstance(m, Mapping) else m for m in prompt]
-    return parse_prompt(messages, f"prompts[{number}]", read_image=read_image)
+    return parse_prompt([dict(m) if isinstance(m, Mapping) else m for m in prompt], f"prompts[{number}]")
