@@ -144,7 +144,10 @@ def test_with_images_the_weights_are_those_of_the_published_class(family, tmp_pa
     if tied_head := tied_head_name(model, with_towers=True):
         del sent[tied_head]
     model.merge_and_unload().save_pretrained(tmp_path / "saved")
-    torch.testing.assert_close(sent, load_file(tmp_path / "saved" / "model.safetensors"))
+    saved = load_file(tmp_path / "saved" / "model.safetensors")
+    # transformers saves the experts of Qwen3-VL as it holds them, and not as they are published.
+    saved |= {name: tensor.mT for name, tensor in saved.items() if ".experts." in name}
+    torch.testing.assert_close(sent, saved)
 
 
 def test_prompts_wait_for_room_in_vllm_and_keep_their_tokens_over_a_pause(tmp_path):

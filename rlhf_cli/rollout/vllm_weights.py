@@ -91,6 +91,8 @@ def checkpoint_weights(shell: Any, weights: dict[str, Tensor]) -> dict[str, Tens
         shell: The `served_model`.
     """
     converted = revert_weight_conversion(shell, {name: tensor.cpu() for name, tensor in weights.items()})
+    if shell.config.model_type == "qwen3_vl_moe":  # its published experts are transposed, and vLLM reads only those
+        converted |= {name: tensor.cpu().mT for name, tensor in weights.items() if ".experts." in name}
     # The results may be views of one tensor, which safetensors rejects.
     return {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in converted.items()}
 
