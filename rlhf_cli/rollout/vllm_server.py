@@ -31,6 +31,7 @@ import socket
 import sys
 import threading
 import time
+import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -369,10 +370,11 @@ def main() -> None:
     try:
         server.serve()
     except Exception as error:
+        traceback.print_exc()  # first: a rank that receives the error may kill this process
         for connection in server.connections:
             with suppress(OSError):
                 connection.send(error=f"{type(error).__name__}: {error}")
-        raise
+        sys.exit(1)
 
 
 if __name__ == "__main__":
