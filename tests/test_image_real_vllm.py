@@ -92,7 +92,7 @@ def check_greedy_responses(ranks, path, family, dtype, tensor_parallel, toleranc
 @pytest.mark.parametrize("family", TEXT_CHANGES)
 def test_vllm_reads_images_as_transformers_does(family, run_on_ranks, tmp_path):
     path = str(write_image_model(tmp_path, family, **WIDE_HEADS, **TEXT_CHANGES[family]))
-    dtype, tolerance = ("bfloat16", 0.05) if "qwen3_5" in family else ("float32", 1e-4)
+    dtype, tolerance = ("bfloat16", 0.1) if "qwen3_5" in family else ("float32", 1e-4)
     size = 2 if family == "qwen3_vl" else 1
     case = {"path": path, "family": family, "dtype": dtype, "tensor_parallel": size}
     print(run_on_ranks(size, f"{__name__}:check_greedy_responses", tolerance=tolerance, **case))

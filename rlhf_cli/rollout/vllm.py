@@ -99,7 +99,7 @@ class VllmClient:
         }
         if processor is not None:
             adapt_config(served, processor)
-            arguments |= image_arguments(processor, length)
+            arguments |= image_arguments(processor, length, on_cpu)
         settings = {}
         if on_cpu:
             sequence = memory.cache_bytes(self.base.config, dtype, 1, length)

@@ -50,7 +50,7 @@ def check_images(settings: VllmConfig, processor: Processor | None, on_gpu: bool
         raise ConfigError(Problem("generation.engine", f"is vllm, but {why}; generation.engine=own has no such limit"))
 
 
-def image_arguments(processor: Processor, length: int) -> dict[str, Any]:
+def image_arguments(processor: Processor, length: int, on_cpu: bool) -> dict[str, Any]:
     """Arguments of `Server.start` for prompts of up to `length` tokens with images."""
     return {
         "images": {
@@ -63,6 +63,7 @@ def image_arguments(processor: Processor, length: int) -> dict[str, Any]:
         "limit_mm_per_prompt": {"image": length, "video": 0, "audio": 0},  # an image has at least one token
         "mm_processor_cache_gb": PROCESSOR_CACHE_GB,
         "mm_device_do_normalize": False,  # the processor does it, as for the trainer
+        "skip_mm_profiling": on_cpu,  # a trial with the largest images takes minutes there, and decides nothing
     }
 
 
