@@ -18,7 +18,7 @@ from rlhf_cli.models.processor import Processor
 from rlhf_cli.schema.generation import VllmConfig
 
 PROCESSOR_CACHE_GB = 1  # of CPU memory per vLLM; an image only has to stay there for one group
-WITHOUT_TORCHVISION = ("gemma3", "idefics3")  # the processors of the other models import it
+WITHOUT_TORCHVISION = ("idefics3",)  # vLLM's other models import it
 FIND_TORCHVISION = "import importlib.util, sys; sys.exit(not importlib.util.find_spec('torchvision'))"
 
 
