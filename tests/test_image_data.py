@@ -244,6 +244,13 @@ def test_an_entry_that_ignored_the_images_is_not_taken(model, folder, images):
     assert not (ignored.entry / TEXT_ONLY).exists()
 
 
+def test_files_without_an_extension_are_read_once_they_are_there(model, folder, images):
+    path = write_rows(folder, qa("IMG_1"))
+    assert model.prepare("sft", path).train.images is None
+    shutil.copy(folder / "1.png", folder / "IMG_1")
+    assert list(model.prepare("sft", path).train.images) == [(images[1],)]
+
+
 def test_deleted_extracted_files_are_restored(model, folder, images):
     import pyarrow.parquet
 

@@ -97,7 +97,7 @@ def _parsed_rows(
     def found() -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
         for source in sources:
             for number, file_rows in enumerate(read_files(source, data.columns)):
-                images = image_files and FileImages(image_files, partial(_file_rows, source, number))
+                images = FileImages(image_files, partial(_file_rows, source, number)) if image_files else None
                 yield from ((source, number, images, row) for row in file_rows)
 
     for source, file_number, file_images, raw in islice(found(), data.limit):

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, overload
 import numpy as np
 
 from rlhf_cli.data.images import ImageRef, Images, ImageTokens
+from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source
@@ -61,7 +62,10 @@ def raise_found_media(source: Source, images: Images, fault: str) -> None:
     raise FoundMedia
 
 
-def mark_text_only(entry: Path) -> None:
+def mark_text_only(entry: Path, infos: Sequence[dict[str, Any]]) -> None:
+    """Spare later starts the survey, unless an unused image column may name files that are not there yet."""
+    if any(name.strip().lower() in IMAGE_COLUMNS for info in infos for name in info.get("other_columns", ())):
+        return
     with suppress(OSError):  # a read-only cache costs a survey at each start
         (entry / TEXT_ONLY).touch()
 

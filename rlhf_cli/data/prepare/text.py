@@ -294,12 +294,12 @@ def _find_or_write(
         return entry, load_or_write(entry), None
     # An entry without the mark may have been written with the images ignored.
     survey = None
-    if entry.exists() and not (entry / images.TEXT_ONLY).exists():
+    if entry.exists() and (data.image_dir or not (entry / images.TEXT_ONLY).exists()):
         survey = images.survey_images(data, sources, eval_sources)
     if survey is None:
         with suppress(images.FoundMedia), images.watching([*sources, *eval_sources], images.raise_found_media):
             found = load_or_write(entry)
-            images.mark_text_only(entry)
+            images.mark_text_only(entry, [*found[0]["train"], *found[0]["eval"]])
             return entry, found, None
         survey = images.survey_images(data, sources, eval_sources)
         assert survey is not None
