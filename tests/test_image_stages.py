@@ -255,6 +255,7 @@ def test_an_edited_image_stops_a_resumed_run(smol, tmp_path):
     [
         ("sft", ["train.sequence_parallel=2"], "train.sequence_parallel"),
         ("distill", ["distill.teacher=SOURCE"], "rlhf distill"),
+        ("distill", ["distill.teacher=SOURCE", "distill.responses=data", "data.path=TEXTS"], "rlhf distill"),
         ("sft", ["data.images=ignore", "model.train_vision=all"], "model.train_vision"),
         ("grpo", ["data.images=ignore", SMALLER], "model.processor_kwargs"),
         ("generate", ["data.images=ignore", SMALLER], "model.processor_kwargs"),
@@ -267,8 +268,14 @@ def test_what_does_not_work_with_images_is_rejected_by_name(smol, tmp_path, stag
     settings = json.loads((other / "preprocessor_config.json").read_text())
     (other / "preprocessor_config.json").write_text(json.dumps(settings | {"image_mean": [0, 0, 0]}))
     options = [option.replace("SOURCE", str(smol.source)).replace("OTHER", str(other)) for option in options]
+    options = [option.replace("TEXTS", str(smol.data["sft"])) for option in options]
     with pytest.raises(RlhfError, match=key):
         smol.dry_run(stage, *options)
+
+
+def test_pretraining_data_with_images_is_rejected(smol, tmp_path):
+    error = smol.run(tmp_path, "grpo", "ppo.ptx.coef=1", f"ppo.ptx.data.path={smol.data['sft']}", refused=True)
+    assert "images" in error
 
 
 def test_settings_that_give_too_many_tokens_are_rejected(smol, tmp_path):

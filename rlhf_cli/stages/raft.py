@@ -251,6 +251,8 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
         tokens = sample.text_ids
         if sample.num_text_tokens is None:
             (tokens,) = encode_pieces(encoder, [sample.text], first=False)
+            if bundle.used_processor is not None:  # several sampled tokens may spell an image token
+                tokens = tokens[~np.isin(tokens, bundle.used_processor.reserved_ids())]
         if sample.ending == "eos" or int(sample.sampled_ids[-1]) in call_ends:
             tokens = sample.sampled_ids
         elif sample.ending == "stop" or always_eos:

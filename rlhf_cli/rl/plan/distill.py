@@ -7,6 +7,7 @@ from rlhf_cli.rl.data_responses import prompts_of, text_settings
 from rlhf_cli.rl.plan.dry_run import show_plan
 from rlhf_cli.rl.teacher import check_teacher
 from rlhf_cli.schema import DistillConfig
+from rlhf_cli.training.images import for_data
 from rlhf_cli.training.inputs import prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.training.lengths import resolve_lengths
 
@@ -18,5 +19,6 @@ def dry_run(config: DistillConfig, world_size: int) -> None:
     check_teacher(config, bundle, print)
     prompts = None
     if config.distill.responses == "data":
-        prompts = prompts_of(prepare_rows(text_settings(config), bundle, print), config, bundle)
+        text = prepare_rows(text_settings(config), bundle, print)
+        prompts = prompts_of(text, config, for_data(bundle, text, config))
     show_plan(config, bundle, world_size, prompts)
