@@ -110,7 +110,7 @@ class ImagePrompts:
         }
         (rendered,) = renderer.render_cmpl([bare])
         positions = [index for index, token in enumerate(prompt) if token == self.token_id]
-        ranges = []
+        ranges: list[Any] = []
         num_located = 0
         for digest, placed in zip(digests, rendered["mm_placeholders"]["image"], strict=True):
             tokens = rendered["prompt_token_ids"][placed.offset : placed.offset + placed.length]

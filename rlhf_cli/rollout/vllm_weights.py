@@ -31,6 +31,7 @@ from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.engine import gathered
 
 BLOCK_NAME = re.compile(r".*?\.\d+(?=\.|$)")  # model.layers.3
+SIGLIP_NAME = re.compile(r"vision_tower\.(?!vision_model\.)")
 
 
 @contextmanager
@@ -91,7 +92,10 @@ def checkpoint_weights(shell: Any, weights: dict[str, Tensor]) -> dict[str, Tens
         shell: The `served_model`.
     """
     converted = revert_weight_conversion(shell, {name: tensor.cpu() for name, tensor in weights.items()})
-    if shell.config.model_type == "qwen3_vl_moe":  # its published experts are transposed, and vLLM reads only those
+    # vLLM reads only the published layout, which transformers does not restore for these two.
+    if shell.config.model_type == "gemma3":
+        converted = {SIGLIP_NAME.sub("vision_tower.vision_model.", name): tensor for name, tensor in converted.items()}
+    if shell.config.model_type == "qwen3_vl_moe":
         converted |= {name: tensor.cpu().mT for name, tensor in weights.items() if ".experts." in name}
     # The results may be views of one tensor, which safetensors rejects.
     return {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in converted.items()}
