@@ -305,7 +305,11 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
 
     inputs = [input_digest(run, source.path) for source in config.reward.sources] if run.ranks.is_main else []
     options = to_dict(config.reward) | {"batch_size": None}
-    grading = [GRADING] if any(source.type not in ("model", "classifier") for source in config.reward.sources) else []
+    has_grader = any(source.type not in ("model", "classifier") for source in config.reward.sources)
+    grading: list[Any] = [GRADING] if has_grader else []
+    modes = [source.images for source in config.reward.sources]
+    if candidates[0].questions.has_images and "ignore" in modes:  # `result_keys` omits every option of this name
+        grading.append(modes)
     shape = (-1, config.evaluate.samples_per_prompt)
     for candidate in candidates:
         score = partial(score_texts, run, rewards, candidate.texts)
