@@ -50,9 +50,9 @@ def response_row(sample: Sample, shown: Row | None = None) -> Row:
     if (episode := sample.episode) is not None:
         row["episode"] = {
             "text": sample.text,
-            "prompt": [message._asdict() for message in episode.prompt],
+            "prompt": [_fields(message) for message in episode.prompt],
             "prompt_ids": sample.prompt_ids.tolist(),
-            "messages": [message._asdict() for message in episode.messages],
+            "messages": [_fields(message) for message in episode.messages],
             "token_ids": sample.response_ids.tolist(),
             "is_sampled": sample.loss_mask.astype(int).tolist(),
             "tool_uses": [use._asdict() for use in episode.tool_uses],
@@ -151,6 +151,11 @@ def open_to_append(path: Path) -> TextIO:
 
 def complete_rows(path: Path) -> list[Row]:
     return whole_rows(path, "remove that line, and the response will be generated again")
+
+
+def _fields(message: Message) -> Row:
+    assert not message.images, "episodes have no images"
+    return {name: value for name, value in message._asdict().items() if name != "images"}
 
 
 def _message(fields: Mapping[str, Any]) -> Message:
