@@ -91,6 +91,20 @@ class Rewards:
         """Whether all ranks must score the same texts together, with `reward.distributed.score_on_all_ranks`."""
         return any(source.type == "judge" for source in self.config.sources)
 
+    @property
+    def revised_models(self) -> list[str]:
+        """The reward models whose stored scores from releases up to 0.4.0 are wrong. It enters the keys of scores.
+
+        Those releases took Gemma 4, whose attention is bidirectional only within an image, for an encoder.
+        """
+        names = []
+        for name, source in zip(source_names(self.config.sources), self.sources, strict=True):
+            info: Any = source.info if isinstance(source, ModelSource) else source
+            if isinstance(info, RewardModelInfo):
+                settings = info.architecture.get_text_config()
+                names += [name] if getattr(settings, "use_bidirectional_attention", None) == "vision" else []
+        return names
+
     def score(self, texts: Sequence[ScoredText], progress: Progress = lambda scored: None) -> Scores:
         """Score N texts in this process. Each source reports to `progress`, so it counts to N * len(sources)."""
         by_source = {s.name: torch.tensor(s.score(texts, progress), dtype=torch.float64) for s in self.sources}

@@ -129,7 +129,7 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
     run.watch.loop_started()
     try:
         write_all(run, config, candidates)
-        score_all(run, config, candidates)
+        score_all(run, config, candidates, unloaded.revised_models)
         judged = judge_all(run, config, candidates, preferences)
     except StopRequested:
         return run.interrupted("a part of it")
@@ -287,7 +287,9 @@ def logprobs(
 # --- scoring
 
 
-def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequence[Candidate]) -> None:
+def score_all(
+    run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequence[Candidate], revised_models: Sequence[str]
+) -> None:
     """Rewards of all responses; NaN for an unscored one. Raises StopRequested."""
     if not config.reward.sources:
         return
@@ -307,6 +309,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     options = to_dict(config.reward) | {"batch_size": None}
     has_grader = any(source.type not in ("model", "classifier") for source in config.reward.sources)
     grading: list[Any] = [GRADING] if has_grader else []
+    grading += revised_models
     modes = [source.images for source in config.reward.sources]
     if candidates[0].questions.has_images and "ignore" in modes:  # `result_keys` omits every option of this name
         grading.append(modes)

@@ -67,7 +67,8 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     rewards.bind(run_dir, ranks.rank)
     for name, description in rewards.descriptions.items():
         run.say(f"{name}: {description}")
-    parts = broadcast_object(open_unfinished(run, made_from(run, info, images)) if ranks.is_main else Path())
+    revised = {"revised_models": rewards.revised_models} if rewards.revised_models else {}
+    parts = broadcast_object(open_unfinished(run, made_from(run, info, images) | revised) if ranks.is_main else Path())
     from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.has_judge))
 
     run.watch.loop_started()
