@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rlhf_cli.data.parse.fields import ALIASES, find_column
+from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
+from rlhf_cli.data.read.image_files import BASE64, EXTENSION, WEB, image_source
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.source import ScoredText, describe_text
@@ -16,6 +19,7 @@ VERL_REFERENCE = "reward_model.ground_truth"
 REFERENCE_COLUMNS = (REFERENCE, "answer", "ground_truth", VERL_REFERENCE, "solution")
 # In a file of responses: `reference` is the assistant's message of the prompt's row, which another column outranks.
 IS_REPLY = "reference_is_response"
+IGNORED = "ignored_"  # in a file of responses, the prefix of a column with images that were not part of the prompt
 
 
 def all_columns(text: ScoredText) -> dict[str, Any]:
@@ -106,15 +110,38 @@ def reference_text(text: ScoredText, index: int, configured: str, source: str, p
 
 def columns_to_store(text: ScoredText) -> dict[str, Any]:
     """The row's extra columns for a file of responses, in which every source finds the reference that it had here."""
-    columns = dict(text.columns)
+    columns = with_ignored_images(text)
     name, _ = find_reference(text) or (REFERENCE, None)
     if isinstance(columns.get(REFERENCE), Reply) and name != REFERENCE and name.partition(".")[0] in columns:
         columns[IS_REPLY] = True
     return columns
 
 
+def with_ignored_images(text: ScoredText) -> dict[str, Any]:
+    """The row's extra columns. One with images that were not read is renamed, or the next stage would read them."""
+    if text.images:
+        return dict(text.columns)
+    return {IGNORED + name if _has_images(name, value) else name: value for name, value in text.columns.items()}
+
+
+def _has_images(column: str, value: Any) -> bool:
+    """Whether the reader could take this cell for images, wherever its file is."""
+    if str(column).strip().lower() not in IMAGE_COLUMNS:
+        return False
+    for entry in value if isinstance(value, list) else [value]:
+        source: str | bytes = image_source(entry) or ""
+        if isinstance(source, bytes) or source.startswith(("data:", "file:/")) or WEB.match(source):
+            return True
+        if BASE64.match(source) or EXTENSION.search(source) or (os.path.isabs(source) and os.path.isfile(source)):
+            return True
+    return False
+
+
 def restored_columns(columns: Mapping[str, Any]) -> Mapping[str, Any]:
     """The inverse of `columns_to_store`."""
+    names = {name: str(name).removeprefix(IGNORED) for name in columns if str(name).startswith(IGNORED)}
+    if names := {name: own for name, own in names.items() if own not in columns and _has_images(own, columns[name])}:
+        columns = RowColumns({names.get(name, name): value for name, value in columns.items()}, original_row(columns))
     if columns.get(IS_REPLY) is not True or not isinstance(columns.get(REFERENCE), str):
         return columns
     return RowColumns({**columns, REFERENCE: Reply(columns[REFERENCE])}, original_row(columns))

@@ -31,7 +31,7 @@ from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, templ
 from rlhf_cli.errors import DataError, message
 from rlhf_cli.files import check_space, sync, write_rows
 from rlhf_cli.ops.ranking import accuracy_stderr, pass_at_k, ranking_accuracy
-from rlhf_cli.reward.columns import restored_columns
+from rlhf_cli.reward.columns import restored_columns, with_ignored_images
 from rlhf_cli.reward.distributed import score_on_all_ranks, total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, try_sources
 from rlhf_cli.reward.problems import ProblemKeys
@@ -226,7 +226,7 @@ def score_line(
 ) -> dict[str, Any]:
     """A row as scores.jsonl has it. scores: of its texts; by_source: the same by each of several sources, or {}."""
     line: dict[str, Any] = {"source": row.source}
-    prompt, columns = texts[0].prompt, texts[0].columns
+    prompt = texts[0].prompt
     if not isinstance(prompt, str):
         line["prompt"] = prompt_value(prompt)
     parts: dict[str, Any] = by_source
@@ -245,7 +245,7 @@ def score_line(
             parts = {name: value for name, (value,) in by_source.items()}
     if parts:
         line["by_source"] = parts
-    return with_columns(line, columns, SCORE_KEYS)
+    return with_columns(line, with_ignored_images(texts[0]), SCORE_KEYS)
 
 
 # --- parts
