@@ -302,7 +302,8 @@ def _find_or_write(
             images.mark_text_only(entry, [*found[0]["train"], *found[0]["eval"]])
             return entry, found, None
         survey = images.survey_images(data, sources, eval_sources)
-        assert survey is not None
+    if survey is None:  # `write` looked at the first row of a file that data.limit excludes
+        return entry, load_or_write(entry), None
     content["images"] = survey.digest
     if survey.places:
         content["processor"] = images.require_processor(processor, "data.path").digest
