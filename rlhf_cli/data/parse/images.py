@@ -15,7 +15,7 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
 from rlhf_cli.data.parse.messages import is_conversation, parse_literal
-from rlhf_cli.data.read.image_files import ImageFiles, image_source
+from rlhf_cli.data.read.image_files import MISSING, ImageFiles, image_source
 from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 
@@ -111,18 +111,23 @@ class RowImages:
         images, *others = listed.values() or [[]]
         if any(other != images for other in others):
             raise self._error("two columns of images", f"{' and '.join(listed)} differ; put all images into one")
+        own = _entries(values.get("rejected_images"))  # of ms-swift
+        if own and isinstance(parsed, rows.PairRow) and all(own != _entries(values[column]) for column in listed):
+            raise self._error("other images for the rejected side", "remove `rejected_images`; both sides share theirs")
         placed = self._placed(prompt, _responses(parsed), images)
         paths = {column: _as_paths(values[column], found) for column, found in listed.items()}
         changes: dict[str, Any] = {"messages" if isinstance(parsed, rows.DialogueRow) else "prompt": placed}
         changes["columns"] = {name: self._with_paths(value) for name, value in parsed.columns.items()} | paths
         return replace(parsed, **changes), {name: self._with_paths(value) for name, value in values.items()} | paths
 
-    def _find(self, source: str | bytes) -> ImageRef:
+    def _find(self, source: str | bytes, advice: str = "") -> ImageRef:
+        """`advice` is for a missing file."""
         if source not in self.found:
             try:
                 self.found[source] = self._file.files.find(source, self._row.folder)
             except BadImage as error:
-                raise self._error(*error.args) from None
+                reason, detail = error.args
+                raise self._error(reason, detail + advice if reason == MISSING else detail) from None
         return self.found[source]
 
     def _error(self, reason: str, detail: str) -> RowError:
@@ -142,13 +147,20 @@ class RowImages:
             sources = [source for source in map(image_source, entries) if source]
             if not entries:
                 self.read_columns.append(column)
-            elif is_needed or self._file.are_images(sources, self._row.folder):
+            elif is_needed or self._is_meant(column, entries, sources):
                 self.has_media = True
                 self.read_columns.append(column)
                 if len(sources) < len(entries):
                     raise self._error(f"field {column!r} has an entry that is not an image", f"got {entries!r:.80}")
-                listed[column] = [self._find(source) for source in sources]
+                listed[column] = [self._find(source, advice=f"; {IGNORE}") for source in sources]
         return listed
+
+    def _is_meant(self, column: str, entries: list[Any], sources: Sequence[str | bytes]) -> bool:
+        """Whether a cell is meant to hold images, even in a form that cannot be read."""
+        files = self._file.files
+        if column == "images" and files.is_column_named:
+            return True
+        return self._file.are_images(sources, self._row.folder) or files.holds_image(entries, self._row.folder)
 
     def _placed(
         self, messages: tuple[Message, ...], responses: Sequence[Message], images: list[ImageRef]

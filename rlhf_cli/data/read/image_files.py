@@ -30,6 +30,8 @@ EXTENSION = re.compile(
     r"\.(a?png|jpe?g|jfif|gif|webp|bmp|tiff?|avif|p[bgnp]m|hei[cf]|svg|eps)(?![\w.:/-])", re.IGNORECASE
 )
 BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, JPEG, GIF or WebP
+# What a table holds in place of an image: the text that Python prints for it, or Excel's for a picture in a cell.
+AS_TEXT = re.compile(r"""\[?(<PIL\.|\{'bytes': b['"]|b['"]\\x(89PNG|ff\\xd8))|#VALUE!$""")
 WEB = re.compile(r"https?://", re.IGNORECASE)
 URL = re.compile(r"(?!file:)[a-z][a-z0-9+]+://", re.IGNORECASE)
 MISSING = "a missing image"
@@ -50,6 +52,7 @@ class ImageFiles:
 
     def __init__(self, data: SourceConfig):
         self._data = data
+        self.is_column_named = "images" in data.columns
         self._store = image_store(data).absolute()
         self._known = KnownImages(self._store / "known.sqlite")
 
@@ -60,7 +63,19 @@ class ImageFiles:
         """Whether the value of a column is meant as an image. It could also name a container image, for example."""
         if isinstance(source, bytes) or source.startswith(("data:", "file:/")) or WEB.match(source):
             return True
-        return bool(BASE64.match(source) or EXTENSION.search(source)) or os.path.isfile(self._path(source, folder))
+        if BASE64.match(source) or AS_TEXT.match(source) or EXTENSION.search(source):
+            return True
+        return os.path.isfile(self._path(source, folder))
+
+    def holds_image(self, value: Any, folder: Path) -> bool:
+        """Whether a value has bytes or the path of an existing image file, at any depth and under any key."""
+        if isinstance(value, dict):
+            return isinstance(value.get("bytes"), list) or self.holds_image(list(value.values()), folder)
+        if isinstance(value, list):
+            return any(self.holds_image(entry, folder) for entry in value)
+        if isinstance(value, str):
+            return bool(EXTENSION.search(value)) and os.path.isfile(self._path(value, folder))
+        return isinstance(value, bytes)
 
     def find(self, source: str | bytes, folder: Path) -> ImageRef:
         """Return the reference to an image whose header is valid.
@@ -76,6 +91,8 @@ class ImageFiles:
             return self._extracted(source, EMBEDDED)
         if source.startswith("data:") or BASE64.match(source):
             return self._extracted(_from_base64(source), EMBEDDED)
+        if AS_TEXT.match(source):
+            raise BadImage("an image that was saved as text", f"got {source!r:.60}; give the path of its file instead")
         if WEB.match(source):
             return self._downloaded(source)
         if URL.match(source):

@@ -87,6 +87,8 @@ def _open(file: Path, options: ReadOptions) -> Any:
     try:
         with zipfile.ZipFile(file) as archive:
             options.check_whole_file(file, max((part.file_size for part in archive.infolist()), default=0))
+            if any(name.startswith("xl/media/") and not name.endswith("/") for name in archive.namelist()):
+                options.warn(f"{file}: the pictures in a workbook are not read; to use them, put paths into the cells")
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about styles and extensions that it would not save again
             return openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)

@@ -1,0 +1,96 @@
+"""Images that cannot be read must not turn their rows into text."""
+
+import openpyxl
+import pytest
+from openpyxl.drawing.image import Image as Picture
+
+from rlhf_cli.data.prepare.comparisons import prepare_comparisons
+from rlhf_cli.data.prepare.examples import parsed_rows
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.data.render.builtin_templates import TEMPLATES
+from rlhf_cli.errors import DataError
+from rlhf_cli.schema import DataConfig, PreferenceDataConfig
+from tests.image_data import image_model, write_rows
+from tests.image_families import drawn_image, write_image
+
+QA = {"prompt": "q", "response": "a"}
+PAIR = {"prompt": "q", "chosen": "a", "rejected": "b"}
+
+
+@pytest.fixture
+def read(tmp_path):
+    for seed in range(2):
+        write_image(tmp_path, seed)
+
+    def read(row, **options):
+        data = DataConfig(path=str(write_rows(tmp_path, row)), cache_dir=str(tmp_path / "cache"), **options)
+        return [row for _, row in parsed_rows(data, open_sources(data, data.path))]
+
+    return read
+
+
+def test_images_beyond_the_limit_leave_the_data_text(tmp_path, tmp_path_factory):
+    tokenizer = image_model(tmp_path_factory.getbasetemp(), "qwen3_vl").tokenizer
+    write_image(tmp_path, 0)
+    paths = [write_rows(tmp_path, PAIR, PAIR), write_rows(tmp_path, PAIR | {"image": "0.png"}, name="more.jsonl")]
+    data = PreferenceDataConfig(path=list(map(str, paths)), limit=1, cache_dir=str(tmp_path / "cache"))
+    found = prepare_comparisons(data, tokenizer, "t", TEMPLATES["chatml"], print)
+    assert (len(found.train), found.train.images) == (1, None)
+
+
+@pytest.mark.parametrize(
+    "cell",
+    [
+        str(drawn_image(0)),  # as pandas saves it
+        str([drawn_image(0)]),
+        str({"bytes": b"\x89PNG\r\n", "path": None}),  # as datasets saves it in CSV
+        str(b"\xff\xd8\xff\xe0"),
+        "#VALUE!",
+        {"bytes": [137, 80], "path": None},
+        [["0.png", "1.png"]],
+        {"left": "0.png", "right": "1.png"},
+        {"bytes": [None], "path": ["0.png"]},
+    ],
+    ids=range(9),
+)
+def test_images_in_a_form_that_is_not_read_are_bad_rows(read, cell):
+    with pytest.raises(DataError, match=r"rows.jsonl:1: .*(not an image|saved as text)"):
+        read(QA | {"image": cell})
+
+
+def test_an_object_that_only_mentions_images_is_an_ordinary_column(read):
+    cell = [{"thumbnail": "small/7.jpg", "kind": "photo"}]
+    (row,) = read(QA | {"images": cell})
+    assert (row.messages[0].parts, row.columns["images"]) == (["q"], cell)
+
+
+@pytest.mark.parametrize("cell", ["000123", 123])
+def test_a_column_that_was_named_must_hold_images(read, cell):
+    with pytest.raises(DataError, match=r"rows.jsonl:1: .*123"):
+        read(QA | {"photo": cell}, columns={"images": "photo"})
+
+
+def test_the_rejected_side_cannot_have_images_of_its_own(read):
+    assert read(PAIR | {"images": ["0.png"], "rejected_images": ["0.png"]})
+    with pytest.raises(DataError, match=r"rows.jsonl:1: .*rejected_images"):
+        read(PAIR | {"images": ["0.png"], "rejected_images": ["1.png"]})
+
+
+def test_text_with_names_of_absent_files_is_told_how_to_ignore_them(read):
+    with pytest.raises(DataError, match=r"cover.jpg.*data.images=ignore"):
+        read(QA | {"image": "cover.jpg"})
+
+
+def test_pictures_in_a_workbook_get_a_warning(tmp_path):
+    def warnings(workbook):
+        workbook.save(tmp_path / "rows.xlsx")
+        data = DataConfig(path=str(tmp_path / "rows.xlsx"), cache_dir=str(tmp_path / "cache"))
+        ((source, _),) = parsed_rows(data, open_sources(data, data.path))
+        return source.stats.warnings
+
+    workbook = openpyxl.Workbook()
+    workbook.active.append(["prompt", "response", "image"])
+    workbook.active.append(["q", "a"])
+    assert not warnings(workbook)
+    workbook.active.add_image(Picture(write_image(tmp_path, 0).path), "C2")
+    assert ["pictures" in warning for warning in warnings(workbook)] == [True]
