@@ -94,3 +94,10 @@ def test_pictures_in_a_workbook_get_a_warning(tmp_path):
     assert not warnings(workbook)
     workbook.active.add_image(Picture(write_image(tmp_path, 0).path), "C2")
     assert ["pictures" in warning for warning in warnings(workbook)] == [True]
+
+
+@pytest.mark.parametrize(("stored", "given"), [("cafe\u0301.png", "caf\xe9.png"), ("caf\xe9.png", "cafe\u0301.png")])
+def test_accents_in_a_file_name_may_be_decomposed(read, tmp_path, stored, given):
+    (tmp_path / "0.png").rename(tmp_path / stored)
+    (row,) = read(QA | {"image": given})
+    assert row.columns["image"].image == write_image(tmp_path, 0)

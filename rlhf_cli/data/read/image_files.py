@@ -7,6 +7,7 @@ import json
 import os
 import re
 import stat
+import unicodedata
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -105,7 +106,9 @@ class ImageFiles:
     def _path(self, source: str, folder: Path) -> str:
         source = re.sub(r"^file:(//(localhost)?)?", "", source)
         root = os.path.expanduser(self._data.image_dir or folder)
-        spellings = dict.fromkeys((source, source.replace("\\", "/"), unquote(source)))
+        written = (source, source.replace("\\", "/"), unquote(source))
+        normalized = (unicodedata.normalize(form, name) for name in written for form in ("NFC", "NFD"))  # macOS
+        spellings = dict.fromkeys((*written, *normalized))
         paths = [str(Path(root, os.path.expanduser(spelling)).absolute()) for spelling in spellings]
         return next((path for path in paths if os.path.exists(path)), paths[0]) if len(paths) > 1 else paths[0]
 
