@@ -14,13 +14,14 @@ import transformers
 from PIL import Image
 from safetensors.torch import load_file
 
+from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.errors import ConfigError, DataError, RunFailed
 from rlhf_cli.install import vllm as installer
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout import vllm_process
-from rlhf_cli.rollout.engine import generate_all
+from rlhf_cli.rollout.engine import choose_engine, generate_all
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import make_stops
 from rlhf_cli.rollout.vllm import open_vllm
@@ -259,3 +260,14 @@ def test_install_vllm_keeps_a_torchvision_that_imports(imports, is_emptied, is_r
     assert ("register()" not in module.read_text()) == is_emptied
     removed = [line for line in (tmp_path / "calls").read_text().splitlines() if "uninstall" in line]
     assert any("torchvision" in line for line in removed) == is_removed
+
+
+def test_auto_chooses_the_built_in_engine_where_vllm_cannot_read_the_images(tmp_path):
+    processor = our_processor(write_image_model(tmp_path, "qwen3_vl"))
+    python = python_that_exits(tmp_path / "python", 1)
+    words = [f"model.path={tmp_path}", "data.path=prompts.jsonl", "generation.engine=auto"]
+    config = compose_stage("generate", [*words, f"generation.vllm.python={python}"]).config
+    assert choose_engine(config, True, [None])[0] == "vllm"
+    engine, why = choose_engine(config, True, [processor])
+    assert engine == "own"
+    assert "torchvision" in why

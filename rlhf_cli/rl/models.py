@@ -48,7 +48,6 @@ from rlhf_cli.rl.plan.sources import (
 )
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.vllm import LearnerClient
-from rlhf_cli.rollout.vllm_images import check_images
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
@@ -89,8 +88,6 @@ class Models:
         if run.ranks.is_main:  # a start that was killed may have left it
             shutil.rmtree(self._handed_over, ignore_errors=True)
         self.engine_name = agree_on_training_engine(config, bundle, run.ranks, run.say)
-        if self.engine_name == "vllm":
-            check_images(config.generation.vllm, self.processor, run.ranks.device.type != "cpu")
         self.writers: dict[str, ModelWriter] = {}
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
         self._start = find_start(config.model.path, config.model.revision)

@@ -132,7 +132,8 @@ def generate_responses(
     length = max(len(prompt.token_ids) for prompt in prompts) + sampling.max_new_tokens
 
     def check_fit(gpu_bytes: int) -> None:
-        PolicyPlan(policy.settings, sampling, length, ranks.world_size, for_gpu=True).check_fit(gpu_bytes)
+        plan = PolicyPlan(policy.settings, sampling, length, ranks.world_size, True, questions.has_images)
+        plan.check_fit(gpu_bytes)
 
     fit.check_on_all_ranks(check_fit, ranks)
     episodes = open_episodes(run.config.environment, policy.tokenizer, questions.format.template, settings.seed)

@@ -8,9 +8,11 @@ from typing import Any, Literal, Protocol
 
 from torch import nn
 
+from rlhf_cli.models.processor import Processor
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.rollout.sampler import open_slots
+from rlhf_cli.rollout.vllm_images import check_images, why_no_images
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
 from rlhf_cli.schema.stages import beyond_vllm
@@ -78,8 +80,14 @@ def generate_all(
     return [responses[number] for number in range(len(requests))]
 
 
-def choose_engine(config: RlConfig | GenerateConfig | EvaluateConfig, has_gpu: bool) -> tuple[EngineName, str]:
-    """The engine that generation.engine=auto selects on this node, and the reason."""
+def choose_engine(
+    config: RlConfig | GenerateConfig | EvaluateConfig, has_gpu: bool, processors: Sequence[Processor | None] = ()
+) -> tuple[EngineName, str]:
+    """The engine that generation.engine=auto selects on this node, and the reason.
+
+    Args:
+        processors: Of the policies; None for one whose prompts have no images.
+    """
     python = config.generation.vllm.python_path
     if not has_gpu:
         return "own", "there is no GPU"
@@ -87,6 +95,9 @@ def choose_engine(config: RlConfig | GenerateConfig | EvaluateConfig, has_gpu: b
         return "own", f"vLLM does not support {' and '.join(unsupported)}"
     if not python.is_file():
         return "own", f"vLLM is not installed: {python} does not exist (run `rlhf install-vllm`)"
+    for processor in filter(None, processors):
+        if why := why_no_images(config.generation.vllm, processor, has_gpu):
+            return "own", why
     return "vllm", f"there is a GPU and vLLM is installed ({python})"
 
 
@@ -95,16 +106,25 @@ def agree_on_engine(
     ranks: Ranks,
     report: Callable[[str], None],
     choose: Callable[[], tuple[EngineName, str]] | None = None,
+    processors: Sequence[Processor | None] = (),
 ) -> EngineName:
     """The engine to use, the same on every rank.
 
     Args:
         report: Receives the choice if the setting is `auto`.
         choose: This rank's choice and its reason; by default `choose_engine`.
+        processors: As for `choose_engine`.
+
+    Raises:
+        ConfigError: The setting is `vllm`, which cannot read the images of a policy.
     """
+    has_gpu = ranks.device.type != "cpu"
+    if config.generation.engine == "vllm":
+        for processor in processors:
+            check_images(config.generation.vllm, processor, has_gpu)
     if config.generation.engine != "auto":
         return config.generation.engine
-    choice = choose() if choose else choose_engine(config, ranks.device.type != "cpu")
+    choice = choose() if choose else choose_engine(config, has_gpu, processors)
     engine, why = min(gather_objects(choice))  # own, if any rank needs it
     report(f"generation.engine=auto: {engine}, since {why}")
     return engine

@@ -31,6 +31,7 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import write_json, write_rows
+from rlhf_cli.models.policy import open_processor
 from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import beaten_share, pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.reward.distributed import on_main_rank, score_on_all_ranks
@@ -236,7 +237,8 @@ def common_questions(read: Sequence[Questions]) -> list[Questions]:
 def write_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequence[Candidate]) -> None:
     """Responses of every policy, and their KL to the first. Raises StopRequested."""
     first, per_prompt = candidates[0], config.evaluate.samples_per_prompt
-    sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say))
+    processors = [open_processor(each.model) for each in candidates if each.questions.has_images]
+    sampling = replace(config.generation, engine=agree_on_engine(config, run.ranks, run.say, processors=processors))
     compared = [c for c in candidates[1:] if config.generation.temperature > 0 and reads_alike(c, first)]
     own: dict[str, np.ndarray] = {}
     for writer in [*candidates[1:], first]:

@@ -13,6 +13,7 @@ from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.files import write_rows
+from rlhf_cli.models.policy import open_processor
 from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rl.plan.inference import describe_plan
 from rlhf_cli.rl.responses import (
@@ -43,7 +44,8 @@ def generate(config: GenerateConfig, run: Run[GenerateConfig]) -> dict[str, floa
     template = questions.format.template
     run.update_manifest(**template.manifest_entries, data=questions.info)
     run.say(f"template: {describe(template)}")
-    sampling = replace(config.generation, engine=agree_on_engine(config, ranks, run.say))
+    processors = [open_processor(config.model)] if questions.has_images else []
+    sampling = replace(config.generation, engine=agree_on_engine(config, ranks, run.say, processors=processors))
     folder = broadcast_object(responses_folder(run, config.model, questions) if ranks.is_main else Path())
     policy = PolicyLoader(config.model, config.data.template, sampling, ranks, questions.has_images)
     run.watch.loop_started()

@@ -13,8 +13,10 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import load_config, meta_model
 from rlhf_cli.models.memory import CUDA_CONTEXT, NF4_BYTES
+from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.rollout.engine import choose_engine
+from rlhf_cli.rollout.vllm_images import check_images
 from rlhf_cli.rollout.vllm_memory import VllmNeeds, plan_vllm
 from rlhf_cli.schema.evaluation import ResponsesConfig
 from rlhf_cli.training import fit
@@ -49,12 +51,13 @@ def describe_plan(
         ("prompts", f"{count}, the longest has {longest} tokens"),
         ("responses", f"{responses}, shared by {num_ranks(ranks)}"),
     ]
+    has_images = any(prompt.images for prompt in prompts)
     if sampling.engine == "auto":
-        engine, why = choose_engine(config, for_gpu)
+        engine, why = choose_engine(config, for_gpu, [open_processor(model) for model in models if has_images])
         sampling = replace(sampling, engine=engine)
         rows.append(("generation.engine=auto", f"{engine}, since {why}"))
     for model in models:
-        plan = PolicyPlan(model, sampling, longest + sampling.max_new_tokens, ranks, for_gpu)
+        plan = PolicyPlan(model, sampling, longest + sampling.max_new_tokens, ranks, for_gpu, has_images)
         rows.append((f"policy {model.path}", plan.description))
         if plan.vllm is not None and for_gpu:
             rows += plan.vllm.describe(fit.PLANNED_GPUS if gpu_bytes is None else [gpu_bytes], CUDA_CONTEXT)
@@ -67,7 +70,13 @@ class PolicyPlan:
     """The GPU memory that a policy needs to generate sequences of up to `length` tokens."""
 
     def __init__(
-        self, model: schema.ReadModelConfig, sampling: schema.WritingConfig, length: int, ranks: int, for_gpu: bool
+        self,
+        model: schema.ReadModelConfig,
+        sampling: schema.WritingConfig,
+        length: int,
+        ranks: int,
+        for_gpu: bool,
+        has_images: bool = False,
     ):
         found = find_readable(str(model.path), "policy", weights=False)
         architecture = load_config(*found.weights(model.revision), model.trust_remote_code)
@@ -77,7 +86,8 @@ class PolicyPlan:
         self.vllm: VllmNeeds | None = None
         if sampling.engine == "vllm":
             length = min(length, context_length(architecture))
-            self.vllm = plan_vllm(sampling.vllm, architecture, dtype, length, ranks)
+            check_images(sampling.vllm, open_processor(model) if has_images else None, for_gpu)
+            self.vllm = plan_vllm(sampling.vllm, architecture, dtype, length, ranks, has_images=has_images)
             self.weights = self.vllm.weights
         self.description = f"{parameters:,} parameters, {gib(self.weights)} on each rank"
         if found.is_adapter:

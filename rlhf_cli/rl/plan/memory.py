@@ -36,6 +36,7 @@ from rlhf_cli.rl.plan.sources import (
 from rlhf_cli.rollout.engine import EngineName, agree_on_engine, choose_engine
 from rlhf_cli.rollout.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.vllm import GPU_ROWS
+from rlhf_cli.rollout.vllm_images import check_images
 from rlhf_cli.rollout.vllm_memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import Placement
@@ -110,8 +111,9 @@ class Estimate:
         if config.generation.engine == "vllm":
             length = config.data.max_prompt_length + config.generation.max_new_tokens
             settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
+            check_images(settings, bundle.used_processor, for_gpu)
             self.vllm = self.found.memo.call(
-                plan_vllm, settings, self._trained[0][0], self.dtype, length, world_size, self.length
+                plan_vllm, settings, self._trained[0][0], self.dtype, length, world_size, self.length, bundle.has_images
             )
 
         needs = [needed for _, needed in self._trained]
@@ -414,7 +416,7 @@ def choose_training_engine(
         gpu_bytes: The size of the GPUs; by default that of this node's.
         found: As for `Estimate`.
     """
-    engine, why = choose_engine(config, for_gpu)
+    engine, why = choose_engine(config, for_gpu, [bundle.used_processor])
     if engine == "vllm" and (gpu_bytes := gpu_bytes or fit.gpu_bytes()) is not None:
         longest = config.data.max_prompt_length
         plan = Estimate(with_engine(config, engine), bundle, longest, world_size, True, gpu_bytes, found)
@@ -428,4 +430,4 @@ def agree_on_training_engine(
 ) -> EngineName:
     """`agree_on_engine` with `choose_training_engine`."""
     choose = partial(choose_training_engine, config, bundle, ranks.world_size, ranks.device.type != "cpu")
-    return agree_on_engine(config, ranks, report, choose)
+    return agree_on_engine(config, ranks, report, choose, [bundle.used_processor])
