@@ -1,12 +1,14 @@
 """Stored responses and scores are reused only for the inputs that they were made from."""
 
 import json
+import shutil
 from dataclasses import replace
 from unittest import mock
 
 import numpy as np
 import pytest
 
+from rlhf_cli.data.kept_images import keep_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.reward.rewards import Rewards
@@ -97,3 +99,12 @@ def test_a_stored_episode_has_no_field_for_images_and_reads_back_equal():
     restored = sample_of(prompt, json.loads(line)).episode
     assert (restored.prompt, restored.messages) == (episode.prompt, episode.messages)
     assert "images" not in line
+
+
+@pytest.mark.parametrize("file", ["responses.jsonl", "samples/iteration_01/selected.jsonl"])
+def test_the_results_of_a_moved_run_are_read_with_its_images(tmp_path, file):
+    image = keep_image(write_image(tmp_path, 0), tmp_path / "run")
+    (tmp_path / "run" / file).parent.mkdir(parents=True, exist_ok=True)
+    write_rows(tmp_path / "run" / file, [{"prompt": "?", "response": "!", "image": image.path}])
+    shutil.move(tmp_path / "run", tmp_path / "moved")
+    assert images_of(tmp_path / "moved" / file) == [(image,)]

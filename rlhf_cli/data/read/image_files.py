@@ -35,6 +35,7 @@ BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, 
 AS_TEXT = re.compile(r"""\[?(<PIL\.|\{'bytes': b['"]|b['"]\\x(89PNG|ff\\xd8))|#VALUE!$""")
 WEB = re.compile(r"https?://", re.IGNORECASE)
 URL = re.compile(r"(?!file:)[a-z][a-z0-9+]+://", re.IGNORECASE)
+RUN_COPY = re.compile(r"^/.*/(images/[0-9a-f]{32}\.\w+)$")  # see data/kept_images.py
 MISSING = "a missing image"
 EMBEDDED = "the embedded image"
 
@@ -110,6 +111,9 @@ class ImageFiles:
         normalized = (unicodedata.normalize(form, name) for name in written for form in ("NFC", "NFD"))  # macOS
         spellings = dict.fromkeys((*written, *normalized))
         paths = [str(Path(root, os.path.expanduser(spelling)).absolute()) for spelling in spellings]
+        if copy := RUN_COPY.search(source):  # the run may have been moved; its rows are up to two folders deep
+            home = folder.absolute()
+            paths += [str(run_dir / copy[1]) for run_dir in (home, *home.parents[:2])]
         return next((path for path in paths if os.path.exists(path)), paths[0]) if len(paths) > 1 else paths[0]
 
     def _facts(self, path: str) -> ImageFacts:
