@@ -162,6 +162,16 @@ def test_lisa_trains_the_drawn_blocks_and_resumes_exactly(train: Any, whole: Pat
     assert not changed(run_dir, run("parts", 4))
 
 
+@pytest.mark.distributed
+def test_lisa_on_one_rank_trains_as_on_two(train: Any, whole: Path, data: Path) -> None:
+    """A single rank in fp32 steps in place, and a redraw leaves the final norm alone in its group."""
+    settings = {"mode": "lisa", "lisa_layers": 1, "lisa_interval": 1}
+    options = STEADY | {f"model__trainable__{name}": value for name, value in settings.items()}
+    overrides = words_from(whole / "base", words(data, train__max_steps=3, **options | {"data__template": "auto"}))
+    one, two = (load_file(train(str(size), overrides, size) / "model" / "model.safetensors") for size in (1, 2))
+    torch.testing.assert_close(one, two, rtol=0, atol=1e-4)
+
+
 def run_sft_as_version_1(ranks: Ranks, run_dir: str, overrides: list[str]) -> None:
     """As runs began that always padded with a token of their own."""
     with mock.patch.object(manifest, "SCHEMA_VERSION", manifest.ADDED_PAD):

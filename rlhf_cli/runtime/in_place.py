@@ -97,10 +97,11 @@ def _flat_pieces(parameters: Sequence[Tensor], gradients: Sequence[Tensor], size
 
     Pieces begin at multiples of VECTOR, so only the gradients of parameters that do not are copied.
     """
-    ends = [*(int(parameter.storage_offset()) for parameter in parameters[1:]), size]
+    # The vector of a group with a single parameter is that parameter, which may be a view of an earlier vector.
+    starts = [int(parameter.storage_offset()) - int(parameters[0].storage_offset()) for parameter in parameters]
     joined = []
-    for parameter, gradient, end in zip(parameters, gradients, ends, strict=True):
-        padding = end - int(parameter.storage_offset()) - parameter.numel()
+    for gradient, start, end in zip(gradients, starts, [*starts[1:], size], strict=True):
+        padding = end - start - gradient.numel()
         assert padding >= 0, "the parameters are not in the order of the flat vector"
         joined.append(F.pad(gradient.flatten(), (0, padding)) if padding else gradient.flatten())
         if end % VECTOR == 0 or end == size:
