@@ -39,7 +39,7 @@ from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.token_rows import head_logits, rows_of
-from rlhf_cli.models.vision import take_images, vision_of
+from rlhf_cli.models.vision import taking_images, vision_of
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
@@ -148,25 +148,23 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         if targets is None:
             return original(self, *args, **kwargs)
         assert temperature > 0, temperature
-        inputs, zero = take_images(self, kwargs)
-        columns = own_columns(sequence_group, inputs)
-        all_kept = targets != IGNORED
-        targets = columns.cut(targets, IGNORED)
-        kept = targets != IGNORED
         transform = how.transform._replace(temperature=temperature)
         if (vision := vision_of(self)) is not None:
             transform = transform._replace(suppressed=vision.suppressed)
         base = plain_model(self)
         # use_cache=False is part of the maths: with a cache, packed documents attend to each other.
         router = router_arguments(base)
-        if how.path == "logits":
-            output = original(self, *args, **columns.inputs, **router, use_cache=False)
-            head, hidden = nn.Identity(), output.logits[kept]
-        else:
-            output = backbone(base)(*args, **columns.inputs, **router, use_cache=False)
-            head, hidden = base.get_output_embeddings(), output.last_hidden_state[kept]
-        if zero is not None:
-            hidden = hidden + zero
+        all_kept = targets != IGNORED
+        with taking_images(self, kwargs) as inputs:
+            columns = own_columns(sequence_group, inputs)
+            targets = columns.cut(targets, IGNORED)
+            kept = targets != IGNORED
+            if how.path == "logits":
+                output = original(self, *args, **columns.inputs, **router, use_cache=False)
+                head, hidden = nn.Identity(), output.logits[kept]
+            else:
+                output = backbone(base)(*args, **columns.inputs, **router, use_cache=False)
+                head, hidden = base.get_output_embeddings(), output.last_hidden_state[kept]
         if router:
             is_target = F.pad(all_kept[:, :-1], (1, 0))
             record_router_loss(base, output, kwargs.get("position_ids"), all_kept | is_target, columns)

@@ -37,7 +37,7 @@ from rlhf_cli.models.lm_head import probe_head
 from rlhf_cli.models.lora import shared_copy, wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
-from rlhf_cli.models.vision import take_images
+from rlhf_cli.models.vision import taking_images
 from rlhf_cli.schema import ReadModelConfig
 
 HEAD = "score"
@@ -272,11 +272,11 @@ def _scores(
 ) -> Tensor:
     """(N, C) in fp32. inputs: of the backbone."""
     base = plain_model(self)
-    with_images, zero = take_images(self, inputs)
-    columns = own_columns(sequence_group, with_images)
     router = router_arguments(base)
-    output = base.base_model(**columns.inputs, **router, use_cache=False)
-    hidden = output.last_hidden_state if zero is None else output.last_hidden_state + zero
+    with taking_images(self, inputs) as with_images:
+        columns = own_columns(sequence_group, with_images)
+        output = base.base_model(**columns.inputs, **router, use_cache=False)
+    hidden = output.last_hidden_state
     rows = torch.arange(len(last), device=hidden.device) if rows is None else rows
     if router:
         is_last = torch.zeros_like(inputs["input_ids"], dtype=torch.bool)

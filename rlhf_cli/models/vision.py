@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -118,6 +119,7 @@ def enable_images(
             f"model.attn_implementation: the image tokens of {processor.name} attend in both directions, which {kernel}"
             " cannot do; use sdpa"
         )
+    _remove_gradient_hooks(model)
     setattr(architecture.plain_model(model), ATTRIBUTE, Vision(model, processor, trains_tower, is_sampled))
 
 
@@ -132,33 +134,49 @@ def has_bidirectional_images(model: nn.Module) -> bool:
     return "token_type_ids" in inspect.signature(architecture.backbone(model).forward).parameters
 
 
-def take_images(model: nn.Module, inputs: dict[str, Any]) -> tuple[dict[str, Any], Tensor | None]:
-    """Replace the images in the inputs of a forward pass with what the model takes.
-
-    Returns:
-        The inputs, and a zero to add to the model's hidden states if a trained tower has no image. With it, every rank
-        calls the tower once and gets gradients for it in the same order, which ZeRO needs.
-    """
+@contextmanager
+def taking_images(model: nn.Module, inputs: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Around one forward pass: its inputs, with what the model takes in place of the images."""
     inputs = dict(inputs)
     images = inputs.pop(IMAGES, ())
     features = inputs.pop(FEATURES, None)
     vision = vision_of(model)
-    if vision is None:
-        assert not images, "images were given to a model without enable_images"
-        return inputs, None
-    if "pixel_values" in inputs:  # the processor's own outputs
-        return inputs, None
+    assert vision is not None or not images, "images were given to a model without enable_images"
+    if vision is None or "pixel_values" in inputs:  # the latter are the processor's own outputs
+        yield inputs
+        return
     if features is None:
         features = vision.features(model, images)
-    zero = None
-    if vision.frozen is None and not features:
-        (unused,) = run_tower(architecture.backbone(model), vision.processor, [probe_image()])
-        zero = unused.values[:, :0].sum()
     input_ids = inputs["input_ids"]
     position_ids = inputs.get("position_ids")
     if position_ids is None:
         position_ids = torch.arange(input_ids.shape[1], device=input_ids.device).expand_as(input_ids)
-    return inputs | vision.inputs(model, input_ids, position_ids, features), zero
+    with _dummy_image(model, vision) if vision.frozen is None and not features else nullcontext():
+        yield inputs | vision.inputs(model, input_ids, position_ids, features)
+
+
+def _dummy_image(model: nn.Module, vision: Vision) -> AbstractContextManager[object]:
+    """Inside, the token embeddings depend on the tower's output for an image, with a gradient of zero.
+
+    So the backward pass of a rank without images runs through the same modules as the others', which ZeRO needs.
+    """
+    (unused,) = run_tower(architecture.backbone(model), vision.processor, [probe_image()])
+    zero = unused.values[:, :0].sum()
+
+    def add_zero(module: nn.Module, inputs: Any, embeddings: Tensor) -> Tensor:
+        return embeddings + zero
+
+    embeddings: nn.Module = architecture.plain_model(model).get_input_embeddings()
+    return embeddings.register_forward_hook(add_zero)
+
+
+def _remove_gradient_hooks(model: nn.Module) -> None:
+    """With gradient checkpointing, transformers makes a tower's input need a gradient, even if the tower is frozen."""
+    text = set(architecture.text_modules(model).values())
+    for module in set(architecture.plain_model(model).modules()) - text:
+        for key, hook in list(module._forward_hooks.items()):
+            if getattr(hook, "__name__", None) == "make_inputs_require_grads":
+                del module._forward_hooks[key]
 
 
 def _documents(is_image: Tensor, position_ids: Tensor, features: Sequence[Features]) -> Iterator[Document]:
