@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -16,6 +16,7 @@ from transformers.masking_utils import sdpa_mask
 from rlhf_cli.models import architecture
 from rlhf_cli.models.lora import merged_copies, merged_copy_bytes
 from rlhf_cli.models.memory import cache_bytes, logit_bytes
+from rlhf_cli.models.vision import vision_of
 
 SINGLE_QUERY = "rlhf_single_query"
 # What some models pass beside the mask; transformers' wrapper of the fused kernel knows what to do with it, or refuses.
@@ -36,13 +37,23 @@ def merged_adapters(model: Any, num_rows: int, num_columns: int) -> Iterator[Non
     weight, copies = next(model.parameters()), merged_copy_bytes(model)
     if weight.device.type != "cuda" or not copies:
         adapts_experts = any(isinstance(module, ParamWrapper) for module in model.modules())
-        with merged_copies(model) if adapts_experts else nullcontext():
+        with _merged(model) if adapts_experts else nullcontext():
             yield
         return
     free = torch.cuda.mem_get_info(weight.device)[0]
     free += torch.cuda.memory_reserved(weight.device) - torch.cuda.memory_allocated(weight.device)
     free -= cache_bytes(model.config, weight.dtype, num_rows, num_columns) + logit_bytes(model.config, num_rows)
-    with merged_copies(model) if 2 * copies <= free else nullcontext():
+    with _merged(model) if 2 * copies <= free else nullcontext():
+        yield
+
+
+@contextmanager
+def _merged(model: Any) -> Iterator[None]:
+    """Not a vision tower's adapters: its cached features must be those that training computes."""
+    parts = [model] if vision_of(model) is None else [architecture.decoder(model), architecture.head(model)]
+    with ExitStack() as stack:
+        for part in parts:
+            stack.enter_context(merged_copies(part))
         yield
 
 
@@ -67,11 +78,19 @@ def fast_decoding_attention(model: Any) -> Iterator[None]:
             AttentionInterface.register(SINGLE_QUERY, single_query_attention)
             AttentionMaskInterface.register(SINGLE_QUERY, sdpa_mask)
             chosen = SINGLE_QUERY
-    config._attn_implementation = chosen
+    tower = None if vision_of(model) is None else config.vision_config
+    of_tower = tower and tower._attn_implementation
+
+    def use(kernel: str) -> None:
+        config._attn_implementation = kernel  # which sets that of its parts too
+        if tower is not None:  # its cached features must be those that training computes
+            tower._attn_implementation = of_tower
+
+    use(chosen)
     try:
         yield
     finally:
-        config._attn_implementation = before
+        use(before)
 
 
 def single_query_attention(
