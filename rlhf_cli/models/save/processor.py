@@ -13,6 +13,7 @@ from rlhf_cli.models.save.base import PROCESSOR_FILES, copy_files, copy_processo
 OF_IMAGES = "preprocessor_config.json"
 OF_PROCESSOR = "processor_config.json"
 NESTED = "image_processor"  # in OF_PROCESSOR, where it takes precedence over OF_IMAGES
+SIZE_OVERRIDES = ("min_pixels", "max_pixels")  # of Qwen, which take precedence over `size`
 
 
 class StoredProcessor(Protocol):
@@ -39,7 +40,14 @@ def apply_processor(processor: StoredProcessor, directory: Path) -> None:
         settings |= own
         is_nested = NESTED in settings
         if is_nested:
-            settings[NESTED] |= of_images
+            _update(settings[NESTED], of_images)
     if not is_nested or (directory / OF_IMAGES).is_file():
         with edited(directory / OF_IMAGES) as settings:
-            settings |= of_images
+            _update(settings, of_images)
+
+
+def _update(settings: dict[str, Any], changes: Mapping[str, Any]) -> None:
+    if "size" in changes:
+        for name in SIZE_OVERRIDES:
+            settings.pop(name, None)
+    settings |= changes

@@ -72,6 +72,7 @@ def as_in_base(shell: PreTrainedModel, state_dict: dict[str, Tensor], base: Path
             named |= revert_weight_conversion(shell, {name: tensors[name] for name in loading.converted})
         finally:
             del shell._weight_conversions
+        named |= _transposed_as_in_base(named, files)
     written = _trace_loading(shell, named)
     if written.unused or written.found != tensors.keys():
         return None
@@ -87,6 +88,17 @@ def stored_files(base: Path) -> dict[str, Path]:
             return dict.fromkeys(file.keys(), base / SAFE_WEIGHTS_NAME)
     index = read_settings(base / SAFE_WEIGHTS_INDEX_NAME).get("weight_map", {})
     return {name: base / file for name, file in index.items()}
+
+
+def _transposed_as_in_base(named: dict[str, Tensor], files: dict[str, Path]) -> dict[str, Tensor]:
+    """The stacked experts that the base stores transposed (Qwen3-VL MoE). transformers does not turn them back."""
+    turned = {}
+    for name, tensor in named.items():
+        if tensor.dim() == 3 and name in files and tensor.shape != tensor.mT.shape:
+            with safe_open(files[name], "pt") as file:
+                if tuple(file.get_slice(name).get_shape()) == tensor.mT.shape:
+                    turned[name] = tensor.mT.contiguous()
+    return turned
 
 
 def _trace_loading(shell: PreTrainedModel, stored_names: Collection[str]) -> Loading:
