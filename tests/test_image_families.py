@@ -2,29 +2,38 @@
 
 from __future__ import annotations
 
+import json
+import shutil
 from dataclasses import replace
 
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from transformers import AutoModelForImageTextToText
+from safetensors.torch import load_file, save_file
+from transformers import AutoModelForImageTextToText, AutoTokenizer
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.data.images import load_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, PlacedImage
-from rlhf_cli.errors import RunFailed
+from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import image_features
+from rlhf_cli.models.image_features import probe_image
 from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.models.lora import add_lora
 from rlhf_cli.models.processor import IMAGE_MODELS
+from rlhf_cli.models.save import save_model
+from rlhf_cli.models.save.processor import apply_processor
+from rlhf_cli.models.trainable import apply_trainable
 from rlhf_cli.models.vision import enable_images
 from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
-from rlhf_cli.rollout import decoder, sampler
+from rlhf_cli.rollout import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.schema import RolloutConfig
+from rlhf_cli.schema import LoraConfig, RolloutConfig, TrainableConfig
 from rlhf_cli.training.layout_probes import why_not_shared
 from tests.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
 
@@ -205,6 +214,65 @@ def test_equal_frozen_towers_compute_an_image_once_and_others_do_not_share_it(qw
     assert torch.equal(first, again)
     assert torch.equal(first, shared)
     assert not torch.allclose(first, own)
+
+
+def test_a_frozen_tower_is_not_differentiated_under_gradient_checkpointing(tmp_path):
+    family = Family("idefics3", tmp_path)
+    model = family.load().train()
+    enable_gradient_checkpointing(model)
+    apply_trainable(model, TrainableConfig(), train_vision="connector")
+    enable_loss(model)
+    enable_images(model, our_processor(tmp_path), trains_tower=True)
+    outputs = []
+    model.model.vision_model.register_forward_hook(lambda module, inputs, output: outputs.append(output[0]))
+    predict_tokens(model, collate_responses([family.samples()[0][0]], [0], pad_id=0), 1.0)
+    assert [output.requires_grad for output in outputs] == [False]
+
+
+def test_generation_leaves_the_adapters_and_the_kernel_of_the_tower_alone(qwen):
+    model = add_lora(qwen.load(), LoraConfig(enabled=True), train_vision="all")
+    enable_images(model, our_processor(qwen.folder))
+    base = model.get_base_model()
+    base.config._attn_implementation = "flash_attention_2"
+    with kernels._merged(base), kernels.fast_decoding_attention(base):
+        assert base.model.language_model.layers[0].mlp.up_proj.merged
+        assert not base.model.visual.merger.linear_fc1.merged
+        assert base.config.text_config._attn_implementation == "sdpa"
+        assert base.config.vision_config._attn_implementation == "flash_attention_2"
+
+
+def test_a_saved_size_is_not_hidden_by_the_pixel_limits_of_the_base(tmp_path):
+    base = write_image_model(tmp_path / "base", "qwen3_vl")
+    settings = json.loads((base / "preprocessor_config.json").read_text())
+    (base / "preprocessor_config.json").write_text(json.dumps(settings | {"min_pixels": 64, "max_pixels": 4096}))
+    processor = our_processor(base, size={"shortest_edge": 256, "longest_edge": 768})
+    apply_processor(processor, shutil.copytree(base, tmp_path / "result"))
+    assert our_processor(tmp_path / "result").num_tokens(probe_image()) == processor.num_tokens(probe_image()) <= 12
+
+
+@pytest.mark.parametrize(
+    ("name", "settings"),
+    [
+        ("gemma3", {"do_pan_and_scan": True}),
+        ("qwen3_vl", {"patch_size": 8}),
+        ("qwen3_vl", {"size": {"longest_edge": 9}}),
+    ],
+)
+def test_processor_settings_that_cannot_work_are_rejected(tmp_path, name, settings):
+    with pytest.raises(ModelError, match="processor_kwargs"):
+        our_processor(write_image_model(tmp_path, name), **settings).expansion(probe_image())
+
+
+def test_experts_that_the_base_stores_transposed_are_saved_so(tmp_path):
+    base = write_image_model(tmp_path / "base", "qwen3_vl_moe", moe_intermediate_size=24)
+    stored = load_file(base / "model.safetensors")
+    stored = {
+        name: (tensor.mT if ".experts." in name else tensor).contiguous().clone() for name, tensor in stored.items()
+    }
+    save_file(stored, base / "model.safetensors", {"format": "pt"})
+    model = AutoModelForImageTextToText.from_pretrained(base)
+    save_model(model.config, model.state_dict(), tmp_path / "result", AutoTokenizer.from_pretrained(base))
+    torch.testing.assert_close(load_file(tmp_path / "result/model.safetensors"), stored, rtol=0, atol=0)
 
 
 def test_a_full_cache_changes_nothing(qwen, monkeypatch):

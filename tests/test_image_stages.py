@@ -156,6 +156,15 @@ def test_sft_on_two_ranks_has_the_loss_and_gradient_of_the_plain_model(qwen, tmp
     assert [len(row.get("images", ())) for row in samples] == [1, 1, 0, 2]
 
 
+def test_a_rank_without_images_runs_the_same_backward_pass_behind_frozen_embeddings(smol, tmp_path):
+    options = ("model.trainable.mode=last_layers", "model.train_vision=connector", "generation.num_prompts=0")
+    smol.run(tmp_path, "sft", *options, *ZERO3, ranks=2, timeout=60)
+    model = smol.plain()
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(any(part in name for part in ("text_model.layers.1", "text_model.norm", "connector")))
+    assert logged(tmp_path, "grad_norm")[0] == pytest.approx(gradient_norm(smol.loss(model), model), rel=1e-4)
+
+
 def test_processor_settings_and_vision_adapters_reach_later_stages_and_transformers(smol, tmp_path, forked_rank):
     first, second, merged = (tmp_path / name for name in ("first", "second", "merged"))
     evaluated = ("lora=r16", f"data.eval_path={smol.data['sft']}")
@@ -273,9 +282,11 @@ def test_what_does_not_work_with_images_is_rejected_by_name(smol, tmp_path, stag
         smol.dry_run(stage, *options)
 
 
-def test_pretraining_data_with_images_is_rejected(smol, tmp_path):
-    error = smol.run(tmp_path, "grpo", "ppo.ptx.coef=1", f"ppo.ptx.data.path={smol.data['sft']}", refused=True)
-    assert "images" in error
+def test_pretraining_data_with_images_or_their_tokens_is_rejected(smol, tmp_path):
+    text = write_rows(tmp_path / "text.jsonl", [{"text": "An <image> tag"}])
+    for path, expected in ((smol.data["sft"], "has images"), (text, "<image>")):
+        options = ("ppo.ptx.coef=1", f"ppo.ptx.data.path={path}")
+        assert expected in smol.run(tmp_path / path.stem, "grpo", *options, refused=True)
 
 
 def test_settings_that_give_too_many_tokens_are_rejected(smol, tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import re
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
@@ -39,6 +40,9 @@ PROCESSOR_MODULES = {
     "qwen3_vl_moe": "qwen3_vl",
 }
 KWARGS = "model.processor_kwargs"
+# Settings that follow from the weights. Gemma 3's processor also ignores stored pan-and-scan settings.
+FIXED = re.compile(r"(temporal_)?patch_size|(spatial_)?merge_size|pooling_kernel_size")
+FIXED_IN_GEMMA3 = re.compile(r"size|.*pan_and_scan.*")
 
 
 class Processor:
@@ -155,10 +159,15 @@ class Processor:
         if unknown := self.kwargs.keys() - own - of_images:
             known = ", ".join(sorted(own | image_processor.to_dict().keys() - {"image_processor_type"}))
             raise ModelError(f"{KWARGS}: the processor of {self.name} has no setting {min(unknown)!r}; it has {known}")
+        for name in self.kwargs:
+            if FIXED.fullmatch(name) or (self.config.model_type == "gemma3" and FIXED_IN_GEMMA3.fullmatch(name)):
+                raise ModelError(f"{KWARGS}: {name} cannot be changed for {self.name}; remove it")
         changes = _only(self.kwargs, of_images)
         try:
             parts["image_processor"] = type(image_processor).from_dict(image_processor.to_dict() | changes)
-        except (TypeError, ValueError) as error:
+            if changes:
+                parts["image_processor"]([[Image.new("RGB", (64, 64))]])
+        except (TypeError, ValueError, KeyError) as error:
             raise ModelError(f"{KWARGS}: the image processor of {self.name} rejects them: {error}") from error
         parts["tokenizer"] = load_tokenizer(
             *self._weights, self._settings.trust_remote_code

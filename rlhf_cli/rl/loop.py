@@ -47,8 +47,8 @@ from rlhf_cli.runtime.metrics import MetricsLog, PeakFlops, measured_peak_flops,
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.training.advice import Alarm, few_steps
-from rlhf_cli.training.images import for_data
-from rlhf_cli.training.inputs import TokenizerBundle, load_prompts, load_rows, pretrained_tokenizer_bundle
+from rlhf_cli.training.images import for_data, load_text
+from rlhf_cli.training.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
 from rlhf_cli.training.language_model import TextReader
 from rlhf_cli.training.movement import check_movement, kept_too_early, policy_movement
 from rlhf_cli.training.session import Run
@@ -158,7 +158,7 @@ class IterationLoop(Generic[StateT]):
                 path=self.config.eval.tax_path, limit=self.config.eval.tax_rows, template=self.config.data.template,
                 max_length=min(models.positions, TAX_LENGTH), overlong="truncate",
             )  # fmt: skip
-            text = load_rows(data, bundle._replace(processor=None), run)
+            text = load_text(data, "eval.tax_path", bundle, run)
             self.tax_text = TextReader(text.train, models.pad_id, config.train.micro_batch_size)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1

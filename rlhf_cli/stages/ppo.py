@@ -40,7 +40,7 @@ from rlhf_cli.rl.scoring import ScoredResponses, crashed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import DataConfig, PpoConfig, PpoMethodConfig
 from rlhf_cli.training.advice import stronger_run
-from rlhf_cli.training.inputs import load_rows
+from rlhf_cli.training.images import load_text
 from rlhf_cli.training.session import Run, as_rank
 from rlhf_cli.training.writer import MODEL
 
@@ -71,7 +71,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     if not config.reward.sources:
         run.say(f"no reward.sources: distilling from the teacher {config.ppo.ref}")
     if settings.coef:
-        text = load_rows(DataConfig(**vars(settings.data)), bundle._replace(processor=None), run, "ptx")
+        text = load_text(DataConfig(**vars(settings.data)), "ppo.ptx.data.path", bundle, run, "ptx")
         flatten = settings.data.packing and config.model.attn_implementation.startswith("flash")
         digest, ptx = digest + text.digest, PtxTerm(text.train, settings, config.train.seed, flatten)
     new = PpoState(digest, kl_coef=config.ppo.kl_coef)

@@ -15,18 +15,21 @@ from torch import nn
 from rlhf_cli.artifacts import find
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.errors import ConfigError, ModelError, Problem
-from rlhf_cli.models.image_features import probe_image
+from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
+from rlhf_cli.models.image_features import CACHE_BYTES, probe_image
 from rlhf_cli.models.vision import IMAGES, vision_of
 from rlhf_cli.runtime.distributed import Ranks, any_rank
-from rlhf_cli.schema import DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
-from rlhf_cli.training.inputs import Dataset, TokenizerBundle
+from rlhf_cli.schema import DataConfig, DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
+from rlhf_cli.training.data_record import Role
+from rlhf_cli.training.inputs import Dataset, TokenizerBundle, load_rows
 from rlhf_cli.training.layout_probes import Call, decoder_output
+from rlhf_cli.training.session import Run
 
 UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
 NUM_LONGEST = 1000
 TRAINED_PARTS = {
-    "none": "vision tower and connector are frozen",
+    "none": f"vision tower and connector are frozen, with up to {CACHE_BYTES >> 30} GiB of features in CPU memory",
     "connector": "the connector is trained, the vision tower is frozen",
     "all": "vision tower and connector are trained",
 }
@@ -89,6 +92,22 @@ def _problems_without_images(model: LoadedModelConfig) -> Iterator[Problem]:
         yield Problem("model.processor_kwargs", UNUSED)
     if model.train_vision != "none":
         yield Problem("model.train_vision", UNUSED)
+
+
+def load_text(data: DataConfig, key: str, bundle: TokenizerBundle, run: Run, role: Role | None = None) -> PreparedText:
+    """`load_rows` for the text that an RL run reads beside its prompts.
+
+    Raises:
+        DataError: It has images or, in a run with images, their tokens.
+    """
+    text: PreparedText = load_rows(data, bundle._replace(processor=None), run, role)
+    for token in () if bundle.used_processor is None else bundle.used_processor.reserved_ids():
+        if token in text.train.input_ids:
+            raise DataError(
+                f"{key}: the text has the token {bundle.tokenizer.decode([token])}, which in a run with images stands"
+                " for the features of one; remove it"
+            )
+    return text
 
 
 def image_mismatch(bundle: TokenizerBundle, path: str, revision: str | None) -> str | None:
