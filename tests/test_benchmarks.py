@@ -20,6 +20,7 @@ import pytest
 
 from rlhf_cli.cli import main
 from tests.data_tokenizers import chat_bpe
+from tests.image_families import write_image_model
 from tests.ranks import fork_context
 from tests.stand_in_vllm import write_python
 from tests.tiny_models import tiny_tokenizer, write_chat_model
@@ -100,6 +101,14 @@ def test_grpo(benchmark: Any, tmp_path: Path) -> None:
     words = (*write_grpo_inputs(tmp_path), "--response", "4", "--full-length", "--steps", "2")
     with subprocess.Popen(["true"]):  # a zombie until the end of the block
         (ours,) = benchmark("grpo", *words, "--variants", "ours")
+    assert float(ours["response tokens"]) == 4
+
+
+def test_image_grpo(benchmark: Any, tmp_path: Path) -> None:
+    model = write_image_model(tmp_path / "model")
+    with mock.patch("_shapes.PIXELS_PER_TOKEN", 8):
+        words = ("--model", str(model), "--side", "16", "--response", "4", "--steps", "2", "--variants", "ours")
+        (ours,) = benchmark("image_grpo", *words)
     assert float(ours["response tokens"]) == 4
 
 

@@ -1,4 +1,4 @@
-"""TRL's GRPOTrainer on the job of grpo.py. Runs in an environment of its own, which need not have our package."""
+"""TRL's GRPOTrainer on the job of grpo.py or image_grpo.py. Runs in an environment that need not have our package."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import trl
 from _grpo_lengths import force_ends, forced_lengths
 from _grpo_reward import score
 from _probe import Probe, high_water_mib, job_from_argv
-from datasets import load_dataset
+from datasets import Image, List, load_dataset
 
 
 class Watch(transformers.TrainerCallback):
@@ -82,18 +82,27 @@ def settings(job: dict[str, Any], scratch: str) -> trl.GRPOConfig:
 def main(job: dict[str, Any]) -> None:
     versions = {module.__name__: module.__version__ for module in (torch, transformers, trl)}
     probe = Probe(high_water_mib(), versions=versions)
+    dataset = load_dataset("json", data_files=job["data"], split="train")
+    if job.get("images"):
+        dataset = dataset.cast_column("images", List(Image()))
     with tempfile.TemporaryDirectory() as scratch:
         trainer = trl.GRPOTrainer(
             job["model"],
             reward_funcs=reward,
             args=settings(job, scratch),
-            train_dataset=load_dataset("json", data_files=job["data"], split="train"),
+            train_dataset=dataset,
             peft_config=peft.LoraConfig(r=16, lora_alpha=32, target_modules="all-linear") if job["lora"] else None,
             callbacks=[Watch(probe, job["mini_batches"])],
         )
+        tower_calls = []
+        if job.get("images"):
+            trainer.model.model.vision_model.register_forward_hook(lambda *_: tower_calls.append(1))
+            trainer.model.model.vision_model.requires_grad_(False)
+            trainer.model.model.connector.requires_grad_(False)
         if job["heavy_tail"]:
             force_lengths(trainer, job["response"])
         trainer.train()
+    assert tower_calls or not job.get("images"), "TRL did not read the images"
     probe.write(job["result"])
 
 
