@@ -64,7 +64,7 @@ def test_the_losses_of_given_log_probabilities() -> None:
     rows = comparison_rows([[[1, 2, *answer] for answer in pair] for pair in (answers[:2], answers[2:])])
     rows = replace(rows, trained=np.concatenate([np.arange(n) > 1 for n in rows.lengths]))
     config = DpoConfig(dpo=DpoMethodConfig(beta=beta, share_prompts="never"))
-    bundle: Any = SimpleNamespace(tokenizer=SimpleNamespace(pad_token_id=0))
+    bundle: Any = SimpleNamespace(tokenizer=SimpleNamespace(pad_token_id=0), used_processor=None)
     run: Any = SimpleNamespace(ranks=Ranks(0, 0, 1, torch.device("cpu")), say=lambda text: None)
     data = PreparedComparisons(rows, None, [], "", "pairs", (), True)
     objective: Any = PreferenceObjective(config, data, {"train": theirs}, bundle, run, None)

@@ -168,7 +168,7 @@ def test_calls_are_parsed_in_the_format_that_the_template_renders(name, text, to
     (parsed,) = parse_turn(format, renderer, text, "<|im_end|>", schemas).message.tool_calls
     assert parsed["function"] == {"name": "add", "arguments": {"a": 2, "b": 3}}
     assert parse_turn(format, renderer, "It is {5}.", "<|im_end|>", schemas) == (
-        ("assistant", "It is {5}.", None, (), None, None, False),
+        ("assistant", "It is {5}.", None, (), None, None, False, ()),
         None,
     )
 

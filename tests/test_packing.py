@@ -26,7 +26,7 @@ def test_documents_of_known_models_do_not_see_each_other(kind: str) -> None:
     check_packing(config, "data.packing", "sdpa")
     documents = [draw.integers(5, 60, n).astype(np.int32) for n in (9, 12, 7, 9)]
     trained = [np.arange(len(ids)) * (number == 2) > 0 for number, ids in enumerate(documents)]
-    rows = SimpleNamespace(row=lambda number: (documents[number], trained[number]))
+    rows = SimpleNamespace(row=lambda number: (documents[number], trained[number]), images_of=lambda number: ())
     model = noisy(new_model(config, torch.float32, 0), scale=0.3)
     alone, losses = collate(rows, [[2]], 0), []
     expected = cross_entropy(model(alone.input_ids).logits[0], alone.targets[0], reduction="sum").item()

@@ -25,7 +25,7 @@ def tower_bytes(
     if not image_tokens:
         return 0
     vision = config.vision_config
-    patches = image_tokens * _patches_per_token(config) * (1 if model.train_vision == "none" else rows)
+    patches = image_tokens * patches_per_token(config) * (1 if model.train_vision == "none" else rows)
     of_width, of_mlp = BLOCKS.get(vision.model_type.partition("_")[0], PLAIN_BLOCK)
     block = of_width * vision.hidden_size + of_mlp * vision.intermediate_size
     depth = getattr(vision, "depth", None) or vision.num_hidden_layers
@@ -40,7 +40,8 @@ def tower_bytes(
     return int(dtype.itemsize * patches * (kept + pixels + mask))
 
 
-def _patches_per_token(config: Any) -> int:
+def patches_per_token(config: Any) -> int:
+    """How many patches of the vision tower become one image token."""
     vision = config.vision_config
     if tokens := getattr(config, "mm_tokens_per_image", None):
         return int((vision.image_size // vision.patch_size) ** 2 // tokens)

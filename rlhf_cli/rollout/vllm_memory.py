@@ -14,6 +14,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import architecture, block_sizes, memory
 from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.tower_sizes import patches_per_token
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema.generation import VllmConfig
 
@@ -169,11 +170,6 @@ def gpu_arguments(
 def _tower_activations(config: Any) -> int:
     """The values that a block of the vision tower holds at once for the images of one step, and their features."""
     vision = config.vision_config
-    if config.model_type == "gemma3":
-        per_token = (vision.image_size // vision.patch_size) ** 2 // config.mm_tokens_per_image
-    else:
-        names = ("scale_factor", "spatial_merge_size", "pooling_kernel_size")  # patches along the side of a token
-        per_token = next(getattr(part, name) for part in (config, vision) for name in names if hasattr(part, name)) ** 2
-    patches = max(STEP_TOKENS * per_token, LARGEST_IMAGE_PATCHES)
+    patches = max(STEP_TOKENS * patches_per_token(config), LARGEST_IMAGE_PATCHES)
     per_patch = 4 * vision.hidden_size + 2 * vision.intermediate_size
     return int(patches * per_patch + STEP_TOKENS * architecture.hidden_size(config))

@@ -67,7 +67,7 @@ def mark_text_only(entry: Path, infos: Sequence[dict[str, Any]]) -> None:
     if any(name.strip().lower() in IMAGE_COLUMNS for info in infos for name in info.get("other_columns", ())):
         return
     with suppress(OSError):  # a read-only cache costs a survey at each start
-        (entry / TEXT_ONLY).touch()
+        (entry / TEXT_ONLY).touch(exist_ok=False)
 
 
 def survey_images(data: TokenSourceConfig, *sides: Sequence[Source]) -> Survey | None:
