@@ -289,6 +289,17 @@ def test_pretraining_data_with_images_or_their_tokens_is_rejected(smol, tmp_path
         assert expected in smol.run(tmp_path / path.stem, "grpo", *options, refused=True)
 
 
+def sft_without_3d_positions(ranks, run_dir, overrides):
+    with mock.patch("rlhf_cli.models.vision._rope_positions", lambda body, is_image, position_ids, _: position_ids):
+        return run_stage("sft", ranks, run_dir, overrides, refused=True)
+
+
+def test_a_run_stops_if_our_image_inputs_differ_from_the_processors(qwen, tmp_path, run_on_ranks):
+    arguments = {"run_dir": str(tmp_path), "overrides": qwen.options("sft")}
+    (error,) = run_on_ranks(1, f"{__name__}:sft_without_3d_positions", **arguments)
+    assert "transformers" in error
+
+
 def test_settings_that_give_too_many_tokens_are_rejected(smol, tmp_path):
     error = smol.run(tmp_path, "sft", "model.processor_kwargs={image_seq_len: 5}", refused=True)
     assert "model.processor_kwargs" in error
