@@ -97,8 +97,8 @@ class VllmClient:
             "scheduling_policy": "priority",
             "seed": int(np.random.SeedSequence([*seed, ranks.rank]).generate_state(1)[0]),
         }
+        adapt_config(served, processor)
         if processor is not None:
-            adapt_config(served, processor)
             arguments |= image_arguments(processor, length, on_cpu)
         settings = {}
         if on_cpu:

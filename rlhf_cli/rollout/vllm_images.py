@@ -67,9 +67,9 @@ def image_arguments(processor: Processor, length: int, on_cpu: bool) -> dict[str
     }
 
 
-def adapt_config(config: Any, processor: Processor) -> None:
+def adapt_config(config: Any, processor: Processor | None) -> None:
     """Write into the config for vLLM what vLLM reads there and transformers does not."""
-    if config.model_type == "gemma4":
+    if config.model_type == "gemma4" and processor is not None:
         config.vision_config.default_output_length = processor.inner.image_processor.max_soft_tokens
     if config.model_type == "qwen3_vl_moe":
         config.text_config.norm_topk_prob = True  # transformers always normalizes, and has no such setting
