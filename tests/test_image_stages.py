@@ -20,8 +20,11 @@ from rlhf_cli.errors import RlhfError
 from rlhf_cli.files import read_rows
 from rlhf_cli.models.image_features import run_tower
 from rlhf_cli.models.tower_sizes import tower_bytes
+from rlhf_cli.reward.columns import with_ignored_images
+from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.ppo.measure import measure_rollout
 from rlhf_cli.schema import LoadedModelConfig
+from rlhf_cli.stages.evaluate import annotated_pairs
 from tests.family_runs import ZERO3, documented_reward_model, gradient_norm, logged, tensors
 from tests.image_families import (
     IMAGE_FAMILIES,
@@ -287,6 +290,20 @@ def test_pretraining_data_with_images_or_their_tokens_is_rejected(smol, tmp_path
     for path, expected in ((smol.data["sft"], "has images"), (text, "<image>")):
         options = ("ppo.ptx.coef=1", f"ppo.ptx.data.path={path}")
         assert expected in smol.run(tmp_path / path.stem, "grpo", *options, refused=True)
+
+
+def test_ignoring_images_covers_the_files_beside_the_data(smol, tmp_path):
+    text = write_rows(tmp_path / "text.jsonl", [{"text": "Speak, speak.", "image": "gone.jpg"}])
+    smol.run(tmp_path / "grpo", "grpo", "data.images=ignore", f"eval.tax_path={text}", "ppo.num_iterations=1")
+    assert logged(tmp_path / "grpo", "eval_perplexity")
+    pairs = write_rows(tmp_path / "pairs.jsonl", [{"prompt": "Q", "chosen": "A", "rejected": "B", "image": "gone.jpg"}])
+    options = [f"evaluate.policies=[{smol.source}]", f"data.path={smol.prompts}", f"evaluate.judge.annotations={pairs}"]
+    assert len(annotated_pairs(compose_stage("evaluate", [*options, "data.images=ignore"]).config)) == 1
+
+
+@pytest.mark.parametrize("value", ["<PIL.Image.Image image mode=RGB>", "#VALUE!", [[{"path": "/photos/a.png"}]]])
+def test_a_result_renames_an_ignored_column_that_the_reader_would_reject(value):
+    assert with_ignored_images(ScoredText("Q", "A", {"image": value})) == {"ignored_image": value}
 
 
 def sft_without_3d_positions(ranks, run_dir, overrides):

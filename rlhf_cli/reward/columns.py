@@ -9,7 +9,7 @@ from typing import Any
 from rlhf_cli.data.parse.fields import ALIASES, find_column
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
-from rlhf_cli.data.read.image_files import BASE64, EXTENSION, WEB, image_source
+from rlhf_cli.data.read.image_files import image_source, looks_like_image
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.source import ScoredText, describe_text
@@ -126,15 +126,17 @@ def with_ignored_images(text: ScoredText) -> dict[str, Any]:
 
 def _has_images(column: str, value: Any) -> bool:
     """Whether the reader could take this cell for images, wherever its file is."""
-    if str(column).strip().lower() not in IMAGE_COLUMNS:
-        return False
-    for entry in value if isinstance(value, list) else [value]:
-        source: str | bytes = image_source(entry) or ""
-        if isinstance(source, bytes) or source.startswith(("data:", "file:/")) or WEB.match(source):
-            return True
-        if BASE64.match(source) or EXTENSION.search(source) or (os.path.isabs(source) and os.path.isfile(source)):
-            return True
-    return False
+    return str(column).strip().lower() in IMAGE_COLUMNS and _holds_image(value)
+
+
+def _holds_image(value: Any) -> bool:
+    if isinstance(value, dict):
+        return _holds_image(image_source(value))
+    if isinstance(value, list):
+        return any(map(_holds_image, value))
+    return isinstance(value, str | bytes) and (
+        looks_like_image(value) or (os.path.isabs(value) and os.path.isfile(value))
+    )
 
 
 def restored_columns(columns: Mapping[str, Any]) -> Mapping[str, Any]:

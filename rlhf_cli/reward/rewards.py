@@ -93,7 +93,7 @@ class Rewards:
 
     @property
     def revised_models(self) -> list[str]:
-        """The reward models whose stored scores from releases up to 0.4.0 are wrong. It enters the keys of scores.
+        """The reward models whose stored scores from releases before 0.4.0 are wrong. It enters the keys of scores.
 
         Those releases took Gemma 4, whose attention is bidirectional only within an image, for an encoder.
         """

@@ -156,7 +156,7 @@ class IterationLoop(Generic[StateT]):
         if self.config.eval.tax_path is not None:
             data = DataConfig(
                 path=self.config.eval.tax_path, limit=self.config.eval.tax_rows, template=self.config.data.template,
-                max_length=min(models.positions, TAX_LENGTH), overlong="truncate",
+                max_length=min(models.positions, TAX_LENGTH), overlong="truncate", images=self.config.data.images,
             )  # fmt: skip
             text = load_text(data, "eval.tax_path", bundle, run)
             self.tax_text = TextReader(text.train, models.pad_id, config.train.micro_batch_size)

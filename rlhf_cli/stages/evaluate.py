@@ -121,10 +121,7 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
         unloaded.expect_images()
     unloaded.check_columns(columns, config.environment.is_enabled)
     unloaded.check_tests(questions.prompts)
-    annotations = config.evaluate.judge.annotations
-    preferences = from_main(
-        lambda: read_preferences(annotations, config.evaluate.judge.show_reasoning) if annotations else []
-    )
+    preferences = from_main(lambda: annotated_pairs(config))
     run.update_manifest(data=questions.info)
     began = time.monotonic()
     run.watch.loop_started()
@@ -398,6 +395,14 @@ def judge_all(
     return {JUDGE: usage(settings, verdicts)} | raters
 
 
+def annotated_pairs(config: EvaluateConfig) -> list[Pair]:
+    """The preferences in evaluate.judge.annotations, if that is set."""
+    settings = config.evaluate.judge
+    if not settings.annotations:
+        return []
+    return read_preferences(settings.annotations, settings.show_reasoning, config.data.images == "auto")
+
+
 def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str, str]:
     """The dry run's estimate of the judge's requests."""
     settings = config.evaluate.judge
@@ -406,7 +411,7 @@ def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str,
     response_tokens = 2 * config.generation.max_new_tokens
     tokens = [len(judge.prompt + prompt.text) / CHARS_PER_TOKEN + response_tokens for prompt in questions.prompts]
     tokens *= 2 * comparisons
-    preferences = read_preferences(settings.annotations, settings.show_reasoning) if settings.annotations else []
+    preferences = annotated_pairs(config)
     for pair in preferences:
         tokens += [len(question.text) / CHARS_PER_TOKEN for question in questions_of(judge, pair)]
     sends_images = settings.images == "read" and (questions.has_images or any(pair.images for pair in preferences))

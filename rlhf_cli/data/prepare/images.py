@@ -112,8 +112,9 @@ def _stored_places(store: Path, digests: bytearray, paths: bytearray, offsets: n
 def require_processor(processor: ImageTokens | None, source: str) -> ImageTokens:
     if processor is None:
         raise DataError(
-            f"{source}: the data has images, which are not supported here: they need a pretrained model that reads"
-            " images. data.images=ignore reads the text alone"
+            f"{source}: has images, which are not supported here. Only data.path and data.eval_path may have some,"
+            " with a pretrained model that reads them. data.images=ignore (for PTX, ppo.ptx.data.images=ignore) reads"
+            " the text alone"
         )
     return processor
 

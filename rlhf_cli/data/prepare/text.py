@@ -306,7 +306,7 @@ def _find_or_write(
         return entry, load_or_write(entry), None
     content["images"] = survey.digest
     if survey.places:
-        content["processor"] = images.require_processor(processor, "data.path").digest
+        content["processor"] = images.require_processor(processor, ", ".join(paths_of(data.path))).digest
     entry = cache.entry_path(data.cache_dir, content, template)
     return entry, load_or_write(entry, bool(survey.places)), survey
 

@@ -49,6 +49,13 @@ def image_source(value: Any) -> str | bytes | None:
     return value if isinstance(value, bytes) and value else None
 
 
+def looks_like_image(source: str | bytes) -> bool:
+    """Whether a value is meant as an image, wherever its data file is."""
+    if isinstance(source, bytes) or source.startswith(("data:", "file:/")):
+        return True
+    return bool(WEB.match(source) or BASE64.match(source) or AS_TEXT.match(source) or EXTENSION.search(source))
+
+
 class ImageFiles:
     """Finds the images of one pass over the data. Images that are not files are extracted to the cache."""
 
@@ -63,11 +70,7 @@ class ImageFiles:
 
     def is_image(self, source: str | bytes, folder: Path) -> bool:
         """Whether the value of a column is meant as an image. It could also name a container image, for example."""
-        if isinstance(source, bytes) or source.startswith(("data:", "file:/")) or WEB.match(source):
-            return True
-        if BASE64.match(source) or AS_TEXT.match(source) or EXTENSION.search(source):
-            return True
-        return os.path.isfile(self._path(source, folder))
+        return looks_like_image(source) or os.path.isfile(self._path(str(source), folder))
 
     def holds_image(self, value: Any, folder: Path) -> bool:
         """Whether a value has bytes or the path of an existing image file, at any depth and under any key."""
