@@ -9,7 +9,7 @@ from typing import Any
 from rlhf_cli.data.parse.fields import ALIASES, find_column
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
-from rlhf_cli.data.read.image_files import image_source, looks_like_image
+from rlhf_cli.data.read.image_sources import image_source, looks_like_image
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.source import ScoredText, describe_text

@@ -15,7 +15,8 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
 from rlhf_cli.data.parse.messages import is_conversation, parse_literal
-from rlhf_cli.data.read.image_files import MISSING, ImageFiles, image_source
+from rlhf_cli.data.read.image_files import MISSING, ImageFiles
+from rlhf_cli.data.read.image_sources import image_source
 from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 

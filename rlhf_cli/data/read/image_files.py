@@ -8,7 +8,6 @@ import os
 import re
 import stat
 import unicodedata
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -16,44 +15,16 @@ from urllib.parse import unquote
 
 from rlhf_cli.data.images import BadImage, ImageRef, digest_of, open_image
 from rlhf_cli.data.prepare.cache import image_store
+from rlhf_cli.data.read.image_sources import AS_TEXT, BASE64, EXTENSION, WEB, looks_like_image
 from rlhf_cli.data.read.image_urls import download_image, shown_url
 from rlhf_cli.data.read.known_images import ImageFacts, KnownImages
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import SourceConfig
 
-# The keys under which an object holds its image, in the layouts of datasets, verl, transformers, OpenAI, Anthropic,
-# Gemini and Bedrock. Bytes come first: the `path` beside them is only their former name.
-SOURCE_KEYS = (
-    *("bytes", "base64", "data", "image", "path", "url", "image_url", "source", "value", "content"),
-    *("inlineData", "inline_data", "fileData", "file_data", "fileUri", "file_uri", "s3Location", "uri"),
-)
-EXTENSION = re.compile(
-    r"\.(a?png|jpe?g|jfif|gif|webp|bmp|tiff?|avif|p[bgnp]m|hei[cf]|svg|eps)(?![\w.:/-])", re.IGNORECASE
-)
-BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, JPEG, GIF or WebP
-# What a table holds in place of an image: the text that Python prints for it, or Excel's for a picture in a cell.
-AS_TEXT = re.compile(r"""\[?(<PIL\.|\{'bytes': b['"]|b['"]\\x(89PNG|ff\\xd8))|#VALUE!$""")
-WEB = re.compile(r"https?://", re.IGNORECASE)
 URL = re.compile(r"(?!file:)[a-z][a-z0-9+]+://", re.IGNORECASE)
 RUN_COPY = re.compile(r"^/.*/(images/[0-9a-f]{32}\.\w+)$")  # see data/kept_images.py
 MISSING = "a missing image"
 EMBEDDED = "the embedded image"
-
-
-def image_source(value: Any) -> str | bytes | None:
-    """Return the path, URL or content that a cell or a content part holds, at any depth."""
-    if isinstance(value, Mapping):
-        return next((found for key in SOURCE_KEYS if (found := image_source(value.get(key)))), None)
-    if isinstance(value, str):
-        return value.strip() or None
-    return value if isinstance(value, bytes) and value else None
-
-
-def looks_like_image(source: str | bytes) -> bool:
-    """Whether a value is meant as an image, wherever its data file is."""
-    if isinstance(source, bytes) or source.startswith(("data:", "file:/")):
-        return True
-    return bool(WEB.match(source) or BASE64.match(source) or AS_TEXT.match(source) or EXTENSION.search(source))
 
 
 class ImageFiles:

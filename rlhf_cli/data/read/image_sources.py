@@ -1,0 +1,37 @@
+"""Recognize the values with which data refers to an image, without looking at any file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import Any
+
+# The keys under which an object holds its image, in the layouts of datasets, verl, transformers, OpenAI, Anthropic,
+# Gemini and Bedrock. Bytes come first: the `path` beside them is only their former name.
+SOURCE_KEYS = (
+    *("bytes", "base64", "data", "image", "path", "url", "image_url", "source", "value", "content"),
+    *("inlineData", "inline_data", "fileData", "file_data", "fileUri", "file_uri", "s3Location", "uri"),
+)
+EXTENSION = re.compile(
+    r"\.(a?png|jpe?g|jfif|gif|webp|bmp|tiff?|avif|p[bgnp]m|hei[cf]|svg|eps)(?![\w.:/-])", re.IGNORECASE
+)
+BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, JPEG, GIF or WebP
+# What a table holds in place of an image: the text that Python prints for it, or Excel's for a picture in a cell.
+AS_TEXT = re.compile(r"""\[?(<PIL\.|\{'bytes': b['"]|b['"]\\x(89PNG|ff\\xd8))|#VALUE!$""")
+WEB = re.compile(r"https?://", re.IGNORECASE)
+
+
+def image_source(value: Any) -> str | bytes | None:
+    """Return the path, URL or content that a cell or a content part holds, at any depth."""
+    if isinstance(value, Mapping):
+        return next((found for key in SOURCE_KEYS if (found := image_source(value.get(key)))), None)
+    if isinstance(value, str):
+        return value.strip() or None
+    return value if isinstance(value, bytes) and value else None
+
+
+def looks_like_image(source: str | bytes) -> bool:
+    """Whether a value is meant as an image, wherever its data file is."""
+    if isinstance(source, bytes) or source.startswith(("data:", "file:/")):
+        return True
+    return bool(WEB.match(source) or BASE64.match(source) or AS_TEXT.match(source) or EXTENSION.search(source))
