@@ -99,6 +99,10 @@ class RowImages:
         values = self._row.values
         columns = _media_columns(tuple(values))
         if not (columns or self._has_parts):
+            if isinstance(parsed, rows.PairRow) and _has_image_part(values.get("prompt")):
+                self.has_media = True
+                advice = f"put it into both sides or into a column `images`; {IGNORE}"
+                raise self._error("an image in a prompt that whole conversations replace", advice)
             return parsed, values
         self._reject_other_media(columns)
         prompt = parsed.messages if isinstance(parsed, rows.DialogueRow) else getattr(parsed, "prompt", None)
@@ -232,6 +236,12 @@ def _entries(value: Any) -> list[Any]:
         with suppress(ValueError):
             value = parse_literal(value)
     return [entry for entry in (value if isinstance(value, list) else [value]) if not _is_empty(entry)]
+
+
+def _has_image_part(messages: Any) -> bool:
+    contents = [message.get("content") for message in messages] if is_conversation(messages) else []
+    parts = (part for content in contents if isinstance(content, list) for part in content)
+    return any(isinstance(part, dict) and media_kind(part) == "image" for part in parts)
 
 
 def _is_empty(entry: Any) -> bool:
