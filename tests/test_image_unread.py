@@ -103,21 +103,6 @@ def test_accents_in_a_file_name_may_be_decomposed(read, tmp_path, stored, given)
     assert row.columns["image"].image == write_image(tmp_path, 0)
 
 
-@pytest.mark.parametrize(
-    "asked",
-    [
-        {"content": "q", "image": "0.png"},
-        {"content": "q", "images": "0.png"},
-        {"content": [{"type": "text", "text": "q", "image_url": {"url": "0.png"}}]},
-    ],
-    ids=["image", "images", "image_url"],
-)
-def test_an_image_beside_the_text_of_a_message_is_read(read, asked, tmp_path):
-    messages = [{"role": "user", **asked}, {"role": "assistant", "content": "a"}]
-    assert read({"messages": messages})[0].messages[0].parts == [write_image(tmp_path, 0), "q"]
-    assert read({"messages": messages}, images="ignore")[0].messages[0].parts == ["q"]
-
-
 def test_a_container_image_in_a_message_is_an_ordinary_key(read):
     messages = [{"role": "user", "content": "q", "image": "python:3.12"}, {"role": "assistant", "content": "a"}]
     assert read({"messages": messages})[0].messages[0].extra == {"image": "python:3.12"}

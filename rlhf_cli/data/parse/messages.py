@@ -10,7 +10,6 @@ from typing import Any
 
 from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
-from rlhf_cli.data.read.image_sources import image_source, looks_like_image
 from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError
 
 ROLES = {
@@ -265,10 +264,6 @@ def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message
     if read_image is not None and isinstance(item.get("images"), list) and item["images"]:  # Ollama's layout
         images = (*(PlacedImage(0, read_image({"image": entry})) for entry in item["images"]), *images)
         item = {key: value for key, value in item.items() if key != "images"}
-    if read_image is not None and role == "user":
-        keys = [key for key in ("image", "images") if _is_image(item.get(key))]
-        images = (*(PlacedImage(0, read_image({"image": item[key]})) for key in keys), *images)
-        item = {key: value for key, value in item.items() if key not in keys}
     if content is None and (calls or reasoning):
         content = ""
     if role != "assistant" and (calls or reasoning):
@@ -276,11 +271,6 @@ def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message
     extra = {key: value for key, value in item.items() if key not in READ_KEYS and _is_json(value)}
     is_prefill = role == "assistant" and any(item.get(key) is True for key in PREFILL_KEYS)
     return Message(role, _text(content, role), reasoning, calls, extra or None, _loss_flag(item), is_prefill, images)
-
-
-def _is_image(value: Any) -> bool:
-    source = image_source(value)
-    return source is not None and looks_like_image(source)
 
 
 def _is_json(value: Any) -> bool:
@@ -334,8 +324,6 @@ def _parts(
         if kind in TEXT_PARTS and isinstance(value, str):
             if read_image is not None and part.get("image"):  # one part with both
                 images.append(PlacedImage(sum(map(len, texts)), read_image({"image": part["image"]})))
-            elif read_image is not None and _is_image(part.get("image_url")):
-                images.append(PlacedImage(sum(map(len, texts)), read_image({"image": part["image_url"]})))
             texts.append(value)
         elif kind in ("thinking", "reasoning") and isinstance(value, str):
             thoughts.append(value)
