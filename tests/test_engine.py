@@ -22,6 +22,7 @@ from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.runtime.metrics import private_memory_gb
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig
 from tests.dist_cases import difference, first_moments, make, one_step, tiny_llama, train_plain, weights, zero_config
+from tests.launch_case import until
 from tests.ppo_models import open_train_read, ppo_config, write_adapter_run, write_policy_run
 from tests.tiny_models import tiny_model
 
@@ -190,8 +191,9 @@ def test_sharding_gives_memory_back(ranks: Ranks) -> None:
     with model.gathered() as module:
         assert sum(float(p.sum()) for p in module.parameters()) != 0
         in_use = in_gb() - before
-    assert max(at_rest, in_gb() - before) < 0.6 * 6 / 64
+    assert at_rest < 0.6 * 6 / 64
     assert in_use > 1.4 * 6 / 64  # the share and the whole
+    until(lambda: in_gb() - before < 0.6 * 6 / 64)  # gloo's thread may hold the gathered vector a little longer
 
 
 # --- settings
