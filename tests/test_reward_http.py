@@ -39,14 +39,18 @@ class Server:
         self.agents: set[str] = set()
         self.sent: list[tuple[str, str | None]] = []
         outer = self
+        lock = threading.Lock()
 
         class Handler(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
-                outer.asked.append(json.loads(self.rfile.read(int(self.headers["Content-Length"]))))
-                outer.sent.append((self.path, self.headers["Authorization"]))
-                outer.agents.add(self.headers["User-Agent"])
-                answer = outer.answers.pop(0) if len(outer.answers) > 1 else outer.answers[0]
-                answer = answer(outer.asked[-1]) if callable(answer) else answer
+                question = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                sent = (self.path, self.headers["Authorization"])
+                with lock:  # each request has a thread
+                    outer.asked.append(question)
+                    outer.sent.append(sent)
+                    outer.agents.add(self.headers["User-Agent"])
+                    answer = outer.answers.pop(0) if len(outer.answers) > 1 else outer.answers[0]
+                answer = answer(question) if callable(answer) else answer
                 if isinstance(answer, Iterator):
                     with contextlib.suppress(OSError):  # the other side has had enough
                         self.wfile.writelines(answer)
@@ -56,7 +60,7 @@ class Server:
                 for header in headers:
                     self.send_header(*header)
                 self.end_headers()
-                self.wfile.write(body.replace("{sent}", f"{outer.sent[-1]}").encode())
+                self.wfile.write(body.replace("{sent}", f"{sent}").encode())
 
             def log_message(self, *_: Any) -> None: ...
 
