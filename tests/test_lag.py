@@ -198,6 +198,8 @@ def run_with_sleeping_vllm(ranks, run_dir, words):
 def test_vllm_wakes_once_for_all_turns_discards_and_rounds(ppo, tools, run_on_ranks, tmp_path):
     words = [*tools, "environment.max_turns=2", "ppo.num_iterations=2", "ppo.lag=1", "ppo.drop_equal_groups=1"]
     words += ["reward.sources=[{type: environment}]"]
+    # The order of the requests varies, and so do the responses. About 1 in 4 is empty, and 1 group in 4 is equal.
+    words += ["ppo.rollout_batch_size=32", "generation.batch_size=16", "environment.max_concurrent=16"]
     words += ["ppo.samples_per_prompt=2", "reward.rules=[{min_tokens: 1, action: discard}]"]
     words += ["generation.engine=vllm", f"generation.vllm.python={write_python(tmp_path / 'python')}"]
     run_on_ranks(1, f"{__name__}:run_with_sleeping_vllm", run_dir=str(tmp_path / "run"), words=ppo.words(*words))
