@@ -150,6 +150,8 @@ def check_devices(name: str, args: Any, tensors: list[Tensor], gpu: list[bool]) 
     """Some of the tensors are on the GPU: raise DeviceMismatch if others may not be elsewhere."""
     if name in COPIES:
         return
+    if name == "index_put":  # the backward pass of an assignment, whose zeros C++ makes where the bytes really are
+        return
     elsewhere = [t for t, g in zip(tensors, gpu, strict=True) if not g and t.dim() > 0]  # numbers are passed by value
     if name in INDEXING:  # indices may be on the CPU
         indices = {id(i) for i in args[1] if i is not None}
@@ -204,6 +206,10 @@ class Calls(TorchFunctionMode):
             raise TypeError("can't convert cuda:0 device type tensor to numpy")
         if func is Tensor.tolist and on_gpu(args[0]):
             return move(args[0], CPU).tolist()
+        if func is torch.nn.functional.one_hot and on_gpu(args[0]):  # C++ makes its zeros where the bytes really are
+            return mark(func(mark(args[0].clone(), False), *args[1:], **kwargs), True)
+        if func is torch.histc and on_gpu(args[0]) and not has_no_values(args[0]):  # only CUDA counts integers
+            return func(args[0].float(), *args[1:], **kwargs).to(args[0].dtype)
         pinned = kwargs.pop("pin_memory", False)
         if kwargs.get("device") is None:
             return func(*args, **kwargs)

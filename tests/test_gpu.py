@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
@@ -28,11 +29,13 @@ from rlhf_cli.rollout.sampler import Request
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime import metrics as flops
 from rlhf_cli.runtime.engine import has_room_to_gather, make_engine, param_groups
+from rlhf_cli.runtime.metrics import read_metrics
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
 from tests import simulated_gpu
 from tests.ranks import fork_context
 from tests.stage_cases import quick
+from tests.test_image_stages import Runs as ImageRuns
 from tests.test_rollout import ids, requests
 from tests.test_rollout import run as write
 from tests.tiny_models import noisy, small_config, tiny_model, tiny_tokenizer
@@ -64,20 +67,23 @@ def run_rank(run_dir: Path) -> None:
         worker.main([str(run_dir / "config.yaml")])
 
 
+def run_on_gpu(run_dir: Path, stage: str, options: list[str]) -> None:
+    composed = compose_stage(stage, options)
+    assert not composed.problems + composed.unmet, composed.problems + composed.unmet
+    freeze(run_dir, composed.values | {"run_dir": str(run_dir)})
+    (run_dir / "logs").mkdir()
+    rank = fork_context().Process(target=run_rank, args=(run_dir,))
+    rank.start()
+    rank.join()
+    assert rank.exitcode == 0, rank_log(run_dir, 0).read_text()[-3000:]
+
+
 @pytest.mark.slow
 def test_the_chain_runs_on_a_gpu(tmp_path: Path) -> None:
     """A few steps of each stage: an operation over tensors of two devices raises, as does much else (simulated_gpu)."""
 
     def run(stage: str, words: str) -> None:
-        run_dir, options = tmp_path / stage, f"{words} logging.progress=none".replace("PLACE", str(tmp_path)).split()
-        composed = compose_stage(stage, options)
-        assert not composed.problems + composed.unmet, composed.problems + composed.unmet
-        freeze(run_dir, composed.values | {"run_dir": str(run_dir)})
-        (run_dir / "logs").mkdir()
-        rank = fork_context().Process(target=run_rank, args=(run_dir,))
-        rank.start()
-        rank.join()
-        assert rank.exitcode == 0, rank_log(run_dir, 0).read_text()[-3000:]
+        run_on_gpu(tmp_path / stage, stage, f"{words} logging.progress=none".replace("PLACE", str(tmp_path)).split())
 
     small = "conf=quickstart logging.tensorboard=false data.limit=40 train.save_every=1"
     steps = f"{small} train.max_steps=1 train.eval_every=1 train.global_batch_size=8 train.micro_batch_size=8"
@@ -92,6 +98,20 @@ def test_the_chain_runs_on_a_gpu(tmp_path: Path) -> None:
     run("evaluate", f"{writing} {prompts} evaluate.policies=[PLACE/sft,PLACE/ppo]")
     first = json.loads((tmp_path / "ppo" / "metrics.jsonl").read_text().splitlines()[-1])
     assert first["objective/kl"] == 0, "policy and reference are the same at first"
+
+
+@pytest.mark.parametrize(
+    ("family", "stage", "options"),
+    [
+        ("qwen3_vl_moe", "grpo", "ppo.num_iterations=1 ppo.kl_coef=0.1"),
+        ("gemma4", "dpo", "train.max_steps=1 model.train_vision=all deepspeed=zero3 generation.num_prompts=0"),
+    ],
+)
+def test_images_run_on_a_gpu(tmp_path, family, stage, options):
+    """Pixels, cached features and 3D positions start on the CPU."""
+    run_on_gpu(tmp_path / "run", stage, ImageRuns(family, tmp_path, None).options(stage, *options.split()))
+    (line,) = (line for line in read_metrics(tmp_path / "run") if "grad_norm" in line)
+    assert 0 < line["grad_norm"] < math.inf
 
 
 # --- what the host waits for
