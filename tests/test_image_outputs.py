@@ -13,6 +13,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
+from rlhf_cli.annotate.study import Item
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.kept_images import keep_image, with_kept_images
 from rlhf_cli.data.prepare.examples import parsed_rows
@@ -162,6 +163,10 @@ def test_a_study_groups_by_image_and_serves_only_its_own_copies(tmp_path):
         judge_all(address)
     write_results(study, run_dir)
     assert images_of(run_dir / "comparisons.jsonl") == [(a,), (b,)]
+
+
+def test_a_study_shows_a_prompt_whose_images_were_ignored():
+    assert Item([{"role": "user", "content": "What?", "images": ["gone.png"]}], []).plain_prompt == "What?"
 
 
 def test_a_reward_adapter_on_the_shared_base_reads_the_images(generated, run_on_ranks, tmp_path):

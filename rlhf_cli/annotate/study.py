@@ -64,7 +64,7 @@ class Item(NamedTuple):
         """The prompt as people read it, with the number of each image where it stands."""
         if isinstance(self.prompt, list):
             marks = {image.path: f"[image {number}]" for number, image in enumerate(self.images, start=1)}
-            return plain_prompt(parse_prompt(with_text(self.prompt, marks.__getitem__), ITEMS))
+            return plain_prompt(parse_prompt(with_text(self.prompt, marks.__getitem__), ITEMS, read_image=None))
         return self.prompt or ""
 
 
