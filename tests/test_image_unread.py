@@ -1,6 +1,10 @@
 """Images that cannot be read must not turn their rows into text."""
 
+import json
+
 import openpyxl
+import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from openpyxl.drawing.image import Image as Picture
 
@@ -113,3 +117,71 @@ def test_an_image_that_the_sides_of_a_pair_lack_is_a_bad_row(read):
     chosen, rejected = ([{"role": "user", "content": "q"}, {"role": "assistant", "content": text}] for text in "ab")
     with pytest.raises(DataError, match=r"rows.jsonl:1: .*image"):
         read({"prompt": prompt, "chosen": chosen, "rejected": rejected})
+
+
+ASKED = {"role": "user", "content": "q"}
+ANSWERED = {"role": "assistant", "content": "a"}
+TEXT = {"type": "text", "text": "q"}
+RESULT = {"type": "tool_result", "content": [TEXT | {"image_url": "0.png"}]}
+STRAY = {
+    "glm": ("image", {"messages": [ASKED | {"image": "0.png"}, ANSWERED]}),
+    "one of images": ("images", {"messages": [ASKED | {"images": "0.png"}, ANSWERED]}),
+    "camel case": ("imageUrl", {"messages": [ASKED | {"imageUrl": "https://example.org/7"}, ANSWERED]}),
+    "no extension": ("image_path", {"messages": [ASKED | {"image_path": "scan"}, ANSWERED]}),
+    "response": ("image", {"prompt": "q", "response": [ANSWERED | {"image": "0.png"}]}),
+    "sharegpt": ("img", {"conversations": [{"from": "human", "value": "q", "img": ["0.png"]}, ANSWERED]}),
+    "video": ("video", {"messages": [ASKED | {"video": "clip.mp4"}, ANSWERED]}),
+    "text part": ("image_url", {"messages": [ASKED | {"content": [TEXT | {"image_url": {"url": "0.png"}}]}, ANSWERED]}),
+    "exchange": ("image_url", {"messages": [{"human": [TEXT | {"image_url": "0.png"}], "assistant": "a"}]}),
+    "tool result": ("image_url", {"messages": [ASKED | {"content": [RESULT]}, ANSWERED]}),
+    "gemini": ("fileData", {"contents": [{"parts": [{"text": "q", "fileData": {"fileUri": "0.png"}}]}, ANSWERED]}),
+    "lmflow": ("images", {"conversation": {"messages": [ASKED, ANSWERED], "images": ["0.png"]}}),
+    "in lmflow": ("image", {"conversation": {"messages": [ASKED | {"image": "0.png"}, ANSWERED]}}),
+    "history": ("image", QA | {"history": [ASKED | {"image": "0.png"}, ANSWERED]}),
+    "pair": ("image", PAIR | {"prompt": [ASKED | {"image": "0.png"}]}),
+    "ranked": ("image", {"prompt": "q", "responses": [{"text": t, "rank": ord(t), "image": "0.png"} for t in "ab"]}),
+    "as text": ("image", {"messages": json.dumps([ASKED | {"image": "0.png"}, ANSWERED])}),
+}
+
+
+@pytest.mark.parametrize(("key", "row"), STRAY.values(), ids=STRAY)
+def test_media_under_an_unread_key_is_a_bad_row_unless_it_is_ignored(read, tmp_path, key, row):
+    (tmp_path / "scan").write_bytes((tmp_path / "0.png").read_bytes())
+    with pytest.raises(DataError, match=rf"rows.jsonl:1: .*'{key}'.*data.images=ignore"):
+        read(row)
+    assert len(read(row, images="ignore")) == 1
+
+
+def test_media_in_tool_calls_and_their_results_is_text(read):
+    call = {"type": "tool_use", "name": "crop", "input": {"image": "0.png"}}
+    result = {"role": "tool", "content": [{"text": "cropped", "image_url": "1.png"}]}
+    spoken = ANSWERED | {"audio": {"id": "audio_7"}, "image": None}
+    (row,) = read({"messages": [ASKED, ANSWERED | {"content": [call]}, result, spoken]})
+    assert "0.png" in row.messages[1].text
+    assert "1.png" in row.messages[2].text
+
+
+def test_the_padding_of_parquet_is_no_media(tmp_path):
+    image = write_image(tmp_path, 0)
+    parts = [{"type": "image_url", "image_url": {"url": "0.png"}}, TEXT]
+    pq.write_table(pa.Table.from_pylist([{"prompt": [ASKED | {"content": parts}]}]), tmp_path / "rows.parquet")
+    data = DataConfig(path=str(tmp_path / "rows.parquet"), cache_dir=str(tmp_path / "cache"))
+    ((_, row),) = parsed_rows(data, open_sources(data, data.path))
+    assert row.prompt[0].parts == [image, "q"]
+
+
+def test_the_text_of_an_image_part_is_not_dropped(read):
+    def row(text):
+        return {"messages": [ASKED | {"content": [{"type": "image", "path": "0.png", "text": text}]}, ANSWERED]}
+
+    assert all(read(row(text)) for text in (None, "", "<image>"))
+    with pytest.raises(DataError, match=r"rows.jsonl:1: .*Which way"):
+        read(row("Which way?"))
+
+
+def test_a_cache_entry_with_ignored_keys_does_not_hide_them(tmp_path, tmp_path_factory):
+    model = image_model(tmp_path_factory.getbasetemp(), "qwen3_vl")
+    path = write_rows(tmp_path, STRAY["glm"][1], {"messages": [ASKED, ANSWERED]})
+    options = {"cache_dir": str(tmp_path / "cache"), "on_bad_row": "skip", "validation_split_percentage": 0}
+    found = [model.prepare("sft", path, images=images, **options) for images in ("ignore", "auto", "ignore")]
+    assert [len(prepared.train) for prepared in found] == [2, 1, 2]

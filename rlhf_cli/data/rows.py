@@ -42,6 +42,7 @@ class Row(NamedTuple):
         unnamed: The cells of a table's columns without a name, which are not read.
         folder: Where the relative paths of its images start.
         read_image: Reads the image parts of its messages. None rejects them.
+        check_messages: Is given each field that is read as messages, before it is parsed. It may raise RowError.
     """
 
     values: dict[str, Any]
@@ -52,6 +53,7 @@ class Row(NamedTuple):
     unnamed: tuple[str, ...] = ()
     folder: Path = Path()
     read_image: ImageReader | None = None
+    check_messages: Callable[[Any], None] | None = None
 
 
 class RowColumns(dict[str, Any]):

@@ -198,6 +198,7 @@ class Fields(rows.Row):
                 items.append(item)
             else:
                 raise self._wrong("history", "not a list of [question, response] pairs or of messages", item)
+        self._check(items)
         return parse_messages(items, self.source, "history", self.read_image) if items else ()
 
     @property
@@ -218,6 +219,7 @@ class Fields(rows.Row):
     def messages(self, name: str) -> tuple[Message, ...]:
         """A list of messages, one message, or LMFlow's `{"system", "messages": [...]}`."""
         value = self.value(name)
+        self._check(value)
         system: tuple[Message, ...] = ()
         if is_message(value):
             value = [value]
@@ -252,6 +254,7 @@ class Fields(rows.Row):
         value = self.value("responses")
         if not isinstance(value, list) or len(value) < 2:
             raise self._wrong("responses", "not a list of two or more responses", value)
+        self._check(value)
         if are_ranked(value):
             name = "ranks" if find_column(value[0], "ranks") else "scores"
             given = [v[find_column(v, "text") or find_column(v, "response")] for v in value]
@@ -273,6 +276,10 @@ class Fields(rows.Row):
         if len(ranks) != len(answers):
             raise RowError(self.source, "responses and ranks differ in number", f"{len(answers)} and {len(ranks)}")
         return tuple(answers), ranks
+
+    def _check(self, messages: Any) -> None:
+        if self.check_messages is not None:
+            self.check_messages(messages)
 
     def _ranked_messages(self, items: list[Any]) -> tuple[Message, ...]:
         messages = parse_messages(items, self.source, "responses", self.read_image)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -15,14 +14,14 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
 from rlhf_cli.data.parse.messages import is_conversation, parse_literal
+from rlhf_cli.data.parse.stray_media import stray_media
 from rlhf_cli.data.read.image_files import MISSING, ImageFiles
-from rlhf_cli.data.read.image_sources import image_source
+from rlhf_cli.data.read.image_sources import image_source, looks_like_media, looks_like_video_or_audio
 from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 
 IMAGE_COLUMNS = ("images", "image")
 OTHER_MEDIA = {"videos": "video", "video": "video", "audios": "audio", "audio": "audio"}
-OTHER_EXTENSION = re.compile(r"\.(mp[34]|m4[av]|avi|mov|mkv|webm|mpe?g|gif|wav|flac|ogg|opus|aac|jpe?g|png)$", re.I)
 LOOKAHEAD_ROWS = 1000
 MISMATCH = "images and placeholders differ in number"
 IN_RESPONSE = "an image in a response"
@@ -89,10 +88,21 @@ class RowImages:
         """Return the image of a content part, or a `Slot` if it has none of its own. Raises RowError."""
         self.has_media = True
         self._has_parts = True
+        if isinstance(text := part.get("text"), str) and text.strip() not in ("", PLACEHOLDER):
+            raise self._error("text in an image part", f"got {text!r:.60}; give it a part of its own, or remove it")
         source = image_source(part)
         if source is None:
             return Slot(index=part["index"] if isinstance(part.get("index"), int) else None)
         return self._find(source)
+
+    def check_messages(self, messages: Any) -> None:
+        """Raise RowError if raw messages have media that the parser would drop."""
+        for key, value in stray_media(messages):
+            sources = (source for source in map(image_source, _entries(value)) if source)
+            if looks_like_media(value) or any(self._file.files.is_image(path, self._row.folder) for path in sources):
+                self.has_media = True
+                advice = f"give an image as a content part of its own or in a column `images`; {IGNORE}"
+                raise self._error(f"media under the unread key {key!r} of a conversation", advice)
 
     def attach(self, parsed: rows.ParsedRow) -> tuple[rows.ParsedRow, dict[str, Any]]:
         """Return the row with its images in place, and its raw values with absolute paths for them. Raises RowError."""
@@ -140,7 +150,7 @@ class RowImages:
 
     def _reject_other_media(self, columns: Sequence[tuple[str, str]]) -> None:
         for column, name in columns:
-            if name in OTHER_MEDIA and any(map(_is_other_media, _entries(self._row.values[column]))):
+            if name in OTHER_MEDIA and any(map(looks_like_video_or_audio, _entries(self._row.values[column]))):
                 self.has_media = True
                 raise self._error(f"{OTHER_MEDIA[name]} is not supported", f"the column {column!r} has some; {IGNORE}")
 
@@ -248,16 +258,6 @@ def _is_empty(entry: Any) -> bool:
     if isinstance(entry, dict):
         return all(map(_is_empty, entry.values()))
     return entry is None or entry != entry or (isinstance(entry, str) and not entry.strip())
-
-
-def _is_other_media(entry: Any) -> bool:
-    if isinstance(entry, list):  # the frames of a video
-        return any(map(_is_other_media, entry))
-    if isinstance(entry, dict):
-        return any(key == "array" or _is_other_media(value) for key, value in entry.items())
-    if isinstance(entry, str):
-        return entry.startswith(("data:", "http:", "https:")) or bool(OTHER_EXTENSION.search(entry.strip()))
-    return isinstance(entry, bytes)
 
 
 def _as_paths(value: Any, images: Sequence[ImageRef]) -> ImagePath | list[ImagePath]:

@@ -145,8 +145,9 @@ def _parse(
     if file is None:
         return parse_row(row, format, row_format), row.values, []
     images = RowImages(file, row)
+    row = row._replace(read_image=images.of_part, check_messages=images.check_messages)
     try:
-        parsed, values = images.attach(parse_row(row._replace(read_image=images.of_part), format, row_format))
+        parsed, values = images.attach(parse_row(row, format, row_format))
     except RowError as error:
         if images.has_media and source.on_media:
             source.on_media(source, (), error.reason)

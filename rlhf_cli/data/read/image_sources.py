@@ -18,6 +18,7 @@ EXTENSION = re.compile(
 BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, JPEG, GIF or WebP
 # What a table holds in place of an image: the text that Python prints for it, or Excel's for a picture in a cell.
 AS_TEXT = re.compile(r"""\[?(<PIL\.|\{'bytes': b['"]|b['"]\\x(89PNG|ff\\xd8))|#VALUE!$""")
+OTHER_EXTENSION = re.compile(r"\.(mp[34]|m4[av]|avi|mov|mkv|webm|mpe?g|gif|wav|flac|ogg|opus|aac|jpe?g|png)$", re.I)
 WEB = re.compile(r"https?://", re.IGNORECASE)
 
 
@@ -35,3 +36,22 @@ def looks_like_image(source: str | bytes) -> bool:
     if isinstance(source, bytes) or source.startswith(("data:", "file:/")):
         return True
     return bool(WEB.match(source) or BASE64.match(source) or AS_TEXT.match(source) or EXTENSION.search(source))
+
+
+def looks_like_video_or_audio(entry: Any) -> bool:
+    if isinstance(entry, list):  # the frames of a video
+        return any(map(looks_like_video_or_audio, entry))
+    if isinstance(entry, dict):
+        return any(key == "array" or looks_like_video_or_audio(value) for key, value in entry.items())
+    if isinstance(entry, str):
+        return entry.startswith(("data:", "http:", "https:")) or bool(OTHER_EXTENSION.search(entry.strip()))
+    return isinstance(entry, bytes)
+
+
+def looks_like_media(value: Any) -> bool:
+    """Whether a value has an image, a video or audio at any depth, wherever its data file is."""
+    if isinstance(value, list):
+        return any(map(looks_like_media, value))
+    if isinstance(value, dict):
+        return any(value.get(key) for key in ("array", "mimeType", "mime_type")) or looks_like_media([*value.values()])
+    return isinstance(value, str | bytes) and (looks_like_image(value) or looks_like_video_or_audio(value))
