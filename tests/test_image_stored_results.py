@@ -68,6 +68,17 @@ def test_ignored_images_stay_ignored_in_later_stages(inputs, run, tmp_path):
     assert (row["ignored_image"], row["score"]) == (path, len(path))
 
 
+def test_ignored_keys_of_a_message_stay_ignored_in_later_stages(inputs, run, tmp_path):
+    policy, data = inputs
+    path = rows(data)[0]["image"]
+    asked = {"role": "user", "content": "What?"}
+    prompts = [{"prompt": [asked | {"image": path}]}, {"prompt": [asked | {"images": [path]}]}]
+    options = [f"model.path={policy}", f"data.path={write_rows(tmp_path / 'prompts.jsonl', prompts)}"]
+    run(("generate", tmp_path / "run", [*options, "data.images=ignore", "generation.max_new_tokens=4"]))
+    assert images_of(tmp_path / "run") == [(), ()]
+    assert rows(tmp_path / "run" / "responses.jsonl")[1]["prompt"][0]["ignored_images"] == [path]
+
+
 def stages_with_earlier_keys(ranks, runs):
     """Partial results stay, under the names that they had while Gemma 4 was scored as an encoder."""
     with mock.patch.object(Rewards, "revised_models", []), mock.patch("shutil.rmtree"):

@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from rlhf_cli.data.kept_images import IGNORED_PREFIX
 from rlhf_cli.data.parse.fields import ALIASES, find_column
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
@@ -19,7 +20,6 @@ VERL_REFERENCE = "reward_model.ground_truth"
 REFERENCE_COLUMNS = (REFERENCE, "answer", "ground_truth", VERL_REFERENCE, "solution")
 # In a file of responses: `reference` is the assistant's message of the prompt's row, which another column outranks.
 IS_REPLY = "reference_is_response"
-IGNORED = "ignored_"  # in a file of responses, the prefix of a column with images that were not part of the prompt
 
 
 def all_columns(text: ScoredText) -> dict[str, Any]:
@@ -121,7 +121,7 @@ def with_ignored_images(text: ScoredText) -> dict[str, Any]:
     """The row's extra columns. One with images that were not read is renamed, or the next stage would read them."""
     if text.images:
         return dict(text.columns)
-    return {IGNORED + name if _has_images(name, value) else name: value for name, value in text.columns.items()}
+    return {IGNORED_PREFIX + name if _has_images(name, value) else name: value for name, value in text.columns.items()}
 
 
 def _has_images(column: str, value: Any) -> bool:
@@ -141,7 +141,7 @@ def _holds_image(value: Any) -> bool:
 
 def restored_columns(columns: Mapping[str, Any]) -> Mapping[str, Any]:
     """The inverse of `columns_to_store`."""
-    names = {name: str(name).removeprefix(IGNORED) for name in columns if str(name).startswith(IGNORED)}
+    names = {name: str(name).removeprefix(IGNORED_PREFIX) for name in columns if str(name).startswith(IGNORED_PREFIX)}
     if names := {name: own for name, own in names.items() if own not in columns and _has_images(own, columns[name])}:
         columns = RowColumns({names.get(name, name): value for name, value in columns.items()}, original_row(columns))
     if columns.get(IS_REPLY) is not True or not isinstance(columns.get(REFERENCE), str):
