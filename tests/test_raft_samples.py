@@ -32,6 +32,7 @@ from rlhf_cli.schema import RaftConfig, build
 from rlhf_cli.stages.raft import training_rows
 from rlhf_cli.training.inputs import TokenizerBundle
 from tests.data_tokenizers import byte_bpe, sentencepiece_like
+from tests.image_data import image_model
 from tests.tiny_models import tiny_model, tiny_tokenizer
 
 LETTERS = tiny_tokenizer()
@@ -147,6 +148,17 @@ def trained(
         assert is_trained.tolist() == [False] * first + [True] * (len(ids) - first)
         found.append("|".join(tokenizer.decode(part) for part in (ids[:first], ids[first:])))
     return found
+
+
+def test_an_image_token_that_a_response_spells_is_not_trained(tmp_path_factory):
+    """The text is tokenized again if a stop string begins inside a token, and the row has no image for such a token."""
+    model = image_model(tmp_path_factory.getbasetemp(), "idefics3")
+    bundle = TokenizerBundle(model.tokenizer, TEMPLATES["none"], 0, model.processor, has_images=True)
+    text = f"a{model.tokenizer.decode([model.processor.token_id])}b"
+    spelled = np.array([model.tokenizer.encode(letter, add_special_tokens=False)[0] for letter in text])
+    sample = Sample.from_response(Prompt(spelled[:1], None, "a", {}, ""), Response(spelled, text, None, "stop"))
+    ids, is_trained = training_rows([sample], bundle, False, 99).row(0)
+    assert ids[is_trained].tolist() == [spelled[0], spelled[-1], model.tokenizer.eos_token_id]
 
 
 @pytest.mark.parametrize("always", [True, False])
