@@ -150,7 +150,8 @@ def check_devices(name: str, args: Any, tensors: list[Tensor], gpu: list[bool]) 
     """Some of the tensors are on the GPU: raise DeviceMismatch if others may not be elsewhere."""
     if name in COPIES:
         return
-    if name == "index_put":  # the backward pass of an assignment, whose zeros C++ makes where the bytes really are
+    # The backward pass of an assignment, whose zeros C++ makes where the bytes really are.
+    if name == "index_put" and torch._C._current_graph_task_id() != -1:
         return
     elsewhere = [t for t, g in zip(tensors, gpu, strict=True) if not g and t.dim() > 0]  # numbers are passed by value
     if name in INDEXING:  # indices may be on the CPU
