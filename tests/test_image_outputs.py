@@ -169,6 +169,19 @@ def test_a_study_shows_a_prompt_whose_images_were_ignored():
     assert Item([{"role": "user", "content": "What?", "images": ["gone.png"]}], []).plain_prompt == "What?"
 
 
+def test_comparisons_do_not_bring_ignored_images_back(tmp_path):
+    pytest.importorskip("krippendorff", reason="pip install 'rlhf-cli[annotate]'")
+    from rlhf_cli.annotate.results import with_prompt
+
+    path = write_image(tmp_path, 0).path
+    asked = {"role": "user", "content": "What?", "images": [path], "ignored_images": "mine"}
+    sides = {side: [{"role": "assistant", "content": side, "image": path}] for side in ("chosen", "rejected")}
+    annotated = with_prompt(Item([asked], []), sides)
+    (scored,) = with_kept_images([{"prompt": [asked], **sides}], tmp_path)
+    assert images_of(write_rows(tmp_path / "rows.jsonl", [annotated, scored])) == [(), ()]
+    assert list(scored["prompt"][0].values()) == list(asked.values())
+
+
 def test_a_reward_adapter_on_the_shared_base_reads_the_images(generated, run_on_ranks, tmp_path):
     folder, _, _ = generated
     paths = [write_image(tmp_path, seed).path for seed in (0, 3)]

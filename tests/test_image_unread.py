@@ -123,6 +123,10 @@ ASKED = {"role": "user", "content": "q"}
 ANSWERED = {"role": "assistant", "content": "a"}
 TEXT = {"type": "text", "text": "q"}
 RESULT = {"type": "tool_result", "content": [TEXT | {"image_url": "0.png"}]}
+WHOLE = {"chosen": [ASKED, ANSWERED], "rejected": [ASKED, ANSWERED | {"content": "b"}]}
+SHOWN = ASKED | {"content": [{"type": "image", "path": "0.png"}, TEXT]}
+RETURNED = {"functionResponse": {"name": "f", "response": {}, "parts": [{"fileData": {"fileUri": "0.png"}}]}}
+SCREENSHOT = {"type": "input_image", "image_url": "0.png"}
 STRAY = {
     "glm": ("image", {"messages": [ASKED | {"image": "0.png"}, ANSWERED]}),
     "one of images": ("images", {"messages": [ASKED | {"images": "0.png"}, ANSWERED]}),
@@ -140,6 +144,11 @@ STRAY = {
     "history": ("image", QA | {"history": [ASKED | {"image": "0.png"}, ANSWERED]}),
     "pair": ("image", PAIR | {"prompt": [ASKED | {"image": "0.png"}]}),
     "ranked": ("image", {"prompt": "q", "responses": [{"text": t, "rank": ord(t), "image": "0.png"} for t in "ab"]}),
+    "function response": ("fileData", {"contents": [{"role": "user", "parts": [RETURNED]}, ANSWERED]}),
+    "replaced prompt": ("image", WHOLE | {"question": SHOWN, "images": None}),
+    "replaced list": ("images", WHOLE | {"prompt": [ASKED | {"images": ["0.png"]}]}),
+    "another image": ("image", {"messages": [ASKED | {"image": "1.png"}, ANSWERED], "images": ["0.png"]}),
+    "responses api": ("input_image", {"messages": [ASKED, {"role": "tool", "content": [SCREENSHOT]}, ANSWERED]}),
     "as text": ("image", {"messages": json.dumps([ASKED | {"image": "0.png"}, ANSWERED])}),
 }
 
@@ -150,6 +159,18 @@ def test_media_under_an_unread_key_is_a_bad_row_unless_it_is_ignored(read, tmp_p
     with pytest.raises(DataError, match=rf"rows.jsonl:1: .*'{key}'.*data.images=ignore"):
         read(row)
     assert len(read(row, images="ignore")) == 1
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        {"messages": [ASKED | {"image": "0.png"}, ANSWERED], "images": ["0.png"]},
+        {"messages": [SHOWN | {"image_path": "0.png"}, ANSWERED]},
+    ],
+    ids=["column", "part"],
+)
+def test_a_key_may_repeat_an_image_that_is_read(read, tmp_path, row):
+    assert read(row)[0].messages[0].parts == [write_image(tmp_path, 0), "q"]
 
 
 def test_media_in_tool_calls_and_their_results_is_text(read):
@@ -164,7 +185,8 @@ def test_media_in_tool_calls_and_their_results_is_text(read):
 def test_the_padding_of_parquet_is_no_media(tmp_path):
     image = write_image(tmp_path, 0)
     parts = [{"type": "image_url", "image_url": {"url": "0.png"}}, TEXT]
-    pq.write_table(pa.Table.from_pylist([{"prompt": [ASKED | {"content": parts}]}]), tmp_path / "rows.parquet")
+    asked = ASKED | {"content": parts, "image": {"bytes": b"", "path": ""}}
+    pq.write_table(pa.Table.from_pylist([{"prompt": [asked]}]), tmp_path / "rows.parquet")
     data = DataConfig(path=str(tmp_path / "rows.parquet"), cache_dir=str(tmp_path / "cache"))
     ((_, row),) = parsed_rows(data, open_sources(data, data.path))
     assert row.prompt[0].parts == [image, "q"]

@@ -18,6 +18,7 @@ import numpy as np
 
 from rlhf_cli.annotate.study import VERSION, Item, Line, Showing, Study
 from rlhf_cli.artifacts import COMPARISONS
+from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.ops.ranking import correlation, pairwise_accuracy, win_rate
 
@@ -100,7 +101,9 @@ def ranked_by_ratings(study: Study, judged: Iterable[Judged]) -> Iterator[Line]:
 
 def with_prompt(item: Item, row: Line) -> Line:
     """A row that begins with the prompt, if there is one."""
-    return row if item.prompt is None else {"prompt": item.prompt, **row, **(item.columns or {})}
+    if item.prompt is not None:
+        row = {"prompt": item.prompt, **row, **(item.columns or {})}
+    return {name: with_ignored_media(value) for name, value in row.items()}
 
 
 def worth(study: Study, answer: Line) -> float:

@@ -10,16 +10,14 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.data.images import ImagePath, ImageRef, digest_of, image_bytes
-from rlhf_cli.data.parse.messages import is_message
-from rlhf_cli.data.parse.stray_media import is_media_key
-from rlhf_cli.data.read.image_sources import looks_like_media
+from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.shown_images import join_marked
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import sync
 
 IMAGES = "images"  # a folder of the run directory, and the column with the paths of a row's images
 MESSAGE_COLUMNS = ("prompt", "prompt_messages", "response")  # the tool results in a response may have images
-IGNORED_PREFIX = "ignored_"  # of a column, or of a message's key, with media that was not part of the prompt
+SIDE_COLUMNS = ("chosen", "rejected", "responses")
 DIGEST = re.compile(r"[0-9a-f]{32}")
 
 Row = dict[str, Any]
@@ -84,7 +82,9 @@ def with_kept_images(rows: Iterable[Row], run_dir: Path) -> list[Row]:
     def kept(name: str, value: Any) -> Any:
         if name == IMAGES and isinstance(value, list):
             return [keep(path) if isinstance(path, str) and os.path.isabs(path) else path for path in value]
-        return with_paths(_with_ignored_media(value), keep) if name in MESSAGE_COLUMNS else from_data(value)
+        if name in (*MESSAGE_COLUMNS, *SIDE_COLUMNS):
+            value = with_ignored_media(value)
+        return with_paths(value, keep) if name in MESSAGE_COLUMNS else from_data(value)
 
     def from_data(value: Any) -> Any:
         if isinstance(value, dict):
@@ -94,16 +94,6 @@ def with_kept_images(rows: Iterable[Row], run_dir: Path) -> list[Row]:
         return keep(str(value)) if isinstance(value, ImagePath) else value
 
     return [{name: kept(name, value) for name, value in row.items()} for row in rows]
-
-
-def _with_ignored_media(value: Any) -> Any:
-    """A column with messages, whose keys with unread media are renamed. The next stage would read or reject them."""
-
-    def renamed(message: Row) -> Row:
-        keys = [key for key, entry in message.items() if is_media_key(key) and looks_like_media(entry)]
-        return {IGNORED_PREFIX + key if key in keys else key: entry for key, entry in message.items()}
-
-    return [renamed(item) if is_message(item) else item for item in value] if isinstance(value, list) else value
 
 
 def copy_path(image: ImageRef, run_dir: Path) -> Path:

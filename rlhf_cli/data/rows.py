@@ -42,7 +42,7 @@ class Row(NamedTuple):
         unnamed: The cells of a table's columns without a name, which are not read.
         folder: Where the relative paths of its images start.
         read_image: Reads the image parts of its messages. None rejects them.
-        check_messages: Is given each field that is read as messages, before it is parsed. It may raise RowError.
+        note_messages: Is given each field of messages before it is parsed.
     """
 
     values: dict[str, Any]
@@ -53,7 +53,7 @@ class Row(NamedTuple):
     unnamed: tuple[str, ...] = ()
     folder: Path = Path()
     read_image: ImageReader | None = None
-    check_messages: Callable[[Any], None] | None = None
+    note_messages: Callable[[Any], None] | None = None
 
 
 class RowColumns(dict[str, Any]):

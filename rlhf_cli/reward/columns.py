@@ -6,9 +6,9 @@ import os
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.data.kept_images import IGNORED_PREFIX
 from rlhf_cli.data.parse.fields import ALIASES, find_column
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
+from rlhf_cli.data.parse.media_mentions import IGNORED_PREFIX
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
 from rlhf_cli.data.read.image_sources import image_source, looks_like_image
 from rlhf_cli.data.rows import RowColumns, original_row

@@ -59,7 +59,9 @@ class SourceConfig:
         32.0, "a row larger than this, in MB, is invalid; null = no limit", before=None, gt=0
     )
     images: Literal["auto", "ignore"] = opt(
-        "auto", "auto = read the column images or image, and image parts; ignore = skip that column", before="ignore"
+        "auto",
+        "auto = read the column images or image, and image parts; ignore = skip columns and message keys with media",
+        before="ignore",
     )
     image_dir: str | None = opt(None, "folder at which relative image paths start; null = that of the data file")
     image_urls: bool = opt(False, "download the images that rows give as http or https URLs into the cache")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from rlhf_cli.data import rows
@@ -198,7 +199,7 @@ class Fields(rows.Row):
                 items.append(item)
             else:
                 raise self._wrong("history", "not a list of [question, response] pairs or of messages", item)
-        self._check(items)
+        self._note(items)
         return parse_messages(items, self.source, "history", self.read_image) if items else ()
 
     @property
@@ -219,7 +220,7 @@ class Fields(rows.Row):
     def messages(self, name: str) -> tuple[Message, ...]:
         """A list of messages, one message, or LMFlow's `{"system", "messages": [...]}`."""
         value = self.value(name)
-        self._check(value)
+        self._note(value)
         system: tuple[Message, ...] = ()
         if is_message(value):
             value = [value]
@@ -254,7 +255,7 @@ class Fields(rows.Row):
         value = self.value("responses")
         if not isinstance(value, list) or len(value) < 2:
             raise self._wrong("responses", "not a list of two or more responses", value)
-        self._check(value)
+        self._note(value)
         if are_ranked(value):
             name = "ranks" if find_column(value[0], "ranks") else "scores"
             given = [v[find_column(v, "text") or find_column(v, "response")] for v in value]
@@ -277,9 +278,14 @@ class Fields(rows.Row):
             raise RowError(self.source, "responses and ranks differ in number", f"{len(answers)} and {len(ranks)}")
         return tuple(answers), ranks
 
-    def _check(self, messages: Any) -> None:
-        if self.check_messages is not None:
-            self.check_messages(messages)
+    def note_unused_prompt(self) -> None:
+        """For a row whose prompt is read from elsewhere, and might lack the images of this one."""
+        with suppress(RowError):  # missing or invalid
+            self._note(self.value("prompt"))
+
+    def _note(self, messages: Any) -> None:
+        if self.note_messages is not None:
+            self.note_messages(messages)
 
     def _ranked_messages(self, items: list[Any]) -> tuple[Message, ...]:
         messages = parse_messages(items, self.source, "responses", self.read_image)

@@ -334,6 +334,7 @@ def _paired(fields: Fields) -> rows.ParsedRow:
         raise RowError(fields.source, "field 'chosen' or 'rejected' is a number", advice)
     chosen, rejected = fields.answer("chosen"), fields.answer("rejected")
     if (chosen[0].role, rejected[0].role) != ("assistant", "assistant"):  # whole dialogues, which repeat the prompt
+        fields.note_unused_prompt()
         return _pair_of_dialogues(fields, fields.after_system(chosen), fields.after_system(rejected))
     if "prompt" in asked or not asked:
         return _pair(fields, fields.prompt(), chosen, rejected)

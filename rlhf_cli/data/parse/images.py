@@ -13,8 +13,8 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
+from rlhf_cli.data.parse.media_mentions import media_mentions
 from rlhf_cli.data.parse.messages import is_conversation, parse_literal
-from rlhf_cli.data.parse.stray_media import stray_media
 from rlhf_cli.data.read.image_files import MISSING, ImageFiles
 from rlhf_cli.data.read.image_sources import image_source, looks_like_media, looks_like_video_or_audio
 from rlhf_cli.data.read.streams import Rows
@@ -80,6 +80,7 @@ class RowImages:
         self._file = file
         self._row = row
         self._has_parts = False
+        self._mentions: list[tuple[str, Any]] = []
         self.found: dict[str | bytes, ImageRef] = {}
         self.has_media = False
         self.read_columns: list[str] = []
@@ -95,29 +96,22 @@ class RowImages:
             return Slot(index=part["index"] if isinstance(part.get("index"), int) else None)
         return self._find(source)
 
-    def check_messages(self, messages: Any) -> None:
-        """Raise RowError if raw messages have media that the parser would drop."""
-        for key, value in stray_media(messages):
-            sources = (source for source in map(image_source, _entries(value)) if source)
-            if looks_like_media(value) or any(self._file.files.is_image(path, self._row.folder) for path in sources):
-                self.has_media = True
-                advice = f"give an image as a content part of its own or in a column `images`; {IGNORE}"
-                raise self._error(f"media under the unread key {key!r} of a conversation", advice)
+    def note_messages(self, messages: Any) -> None:
+        """Remember the media in a field of raw messages; `attach` checks that all of it was read."""
+        self._mentions += media_mentions(messages)
 
     def attach(self, parsed: rows.ParsedRow) -> tuple[rows.ParsedRow, dict[str, Any]]:
         """Return the row with its images in place, and its raw values with absolute paths for them. Raises RowError."""
         values = self._row.values
         columns = _media_columns(tuple(values))
         if not (columns or self._has_parts):
-            if isinstance(parsed, rows.PairRow) and _has_image_part(values.get("prompt")):
-                self.has_media = True
-                advice = f"put it into both sides or into a column `images`; {IGNORE}"
-                raise self._error("an image in a prompt that whole conversations replace", advice)
+            self._reject_unread()
             return parsed, values
         self._reject_other_media(columns)
         prompt = parsed.messages if isinstance(parsed, rows.DialogueRow) else getattr(parsed, "prompt", None)
         has_slots = any(isinstance(image, Slot) for image in images_in(prompt))
         listed = self._listed([column for column, name in columns if name in IMAGE_COLUMNS], has_slots)
+        self._reject_unread()
         if not self.has_media:
             return parsed, values
         if prompt is None:
@@ -147,6 +141,17 @@ class RowImages:
 
     def _error(self, reason: str, detail: str) -> RowError:
         return RowError(self._row.source, reason, detail)
+
+    def _reject_unread(self) -> None:
+        for key, value in self._mentions:
+            for entry in _entries(value):
+                source = image_source(entry)
+                if source in self.found:
+                    continue
+                if looks_like_media(entry) or (source and self._file.files.is_image(source, self._row.folder)):
+                    self.has_media = True
+                    advice = f"give an image as a part of a user message or in a column `images`; {IGNORE}"
+                    raise self._error("media that would not be read", f"found as {key!r}; {advice}")
 
     def _reject_other_media(self, columns: Sequence[tuple[str, str]]) -> None:
         for column, name in columns:
@@ -246,12 +251,6 @@ def _entries(value: Any) -> list[Any]:
         with suppress(ValueError):
             value = parse_literal(value)
     return [entry for entry in (value if isinstance(value, list) else [value]) if not _is_empty(entry)]
-
-
-def _has_image_part(messages: Any) -> bool:
-    contents = [message.get("content") for message in messages] if is_conversation(messages) else []
-    parts = (part for content in contents if isinstance(content, list) for part in content)
-    return any(isinstance(part, dict) and media_kind(part) == "image" for part in parts)
 
 
 def _is_empty(entry: Any) -> bool:

@@ -41,7 +41,6 @@ READ_KEYS = {*PLAIN_KEYS, "tool_calls", "function_call", *REASONING_KEYS, *LOSS_
 CONTENT_KEYS = {"content", "value", "tool_calls", "function_call"}
 XTUNER_ROLES = {"system": "system", "input": "user", "output": "assistant"}
 TEXT_PARTS = (None, "text", "input_text", "output_text")
-TEXT_KEYS = ("text", "value", "content")  # where a part has its text
 FLAGS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 # Set by transformers for every rendering, so a template argument cannot have these names.
 RESERVED_ARGUMENTS = {
@@ -319,7 +318,7 @@ def _parts(
         if not isinstance(part, dict):
             part = {"text": part}
         kind = part.get("type")
-        value = next((part[key] for key in (*TEXT_KEYS, kind) if part.get(key) is not None), None)
+        value = next((part[key] for key in ("text", "value", "content", kind) if part.get(key) is not None), None)
         if kind in ("thinking", "reasoning") and isinstance(value, list):
             value = _parts(value)[0]
         if kind in TEXT_PARTS and isinstance(value, str):

@@ -145,7 +145,7 @@ def _parse(
     if file is None:
         return parse_row(row, format, row_format), row.values, []
     images = RowImages(file, row)
-    row = row._replace(read_image=images.of_part, check_messages=images.check_messages)
+    row = row._replace(read_image=images.of_part, note_messages=images.note_messages)
     try:
         parsed, values = images.attach(parse_row(row, format, row_format))
     except RowError as error:

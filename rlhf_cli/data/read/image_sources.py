@@ -54,4 +54,6 @@ def looks_like_media(value: Any) -> bool:
         return any(map(looks_like_media, value))
     if isinstance(value, dict):
         return any(value.get(key) for key in ("array", "mimeType", "mime_type")) or looks_like_media([*value.values()])
-    return isinstance(value, str | bytes) and (looks_like_image(value) or looks_like_video_or_audio(value))
+    if not (isinstance(value, str | bytes) and value):
+        return False
+    return looks_like_image(value) or looks_like_video_or_audio(value)
