@@ -177,9 +177,8 @@ def test_comparisons_do_not_bring_ignored_images_back(tmp_path):
     asked = {"role": "user", "content": "What?", "images": [path], "ignored_images": "mine"}
     sides = {side: [{"role": "assistant", "content": side, "image": path}] for side in ("chosen", "rejected")}
     annotated = with_prompt(Item([asked], []), sides)
-    (scored,) = with_kept_images([{"prompt": [asked], **sides}], tmp_path)
-    assert images_of(write_rows(tmp_path / "rows.jsonl", [annotated, scored])) == [(), ()]
-    assert list(scored["prompt"][0].values()) == list(asked.values())
+    assert images_of(write_rows(tmp_path / "rows.jsonl", [annotated])) == [()]
+    assert list(annotated["prompt"][0].values()) == list(asked.values())
 
 
 def test_a_reward_adapter_on_the_shared_base_reads_the_images(generated, run_on_ranks, tmp_path):

@@ -79,6 +79,17 @@ def test_ignored_keys_of_a_message_stay_ignored_in_later_stages(inputs, run, tmp
     assert rows(tmp_path / "run" / "responses.jsonl")[1]["prompt"][0]["ignored_images"] == [path]
 
 
+def test_ignored_keys_in_the_sides_of_a_scored_pair_stay_ignored(inputs, run, tmp_path):
+    call = {"role": "assistant", "tool_calls": [{"name": "screenshot"}]}
+    result = {"role": "tool", "content": "done", "image": rows(inputs[1])[0]["image"]}
+    pair = {"prompt": "What?", "chosen": [call, result, {"role": "assistant", "content": "A cat."}], "rejected": "No."}
+    (tmp_path / "reward.py").write_text("def f(prompts, responses): return [0] * len(prompts)")
+    source = f"reward.sources=[{{type: function, path: {tmp_path / 'reward.py'}, function: f}}]"
+    data = write_rows(tmp_path / "pairs.jsonl", [pair])
+    run(("score", tmp_path / "score", [f"data.path={data}", "data.images=ignore", source]))
+    assert images_of(tmp_path / "score" / "scores.jsonl") == [()]
+
+
 def stages_with_earlier_keys(ranks, runs):
     """Partial results stay, under the names that they had while Gemma 4 was scored as an encoder."""
     with mock.patch.object(Rewards, "revised_models", []), mock.patch("shutil.rmtree"):

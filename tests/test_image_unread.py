@@ -166,11 +166,23 @@ def test_media_under_an_unread_key_is_a_bad_row_unless_it_is_ignored(read, tmp_p
     [
         {"messages": [ASKED | {"image": "0.png"}, ANSWERED], "images": ["0.png"]},
         {"messages": [SHOWN | {"image_path": "0.png"}, ANSWERED]},
+        {"messages": [SHOWN | {"image": "./0.png"}, ANSWERED]},
+        {"messages": [ASKED | {"content": [{"type": "image", "mime_type": "image/png"}, TEXT]}], "image": "0.png"},
     ],
-    ids=["column", "part"],
+    ids=["column", "part", "spelling", "slot"],
 )
-def test_a_key_may_repeat_an_image_that_is_read(read, tmp_path, row):
+def test_an_image_that_is_read_may_be_mentioned_again(read, tmp_path, row):
     assert read(row)[0].messages[0].parts == [write_image(tmp_path, 0), "q"]
+
+
+@pytest.mark.parametrize(
+    "part",
+    [{"type": "image"}, {"type": "image", "path": "gone"}, {"image": {"source": {"s3Location": {"uri": "s3://b/k"}}}}],
+    ids=["slot", "missing", "bedrock"],
+)
+def test_any_image_part_of_a_replaced_prompt_is_a_bad_row(read, part):
+    with pytest.raises(DataError, match=r"rows.jsonl:1: .*'image'"):
+        read(WHOLE | {"prompt": [ASKED | {"content": [part, TEXT]}]})
 
 
 def test_media_in_tool_calls_and_their_results_is_text(read):

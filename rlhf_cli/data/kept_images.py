@@ -17,7 +17,6 @@ from rlhf_cli.files import sync
 
 IMAGES = "images"  # a folder of the run directory, and the column with the paths of a row's images
 MESSAGE_COLUMNS = ("prompt", "prompt_messages", "response")  # the tool results in a response may have images
-SIDE_COLUMNS = ("chosen", "rejected", "responses")
 DIGEST = re.compile(r"[0-9a-f]{32}")
 
 Row = dict[str, Any]
@@ -82,9 +81,7 @@ def with_kept_images(rows: Iterable[Row], run_dir: Path) -> list[Row]:
     def kept(name: str, value: Any) -> Any:
         if name == IMAGES and isinstance(value, list):
             return [keep(path) if isinstance(path, str) and os.path.isabs(path) else path for path in value]
-        if name in (*MESSAGE_COLUMNS, *SIDE_COLUMNS):
-            value = with_ignored_media(value)
-        return with_paths(value, keep) if name in MESSAGE_COLUMNS else from_data(value)
+        return with_paths(with_ignored_media(value), keep) if name in MESSAGE_COLUMNS else from_data(value)
 
     def from_data(value: Any) -> Any:
         if isinstance(value, dict):

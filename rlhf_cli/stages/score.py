@@ -25,6 +25,7 @@ from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.data import rows as parsed
 from rlhf_cli.data.images import ImageRef, digest_of
 from rlhf_cli.data.kept_images import with_kept_images
+from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_sources, source_warnings
 from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, template_columns, with_columns
@@ -243,6 +244,7 @@ def score_line(
         case _:
             line |= {"text" if isinstance(prompt, str) else "response": texts[0].response_value, "score": scores[0]}
             parts = {name: value for name, (value,) in by_source.items()}
+    line = {name: with_ignored_media(value) for name, value in line.items()}
     if parts:
         line["by_source"] = parts
     return with_columns(line, with_ignored_images(texts[0]), SCORE_KEYS)

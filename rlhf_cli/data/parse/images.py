@@ -13,10 +13,10 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
-from rlhf_cli.data.parse.media_mentions import media_mentions
+from rlhf_cli.data.parse.media_mentions import is_media_part, media_mentions
 from rlhf_cli.data.parse.messages import is_conversation, parse_literal
 from rlhf_cli.data.read.image_files import MISSING, ImageFiles
-from rlhf_cli.data.read.image_sources import image_source, looks_like_media, looks_like_video_or_audio
+from rlhf_cli.data.read.image_sources import WEB, image_source, looks_like_media, looks_like_video_or_audio
 from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import Message, PlacedImage, RowError, images_in
 
@@ -144,14 +144,24 @@ class RowImages:
 
     def _reject_unread(self) -> None:
         for key, value in self._mentions:
-            for entry in _entries(value):
-                source = image_source(entry)
-                if source in self.found:
-                    continue
-                if looks_like_media(entry) or (source and self._file.files.is_image(source, self._row.folder)):
-                    self.has_media = True
-                    advice = f"give an image as a part of a user message or in a column `images`; {IGNORE}"
-                    raise self._error("media that would not be read", f"found as {key!r}; {advice}")
+            is_part = is_media_part(value)
+            if any(self._is_unread(entry, is_part) for entry in ([value] if is_part else _entries(value))):
+                self.has_media = True
+                advice = f"only images are supported, as parts of a user message or in a column `images`; {IGNORE}"
+                raise self._error("media that would not be read", f"found as {key!r}; {advice}")
+
+    def _is_unread(self, entry: Any, is_part: bool) -> bool:
+        """Whether a content part, or the value of a key, is media other than the images of the row."""
+        files = self._file.files
+        source = image_source(entry)
+        if source is None:  # a part then marks the place of an image
+            return not self.found if is_part else looks_like_media(entry)
+        if source in self.found:
+            return False
+        if self.found and not (isinstance(source, str) and WEB.match(source)):
+            with suppress(BadImage):  # another spelling of one that was read is fine
+                return files.find(source, self._row.folder) not in self.found.values()
+        return is_part or looks_like_media(entry) or files.is_image(source, self._row.folder)
 
     def _reject_other_media(self, columns: Sequence[tuple[str, str]]) -> None:
         for column, name in columns:

@@ -32,12 +32,17 @@ def media_mentions(value: Any) -> Iterator[tuple[str, Any]]:
             yield from media_mentions(item)
     elif not isinstance(value, dict) or _is_plain(value):
         return
-    elif isinstance(value.get("type"), str) and not is_message(value) and media_kind(value):
+    elif is_media_part(value):
         yield value["type"], value
     else:
         yield from ((key, entry) for key, entry in value.items() if _is_media_key(key))
         for inner in _inner_lists(value):
             yield from media_mentions(inner)
+
+
+def is_media_part(value: Any) -> bool:
+    is_typed = isinstance(value, dict) and isinstance(value.get("type"), str)
+    return is_typed and not is_message(value) and media_kind(value) is not None
 
 
 def with_ignored_media(value: Any) -> Any:

@@ -19,6 +19,7 @@ BASE64 = re.compile(r"(iVBORw0KGgo|/9j/|R0lGOD|UklGR)[\w+/=\s-]{32,}$")  # PNG, 
 # What a table holds in place of an image: the text that Python prints for it, or Excel's for a picture in a cell.
 AS_TEXT = re.compile(r"""\[?(<PIL\.|\{'bytes': b['"]|b['"]\\x(89PNG|ff\\xd8))|#VALUE!$""")
 OTHER_EXTENSION = re.compile(r"\.(mp[34]|m4[av]|avi|mov|mkv|webm|mpe?g|gif|wav|flac|ogg|opus|aac|jpe?g|png)$", re.I)
+MEDIA_MARKS = ("array", "mimeType", "mime_type", "s3Location")  # keys of the objects of datasets, Gemini and Bedrock
 WEB = re.compile(r"https?://", re.IGNORECASE)
 
 
@@ -53,7 +54,7 @@ def looks_like_media(value: Any) -> bool:
     if isinstance(value, list):
         return any(map(looks_like_media, value))
     if isinstance(value, dict):
-        return any(value.get(key) for key in ("array", "mimeType", "mime_type")) or looks_like_media([*value.values()])
+        return any(value.get(key) for key in MEDIA_MARKS) or looks_like_media([*value.values()])
     if not (isinstance(value, str | bytes) and value):
         return False
     return looks_like_image(value) or looks_like_video_or_audio(value)
