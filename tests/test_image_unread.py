@@ -185,6 +185,17 @@ def test_any_image_part_of_a_replaced_prompt_is_a_bad_row(read, part):
         read(WHOLE | {"prompt": [ASKED | {"content": [part, TEXT]}]})
 
 
+@pytest.mark.parametrize("part", [{"type": "video", "video": "a.mp4"}, {"type": "image", "image": ["1.png"]}])
+def test_one_image_that_is_read_does_not_excuse_other_media(read, part):
+    with pytest.raises(DataError, match=rf"rows.jsonl:1: .*'{part['type']}'"):
+        read(WHOLE | {"prompt": [ASKED | {"content": [part, TEXT]}], "images": ["0.png"]})
+
+
+def test_a_ranked_response_may_have_a_type(read):
+    responses = [{"text": text, "rank": ord(text), "type": "video"} for text in "ab"]
+    assert read({"prompt": "q", "responses": responses})[0].responses == ("a", "b")
+
+
 def test_media_in_tool_calls_and_their_results_is_text(read):
     call = {"type": "tool_use", "name": "crop", "input": {"image": "0.png"}}
     result = {"role": "tool", "content": [{"text": "cropped", "image_url": "1.png"}]}

@@ -154,8 +154,11 @@ class RowImages:
         """Whether a content part, or the value of a key, is media other than the images of the row."""
         files = self._file.files
         source = image_source(entry)
-        if source is None:  # a part then marks the place of an image
-            return not self.found if is_part else looks_like_media(entry)
+        if source is None and is_part and not entry.get("text"):  # it may mark the place of an image
+            rest = [value for key, value in entry.items() if key not in ("mime_type", "mimeType")]
+            return not self.found or media_kind(entry) != "image" or looks_like_media(rest)
+        if source is None:
+            return looks_like_media(entry)
         if source in self.found:
             return False
         if self.found and not (isinstance(source, str) and WEB.match(source)):
