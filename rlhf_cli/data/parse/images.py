@@ -102,16 +102,19 @@ class RowImages:
 
     def attach(self, parsed: rows.ParsedRow) -> tuple[rows.ParsedRow, dict[str, Any]]:
         """Return the row with its images in place, and its raw values with absolute paths for them. Raises RowError."""
+        attached = self._attached(parsed)
+        self._reject_unread()  # last, since the other errors say more
+        return attached
+
+    def _attached(self, parsed: rows.ParsedRow) -> tuple[rows.ParsedRow, dict[str, Any]]:
         values = self._row.values
         columns = _media_columns(tuple(values))
         if not (columns or self._has_parts):
-            self._reject_unread()
             return parsed, values
         self._reject_other_media(columns)
         prompt = parsed.messages if isinstance(parsed, rows.DialogueRow) else getattr(parsed, "prompt", None)
         has_slots = any(isinstance(image, Slot) for image in images_in(prompt))
         listed = self._listed([column for column, name in columns if name in IMAGE_COLUMNS], has_slots)
-        self._reject_unread()
         if not self.has_media:
             return parsed, values
         if prompt is None:
