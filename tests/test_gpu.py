@@ -25,7 +25,7 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory import estimate_memory
 from rlhf_cli.rollout import decoder, sampler
 from rlhf_cli.rollout.decoder import GraphDecoder
-from rlhf_cli.rollout.sampler import Request
+from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime import metrics as flops
 from rlhf_cli.runtime.engine import has_room_to_gather, make_engine, param_groups

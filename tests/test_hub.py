@@ -21,8 +21,8 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.export.merge import find_inputs
 from rlhf_cli.models.load import DownloadBar, explain_load_error, load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
+from rlhf_cli.models.policy import open_policy
 from rlhf_cli.rl.plan.dry_run import Estimate
-from rlhf_cli.rollout.sampler import open_policy
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict

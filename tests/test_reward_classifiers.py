@@ -24,8 +24,8 @@ from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model import Inputs, decoder_inputs, measured
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
+from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.rollout.sampler import Response
 from rlhf_cli.schema import PromptDataConfig
 from tests.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.reward_models import word_tokenizer, write_adapter, write_decoder, write_encoder, write_policy, write_run

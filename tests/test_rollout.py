@@ -18,8 +18,9 @@ from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout import decoder, sampler
 from rlhf_cli.rollout.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
 from rlhf_cli.rollout.kernels import SINGLE_QUERY, fast_decoding_attention
+from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.rollout.rows import STEPS_PER_LOOK
-from rlhf_cli.rollout.sampler import Request, Response, generate
+from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
     Stops,

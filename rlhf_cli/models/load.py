@@ -32,7 +32,6 @@ from rlhf_cli.artifacts import CONFIG, at_key, check_weights
 from rlhf_cli.errors import ModelError, install_hint
 from rlhf_cli.models.architecture import context_length, plain_model
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, without_towers
-from rlhf_cli.models.classes import is_classifier as is_classifier
 from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
 from rlhf_cli.schema.model import MOST_LAYERS

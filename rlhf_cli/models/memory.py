@@ -34,8 +34,9 @@ from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.models import architecture, block_sizes
+from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.dense_mlps import dense_mlps
-from rlhf_cli.models.load import check_gradient_checkpointing, is_classifier, meta_model
+from rlhf_cli.models.load import check_gradient_checkpointing, meta_model
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.tower_sizes import tower_bytes

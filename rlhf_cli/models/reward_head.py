@@ -32,7 +32,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import load
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.classes import AUTO_CLASSIFIER, classifier_name, remote_class
+from rlhf_cli.models.classes import AUTO_CLASSIFIER, classifier_name, is_classifier, remote_class
 from rlhf_cli.models.lm_head import probe_head
 from rlhf_cli.models.lora import shared_copy, wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
@@ -67,7 +67,7 @@ def load_reward_config(
 
 
 def _classifier_config(config: PretrainedConfig, path: Path | str) -> PretrainedConfig:
-    if not load.is_classifier(config):
+    if not is_classifier(config):
         load.check_causal_lm(config, path)
         return reward_config(config, None)
     _classifier_name(config)
@@ -142,7 +142,7 @@ def load_reward_model(
     Raises ModelError as load_policy does, and for labels that do not fit, or tensors that have no place in the model.
     """
     stored = load.read_config(path, model.revision, model.trust_remote_code)
-    config, has_head = _classifier_config(stored, path), load.is_classifier(stored)
+    config, has_head = _classifier_config(stored, path), is_classifier(stored)
     if has_head:
         _check_labels(config, labels, path)
     # transformers draws a head of its own from the global generator, under ZeRO-3 on one rank only.

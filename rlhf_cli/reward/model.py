@@ -31,7 +31,8 @@ from rlhf_cli.data.rows import half_character
 from rlhf_cli.errors import DataError, ModelError, RunFailed
 from rlhf_cli.files import digest_tree
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.load import check_complete, is_classifier, load_weights, num_positions, read_config, resolve_dtype
+from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.load import check_complete, load_weights, num_positions, read_config, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.processor import Processor

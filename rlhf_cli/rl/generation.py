@@ -18,8 +18,8 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.generation import Counts, of_all_ranks
 from rlhf_cli.rollout.jobs import Job, Progress, Responses, Workload
+from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.rollout.sampler import Request
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.schema import RolloutConfig
 

@@ -32,7 +32,6 @@ from rlhf_cli.rl.alarms import (
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.learning_signal import Symptom, due_alarms
 from rlhf_cli.rl.metrics import Clock, Work, iteration_flops, reward_metrics
-from rlhf_cli.rl.metrics import text_metrics as text_metrics
 from rlhf_cli.rl.models import POLICY, Models
 from rlhf_cli.rl.movement import make_probe, measure_probe
 from rlhf_cli.rl.passes import ForwardPasses

@@ -23,21 +23,14 @@ from rlhf_cli.errors import RunFailed
 from rlhf_cli.models import memory
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
-from rlhf_cli.models.policy import Policy as Policy
-from rlhf_cli.models.policy import open_policy as open_policy
-from rlhf_cli.models.policy import open_tokenizer as open_tokenizer
 from rlhf_cli.models.vision import vision_of
 from rlhf_cli.rollout.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.kernels import fast_decoding_attention, merged_adapters
-from rlhf_cli.rollout.request import Request as Request
-from rlhf_cli.rollout.request import Response as Response
-from rlhf_cli.rollout.request import fit_request
+from rlhf_cli.rollout.request import Request, Response, fit_request
 from rlhf_cli.rollout.rows import RunningRows
 from rlhf_cli.rollout.slots import Slots
-from rlhf_cli.rollout.stops import find_stops as find_stops
-from rlhf_cli.rollout.stops import make_response as make_response
-from rlhf_cli.rollout.stops import settled_text
+from rlhf_cli.rollout.stops import find_stops, settled_text
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig

@@ -30,8 +30,7 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
 from rlhf_cli.runtime.distributed import any_rank, gather_objects
 from rlhf_cli.runtime.engine import Engine, full_shape
-from rlhf_cli.runtime.in_place import MOMENTS as MOMENTS
-from rlhf_cli.runtime.in_place import adam_state
+from rlhf_cli.runtime.in_place import MOMENTS, adam_state
 
 MASTER = "master"
 AVERAGE = "average"

@@ -51,7 +51,8 @@ from transformers import (
 )
 
 from rlhf_cli.rollout.engine import generate_all
-from rlhf_cli.rollout.sampler import Request, generate
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.rollout.vllm import VllmClient, weight_files
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.metrics import measured_peak_flops

@@ -12,7 +12,8 @@ from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel, Pr
 
 from rlhf_cli.artifacts import CONFIG
 from rlhf_cli.files import directory_aside
-from rlhf_cli.models.load import is_classifier, meta_model
+from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.router import restore_router_outputs
 from rlhf_cli.models.save.base import (
     LICENSE_FILES,

@@ -25,8 +25,8 @@ from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import request_for
+from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.rollout.sampler import Request
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.schema import RaftConfig
 from rlhf_cli.training.session import Run
