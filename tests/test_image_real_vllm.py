@@ -12,13 +12,13 @@ from transformers import AutoTokenizer
 from rlhf_cli.data.images import load_image
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.rollout import vllm_process
-from rlhf_cli.rollout.engine import generate_all
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm import VllmClient
 from rlhf_cli.rollout.vllm_weights import weight_files
 from rlhf_cli.schema import ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import RolloutVllmConfig
 from tests.families import QWEN_ROPE
+from tests.generation import generate_all
 from tests.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
 from tests.test_vllm_weights import REAL_VLLM
 from tests.tiny_models import noisy

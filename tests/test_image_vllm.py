@@ -21,7 +21,7 @@ from rlhf_cli.install import vllm as installer
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout import vllm_process
-from rlhf_cli.rollout.engine import choose_engine, generate_all
+from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import make_stops
 from rlhf_cli.rollout.vllm import open_vllm
@@ -32,6 +32,7 @@ from rlhf_cli.rollout.vllm_weights import tied_head_name, write_weights
 from rlhf_cli.runtime.metrics import read_metrics
 from rlhf_cli.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
+from tests.generation import generate_all
 from tests.image_families import our_processor, plain_processor, write_image, write_image_model
 from tests.rl_cases import COMMON, function
 from tests.stage_cases import run_stage

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from rlhf_cli.ops.logprobs import chunk_rows, gather_logprobs, linear_cross_entropy, linear_logprobs
+from rlhf_cli.ops.logprobs import LogitTransform, chunk_rows, linear_cross_entropy, linear_logprobs
 from rlhf_cli.ops.losses import (
     classification_loss,
     kwise_reward_loss,
@@ -169,9 +169,9 @@ def test_a_ratio_that_overflows_does_not_make_clipped_tokens_nan() -> None:
 
 def test_logprobs_by_hand() -> None:
     # h = 1, W = (0, ln 3) at half the temperature: logits (0, ln 9), p = (1/10, 9/10)
-    hidden, weight = torch.ones(2, 1, 1), torch.tensor([[0.0], [math.log(3.0)]])
-    found = gather_logprobs(hidden, weight, torch.tensor([[1], [0]]), temperature=0.5, chunk_size=1)
-    assert found.flatten().tolist() == pytest.approx([math.log(0.9), math.log(0.1)])
+    hidden, weight = torch.ones(2, 1), torch.tensor([[0.0], [math.log(3.0)]])
+    logprobs, _ = linear_logprobs(hidden, weight, None, torch.tensor([1, 0]), 1, LogitTransform(temperature=0.5))
+    assert logprobs.tolist() == pytest.approx([math.log(0.9), math.log(0.1)])
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

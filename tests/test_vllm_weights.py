@@ -18,7 +18,6 @@ from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.rollout.engine import generate_all
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm import LearnerClient, VllmClient
 from rlhf_cli.rollout.vllm_weights import served_model, tied_head_name, weight_files, write_weights
@@ -26,6 +25,7 @@ from rlhf_cli.runtime import engine as engines
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import RolloutVllmConfig, VllmConfig
 from tests.families import write_family
+from tests.generation import generate_all
 from tests.stand_in_vllm import write_python
 from tests.tiny_models import noisy, tiny_tokenizer
 

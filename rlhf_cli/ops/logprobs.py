@@ -93,23 +93,6 @@ def linear_logprobs(
     return _Logprobs.apply(hidden, weight, bias, values, ids, targets, rows, transform)
 
 
-def gather_logprobs(
-    hidden: Tensor,
-    lm_head_weight: Tensor,
-    targets: Tensor,
-    temperature: float = 1.0,
-    chunk_size: int | None = None,
-) -> Tensor:
-    """log softmax(hidden · Wᵀ / τ)[targets], (B, T) in fp32, with gradients to hidden and weight.
-
-    hidden (B, T, H), lm_head_weight (V, H), targets (B, T) in [0, V); any leading shape works in place of (B, T).
-    """
-    assert targets.shape == hidden.shape[:-1], (hidden.shape, targets.shape)
-    flat, transform = hidden.reshape(-1, hidden.shape[-1]), LogitTransform(temperature=temperature)
-    found, _ = linear_logprobs(flat, lm_head_weight, None, targets.reshape(-1), chunk_size, transform)
-    return found.view(targets.shape)
-
-
 def entropy_of(log_p: Tensor) -> Tensor:
     """-Σ p log p of log-probabilities (C, V) -> (C,); overwrites log_p."""
     p = log_p.exp()

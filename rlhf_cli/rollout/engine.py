@@ -10,7 +10,6 @@ from torch import nn
 
 from rlhf_cli.models.processor import Processor
 from rlhf_cli.rollout.generation import Demand, Generation
-from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.rollout.sampler import open_slots
 from rlhf_cli.rollout.vllm_images import check_images, why_no_images
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
@@ -65,19 +64,6 @@ class BuiltinEngine:
 
     def close(self) -> None:
         """Nothing is held between calls."""
-
-
-def generate_all(
-    engine: RolloutEngine, requests: Sequence[Request], sampling: RolloutConfig, stop: Sequence[str]
-) -> list[Response]:
-    """The responses to this rank's requests, in order. The stages use `driver.run_jobs`, which can be stopped."""
-    responses: dict[int, Response] = {}
-    with engine.open(sampling, stop, Demand(list(requests))) as generation:
-        generation.submit(dict(enumerate(requests)))
-        while generation.is_busy:
-            responses.update(generation.collect())
-        generation.pause()
-    return [responses[number] for number in range(len(requests))]
 
 
 def choose_engine(

@@ -50,7 +50,6 @@ from transformers import (
     LlamaForCausalLM,
 )
 
-from rlhf_cli.rollout.engine import generate_all
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.rollout.vllm import VllmClient, weight_files
@@ -58,6 +57,7 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.metrics import measured_peak_flops
 from rlhf_cli.schema import RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
+from tests.generation import generate_all
 
 PAD, BLOCK = 0, 256  # token; tokens in a block of transformers' paged cache
 COPIED_BYTES = 1 << 28  # far beyond any cache
