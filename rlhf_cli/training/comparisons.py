@@ -30,10 +30,10 @@ from rlhf_cli.reward.model import MEASURES, measured
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import ComparisonConfig, TrainConfig
-from rlhf_cli.training.inputs import TokenizerBundle
+from rlhf_cli.training.inputs import TokenizerBundle, shown_text
 from rlhf_cli.training.layout_probes import sharing_obstacle
 from rlhf_cli.training.movement import Movement, probe_rows, score_movement
-from rlhf_cli.training.samples import image_column, shown_text
+from rlhf_cli.training.samples import image_column
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.trainer import Objective, StepData, plan_steps
 

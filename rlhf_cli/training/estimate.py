@@ -36,10 +36,16 @@ from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.build import check_rows, model_config
 from rlhf_cli.training.derived import BATCH, resolve_options
 from rlhf_cli.training.images import describe_images, for_data, has_images, most_image_tokens
-from rlhf_cli.training.inputs import Dataset, TokenizerBundle, describe_template, load_tokenizer_bundle, prepare_rows
+from rlhf_cli.training.inputs import (
+    Dataset,
+    TokenizerBundle,
+    describe_template,
+    load_tokenizer_bundle,
+    prepare_rows,
+    shown_text,
+)
 from rlhf_cli.training.leakage import eval_rows_seen
 from rlhf_cli.training.lengths import resolve_lengths
-from rlhf_cli.training.samples import shown_text
 from rlhf_cli.training.session import Run
 from rlhf_cli.training.start import Start, describe_adapter, find_start
 from rlhf_cli.training.untrained_tokens import describe_check

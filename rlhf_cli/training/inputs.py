@@ -7,6 +7,8 @@ from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import numpy as np
+
 from rlhf_cli.artifacts import find, read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.feedback import prepare_feedback, report_balance
@@ -192,3 +194,11 @@ def describe_template(bundle: TokenizerBundle, data: Dataset) -> str:
     if template.name == "none" and has_dialogues:
         line += "; prompt and response are joined without a separator (data.template=hh, chatml or alpaca adds one)"
     return line
+
+
+def shown_text(bundle: TokenizerBundle, token_ids: np.ndarray) -> str:
+    """The text of tokens, with one image token in place of each run of them."""
+    if (processor := bundle.used_processor) is not None:
+        is_image = token_ids == processor.token_id
+        token_ids = token_ids[~(is_image & np.append(False, is_image[:-1]))]
+    return str(bundle.tokenizer.decode(token_ids.tolist()))

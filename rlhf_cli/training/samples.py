@@ -20,7 +20,7 @@ from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 from rlhf_cli.runtime.engine import Engine, gathered_for_generation, has_room_to_gather
 from rlhf_cli.schema import PreferenceConfig, SftConfig
-from rlhf_cli.training.inputs import TokenizerBundle
+from rlhf_cli.training.inputs import TokenizerBundle, shown_text
 from rlhf_cli.training.readable import last_user_message
 from rlhf_cli.training.session import Run
 
@@ -168,14 +168,6 @@ class SampleWriter:
 
 def image_column(images: Images) -> dict[str, list[str]]:
     return {"images": [image.path for image in images]} if images else {}
-
-
-def shown_text(bundle: TokenizerBundle, token_ids: np.ndarray) -> str:
-    """The text of tokens, with one image token in place of each run of them."""
-    if (processor := bundle.used_processor) is not None:
-        is_image = token_ids == processor.token_id
-        token_ids = token_ids[~(is_image & np.append(False, is_image[:-1]))]
-    return str(bundle.tokenizer.decode(token_ids.tolist()))
 
 
 def _key(row: Row) -> tuple[str, ...]:
