@@ -34,8 +34,8 @@ from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
 from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError, tell
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.policy import Policy, open_policy, open_processor
-from rlhf_cli.models.processor import IMAGE_MODELS, Processor
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.vision.processor import IMAGE_MODELS, Processor
 from rlhf_cli.reward.image_inputs import ordinary_message, reserved_texts
 from rlhf_cli.reward.model import ModelSource
 from rlhf_cli.reward.rewards import Scorer, open_reward

@@ -13,7 +13,7 @@ import torch
 
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.files import digest_tree
-from rlhf_cli.models.reward_head import ScoreScale
+from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.save import save_model
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.forward import measure_tokens, predict_tokens, response_batches, token_values

@@ -18,8 +18,8 @@ from transformers import (
     RobertaForSequenceClassification,
 )
 
+from rlhf_cli.models.heads.reward_head import load_reward_model, new_reward_model
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
-from rlhf_cli.models.reward_head import load_reward_model, new_reward_model
 from rlhf_cli.models.save import save_model
 from rlhf_cli.schema import LoraConfig, ModelConfig
 from tests.data_tokenizers import byte_bpe

@@ -19,7 +19,8 @@ import torch
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeConfig
 
 from rlhf_cli.config.run_dir import freeze
-from rlhf_cli.models import load, memory
+from rlhf_cli.models import load
+from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.plan.memory import Estimate
 from rlhf_cli.rl.ppo import rollout as ppo_rollout

@@ -4,8 +4,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from rlhf_cli.models.row_layout import enable_layouts
-from rlhf_cli.models.shared_prefix import PrefixLayout
+from rlhf_cli.models.layout.row_layout import enable_layouts
+from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from tests.tiny_models import noisy, small_config
 
 

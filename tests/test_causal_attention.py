@@ -5,7 +5,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rlhf_cli.models.causal_attention import causal_attention, lower_right
+from rlhf_cli.models.layout.causal_attention import causal_attention, lower_right
 from tests.saved_bytes import saved_bytes
 
 

@@ -12,8 +12,8 @@ from peft import LoraConfig, get_peft_model
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models.architecture import backbone, head
-from rlhf_cli.models.divergence_head import TeacherHead
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.divergence_head import TeacherHead
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.token_rows import replace_rows
 from rlhf_cli.ops import logprobs
 from rlhf_cli.ops.divergence import FORWARD_KL, REVERSE_KL, Target, linear_divergence, prefer_token

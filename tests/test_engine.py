@@ -12,10 +12,10 @@ import torch
 from torch import nn
 
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import DTYPES, load_policy
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.memory import steps_in_place
+from rlhf_cli.models.memory.estimate import steps_in_place
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.frozen import FrozenModel

@@ -24,7 +24,7 @@ from rlhf_cli.environment.calls import find_format, parse_turn
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, DataError, ModelError
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rollout.storage import response_line, sample_of

@@ -20,7 +20,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
 from rlhf_cli.models.classes import classifier_name
-from rlhf_cli.models.lm_head import PACKING_MODELS
+from rlhf_cli.models.heads.lm_head import PACKING_MODELS
 from rlhf_cli.models.load import meta_model, read_config
 from rlhf_cli.models.lora.adapter import adapter_size
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log

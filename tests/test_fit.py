@@ -9,7 +9,7 @@ import torch
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.models.memory import cache_bytes, estimate_memory
+from rlhf_cli.models.memory.estimate import cache_bytes, estimate_memory
 from rlhf_cli.rl.plan.inference import PolicyPlan
 from rlhf_cli.rl.plan.memory import Estimate, choose_training_engine
 from rlhf_cli.rollout.vllm_memory import VllmNeeds

@@ -18,11 +18,11 @@ from transformers import LlamaConfig
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
-from rlhf_cli.models import memory
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.memory import estimate_memory
+from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.memory.estimate import estimate_memory
 from rlhf_cli.rollout import decoder, sampler
 from rlhf_cli.rollout.decoder import GraphDecoder
 from rlhf_cli.rollout.request import Request

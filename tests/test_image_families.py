@@ -18,16 +18,16 @@ from rlhf_cli.data.images import load_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.models import image_features
-from rlhf_cli.models.image_features import probe_image
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.models.lora import add_lora
-from rlhf_cli.models.processor import IMAGE_MODELS
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.save.processor import apply_processor
 from rlhf_cli.models.trainable import apply_trainable
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision import features as image_features
+from rlhf_cli.models.vision.features import probe_image
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.vision.processor import IMAGE_MODELS
 from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rollout import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand

@@ -13,8 +13,8 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import DataError, ModelError
+from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.policy import open_tokenizer
-from rlhf_cli.models.reward_head import load_reward_model
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model import load_classifier
 from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards

@@ -18,8 +18,8 @@ from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.files import read_rows
-from rlhf_cli.models.image_features import run_tower
-from rlhf_cli.models.tower_sizes import tower_bytes
+from rlhf_cli.models.memory.tower_sizes import tower_bytes
+from rlhf_cli.models.vision.features import run_tower
 from rlhf_cli.reward.columns import with_ignored_images
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.ppo.measure import measure_rollout
@@ -307,7 +307,9 @@ def test_a_result_renames_an_ignored_column_that_the_reader_would_reject(value):
 
 
 def sft_without_3d_positions(ranks, run_dir, overrides):
-    with mock.patch("rlhf_cli.models.vision._rope_positions", lambda body, is_image, position_ids, _: position_ids):
+    with mock.patch(
+        "rlhf_cli.models.vision.inputs._rope_positions", lambda body, is_image, position_ids, _: position_ids
+    ):
         return run_stage("sft", ranks, run_dir, overrides, refused=True)
 
 

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import PreTrainedModel
 
-from rlhf_cli.models import lm_head
-from rlhf_cli.models.lm_head import IGNORED, enable_loss
+from rlhf_cli.models.heads import lm_head
+from rlhf_cli.models.heads.lm_head import IGNORED, enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, new_model
 from rlhf_cli.models.lora.adapter import add_lora, plain_model
 from rlhf_cli.ops.logprobs import IDENTITY, LogitTransform

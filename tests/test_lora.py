@@ -9,9 +9,9 @@ import torch
 from torch.testing import assert_close
 
 from rlhf_cli.errors import ModelError
+from rlhf_cli.models.heads.reward_head import enable_scores, load_reward_model, shared_classifier
 from rlhf_cli.models.lora.adapter import add_lora, merged_copies, merged_copy_bytes
 from rlhf_cli.models.lora.plan import lora_targets
-from rlhf_cli.models.reward_head import enable_scores, load_reward_model, shared_classifier
 from rlhf_cli.models.save import save_model
 from rlhf_cli.schema import LoadedModelConfig, LoraConfig
 from tests.reward_models import random_rows, scores_of

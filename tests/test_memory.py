@@ -17,7 +17,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.memory import MemoryEstimate, RowRoom, estimate_memory, row_room, rows_at_once
+from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, estimate_memory, row_room, rows_at_once
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig

@@ -25,7 +25,7 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import merge as merging
 from rlhf_cli.files import digest_tree, write_json
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import auto_class, grow_embeddings, load_policy, new_model, read_config
 from rlhf_cli.models.lora.adapter import add_lora, load_adapter, save_adapter
 from rlhf_cli.models.save import save_model

@@ -16,7 +16,7 @@ from rlhf_cli.config.run_dir import MAY_DIFFER, freeze
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_rows
 from rlhf_cli.launch.job import checked, request_problems
-from rlhf_cli.models.memory import CUDA_CONTEXT
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.schema import STAGES, DeepspeedConfig
 from rlhf_cli.training import estimate, fit, overrides
 from rlhf_cli.training.derived import with_micro_batch

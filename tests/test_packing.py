@@ -12,7 +12,7 @@ from torch.nn.functional import cross_entropy
 
 from rlhf_cli.data.batches import collate
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.lm_head import PACKING_MODELS, check_packing, enable_loss
+from rlhf_cli.models.heads.lm_head import PACKING_MODELS, check_packing, enable_loss
 from rlhf_cli.models.load import new_model
 from rlhf_cli.schema import SftConfig, build
 from rlhf_cli.stages.sft import dry_run

@@ -18,8 +18,8 @@ import pytest
 import torch
 from transformers import GPT2Config, GPT2ForSequenceClassification, GPT2LMHeadModel
 
-from rlhf_cli.models.lm_head import enable_loss
-from rlhf_cli.models.reward_head import enable_scores
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.heads.reward_head import enable_scores
 from rlhf_cli.ops.advantages import compute_advantages, token_rewards
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import measure_tokens, predict_tokens, token_values

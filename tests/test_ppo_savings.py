@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from rlhf_cli.models import router
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.generation import deal_requests

@@ -23,11 +23,11 @@ from transformers import (
 from transformers.modeling_outputs import SequenceClassifierOutput
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models import reward_head
+from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.lora.plan import lora_targets
-from rlhf_cli.models.memory import estimate_memory
+from rlhf_cli.models.memory.estimate import estimate_memory
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
 from rlhf_cli.reward import open_reward

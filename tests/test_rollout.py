@@ -12,7 +12,7 @@ from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout import decoder, sampler

@@ -14,9 +14,9 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, GenerationConfig
 
 from rlhf_cli import cli
+from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora import save_adapter
-from rlhf_cli.models.reward_head import load_reward_model
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.tokenizer import add_extra_tokens, add_pad, ensure_pad, load_tokenizer
 from rlhf_cli.schema import ReadModelConfig

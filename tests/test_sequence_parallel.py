@@ -13,9 +13,9 @@ from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.models import router
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.layout.sequence_shard import exchanged_heads
 from rlhf_cli.models.load import enable_gradient_checkpointing
-from rlhf_cli.models.sequence_shard import exchanged_heads
 from rlhf_cli.runtime.metrics import read_metrics
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.training.layout_probes import require_splitting

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from transformers import AttentionInterface, AttentionMaskInterface, AutoModelForCausalLM
 from transformers.masking_utils import flash_attention_mask
 
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, turn_off_dropout
 from rlhf_cli.rl.forward import CPU, collate_shared, predict_tokens
 from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches

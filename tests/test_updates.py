@@ -22,9 +22,9 @@ from torch.nn import functional
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.heads.reward_head import enable_scores, new_reward_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.reward_head import enable_scores, new_reward_model
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import CPU

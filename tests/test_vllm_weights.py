@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import is_wrapper
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.request import Request

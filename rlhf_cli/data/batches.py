@@ -234,7 +234,7 @@ class Batch(NamedTuple):
 
     @property
     def model_inputs(self) -> dict[str, Any]:
-        """See models/lm_head.py."""
+        """See models/heads/lm_head.py."""
         return {name: getattr(self, name) for name in ("input_ids", "position_ids", "targets", "images")}
 
 
@@ -278,7 +278,7 @@ class GroupBatch(NamedTuple):
 
     input_ids, position_ids, targets (R, T) int64, right padded, without attention mask as in Batch. Each sequence has
     a row, and `shared` is None; or one row holds all groups, each with its common start only once, and `shared` has the
-    length of that start and of each sequence behind it (models/shared_prefix.py).
+    length of that start and of each sequence behind it (models/layout/shared_prefix.py).
 
     rows, last (N,) int64: the row of each sequence, and where in it its last token stands, at which its score is read.
     targets are the tokens of answers, behind what is shared; counts (N): how many a sequence has, one after the other.

@@ -26,15 +26,15 @@ from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.files import check_space, digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import auto_class, is_classifier
+from rlhf_cli.models.heads.reward_head import label_names, load_reward_model
 from rlhf_cli.models.load import DTYPES, is_dequantizable, load_policy, read_config
 from rlhf_cli.models.lora import adapted_names, load_adapter
 from rlhf_cli.models.lora.merge import adapted_layers, merge_adapter
 from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, is_adapter_tensor, without_duplicates
-from rlhf_cli.models.processor import Processor
-from rlhf_cli.models.reward_head import label_names, load_reward_model
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.runtime.metrics import Display, private_memory_gb
 from rlhf_cli.schema import MergeConfig, ReadModelConfig
 

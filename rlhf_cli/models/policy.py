@@ -14,8 +14,8 @@ from rlhf_cli.data.render.templates import Template, TemplateChoice, resolve_tem
 from rlhf_cli.models.load import load_config, load_policy, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.merge import merge_adapter
-from rlhf_cli.models.processor import Processor
 from rlhf_cli.models.tokenizer import tokenizer_of
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.schema import ReadModelConfig
 
 

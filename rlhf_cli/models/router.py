@@ -21,7 +21,7 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model, text_config
-from rlhf_cli.models.sequence_shard import Columns
+from rlhf_cli.models.layout.sequence_shard import Columns
 
 METRIC = "router_aux_loss"
 REQUESTED = "requests_router_loss"  # holds a config's output_router_logits while the model is in memory

@@ -32,13 +32,13 @@ from rlhf_cli.errors import DataError, ModelError, RunFailed
 from rlhf_cli.files import digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.heads.reward_head import enable_scores, load_reward_model, reads_last_token
 from rlhf_cli.models.load import check_complete, load_weights, num_positions, read_config, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.stored import adapter_shapes
-from rlhf_cli.models.processor import Processor
-from rlhf_cli.models.reward_head import enable_scores, load_reward_model, reads_last_token
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.reward.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.inputs import ImagesTooLong, Inputs, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.source import Progress, ScoredText, describe_text

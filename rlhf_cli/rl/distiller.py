@@ -19,8 +19,8 @@ from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
-from rlhf_cli.models.divergence_head import TeacherHead
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.divergence_head import TeacherHead
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
 from rlhf_cli.rl.passes import ForwardPasses

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED, Batch
 from rlhf_cli.data.images import Images
-from rlhf_cli.models.shared_prefix import PrefixLayout
+from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.rl.micro_batches import Batching, group_by_prompt, plan_micro_batches
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import Ranks, sum_over_batches

@@ -20,9 +20,10 @@ from transformers import PreTrainedModel
 
 from rlhf_cli.artifacts import Artifact, read_manifest
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.models import reward_head
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.load import (
     enable_gradient_checkpointing,
     num_positions,
@@ -30,10 +31,9 @@ from rlhf_cli.models.load import (
     turn_off_dropout,
 )
 from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
-from rlhf_cli.models.reward_head import ScoreScale
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.reward.model import RewardModelInfo, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rl.plan.memory import agree_on_training_engine

@@ -13,7 +13,7 @@ from rlhf_cli.data.render.templates import Template, render, resolve_template
 from rlhf_cli.data.render.tokenize import make_encoder, response_end
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.tokenizer import PAD, tokenizer_of
 from rlhf_cli.schema import DistillConfig

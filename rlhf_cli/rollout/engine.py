@@ -8,7 +8,7 @@ from typing import Any, Literal, Protocol
 
 from torch import nn
 
-from rlhf_cli.models.processor import Processor
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.sampler import open_slots
 from rlhf_cli.rollout.vllm_images import check_images, why_no_images

@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.data.images import Images
-from rlhf_cli.models.image_features import Features
-from rlhf_cli.models.vision import vision_of
+from rlhf_cli.models.vision.features import Features
+from rlhf_cli.models.vision.inputs import vision_of
 
 
 class PromptImages:

@@ -15,8 +15,8 @@ from transformers.masking_utils import sdpa_mask
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.lora import merged_copies, merged_copy_bytes
-from rlhf_cli.models.memory import cache_bytes, logit_bytes
-from rlhf_cli.models.vision import vision_of
+from rlhf_cli.models.memory.estimate import cache_bytes, logit_bytes
+from rlhf_cli.models.vision.inputs import vision_of
 
 SINGLE_QUERY = "rlhf_single_query"
 # What some models pass beside the mask; transformers' wrapper of the fused kernel knows what to do with it, or refuses.

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.schema import ReadModelConfig, WritingConfig

@@ -20,10 +20,10 @@ import torch.distributed as dist
 from torch import nn
 
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.models import memory
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
-from rlhf_cli.models.vision import vision_of
+from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.rollout.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.kernels import fast_decoding_attention, merged_adapters

@@ -19,10 +19,12 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.models import architecture, block_sizes, memory
+from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model, num_positions
-from rlhf_cli.models.processor import Processor
+from rlhf_cli.models.memory import block_sizes
+from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.save import write_processor_files
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.rollout import sampler
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops

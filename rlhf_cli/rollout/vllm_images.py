@@ -14,7 +14,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.data.images import ImageRef, load_image
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import architecture
-from rlhf_cli.models.processor import Processor
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.schema.generation import VllmConfig
 
 PROCESSOR_CACHE_GB = 1  # of CPU memory per vLLM; an image only has to stay there for one group

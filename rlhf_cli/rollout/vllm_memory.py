@@ -12,9 +12,11 @@ import torch
 from transformers import PretrainedConfig
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.models import architecture, block_sizes, memory
+from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model
-from rlhf_cli.models.tower_sizes import patches_per_token
+from rlhf_cli.models.memory import block_sizes
+from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.memory.tower_sizes import patches_per_token
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema.generation import VllmConfig
 

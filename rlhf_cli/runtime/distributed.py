@@ -21,7 +21,7 @@ from rlhf_cli.errors import RunFailed, message
 from rlhf_cli.runtime.process import NUM_GPUS_VARIABLE, STORE_VARIABLE
 
 if TYPE_CHECKING:
-    from rlhf_cli.models.sequence_shard import SequenceGroup
+    from rlhf_cli.models.layout.sequence_shard import SequenceGroup
 
 T = TypeVar("T")
 # For ranks on several nodes to import their libraries and connect; a closed port should not take launch.timeout.

@@ -28,9 +28,9 @@ from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.architecture import tower_parameters
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.lora import shared_copy
-from rlhf_cli.models.memory import SPARE, shares_master_weights, steps_in_place
+from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_in_place
 from rlhf_cli.models.token_rows import ROWS
-from rlhf_cli.models.vision import FEATURES, IMAGES, vision_of
+from rlhf_cli.models.vision.inputs import FEATURES, IMAGES, vision_of
 from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.runtime.host_memory import release_freed_memory

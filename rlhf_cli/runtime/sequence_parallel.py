@@ -1,7 +1,7 @@
 """The communication of sequence parallelism, by DeepSpeed's Ulysses (Jacobs et al., arXiv 2309.14509).
 
 Around attention, an all-to-all trades all heads of 1/P of the columns for 1/P of the heads of all columns. The rest is
-in models/sequence_shard.py.
+in models/layout/sequence_shard.py.
 
 DeepSpeed's own registration with transformers is not used: it ignores packed documents and sliding windows, and applies
 to every model in the process. Nor does the engine get an `mpu`, which multiplies the gradients of ZeRO-1 and 2 by P.
@@ -22,8 +22,8 @@ import torch.nn.functional as F
 from deepspeed.runtime.sequence_parallel.ulysses_sp import UlyssesSPAttentionHF
 from torch import Tensor
 
-from rlhf_cli.models.row_layout import Attend
-from rlhf_cli.models.sequence_shard import ExchangedHeads, exchanged_heads
+from rlhf_cli.models.layout.row_layout import Attend
+from rlhf_cli.models.layout.sequence_shard import ExchangedHeads, exchanged_heads
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import prepare_deepspeed
 

@@ -13,8 +13,8 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.models.architecture import hidden_size, plain_model
-from rlhf_cli.models.block_sizes import recurrent_state
-from rlhf_cli.models.reward_head import ScoreScale
+from rlhf_cli.models.heads.reward_head import ScoreScale
+from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.ops import advantages as estimators
 from rlhf_cli.ops.defaults import RL_RATE
 from rlhf_cli.ops.kl import next_kl_coef

@@ -10,13 +10,13 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models import reward_head
 from rlhf_cli.models.architecture import context_length, grow_vocab_size
-from rlhf_cli.models.lm_head import check_packing, enable_loss
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.lm_head import check_packing, enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, make_config, new_model, resolve_dtype
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import RmConfig, SupervisedConfig
 from rlhf_cli.schema.data import TextDataConfig, TokenSourceConfig

@@ -24,7 +24,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.shared_prefix import PrefixLayout
+from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops import losses, ranking
 from rlhf_cli.reward.model import MEASURES, measured
 from rlhf_cli.runtime.distributed import gather_objects

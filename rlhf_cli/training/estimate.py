@@ -20,12 +20,12 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import message
-from rlhf_cli.models import memory
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.kernels import slow_kernel_warnings
+from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.load import meta_model, resolve_dtype
-from rlhf_cli.models.memory import MemoryEstimate, estimate_memory
-from rlhf_cli.models.sequence_shard import check_split, why_not_split
+from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.memory.estimate import MemoryEstimate, estimate_memory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.runtime.metrics import Display

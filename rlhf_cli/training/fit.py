@@ -9,7 +9,7 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.models.memory import CUDA_CONTEXT
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.runtime.distributed import Ranks, broadcast_object, gather_objects
 from rlhf_cli.schema import RlConfig, SupervisedConfig
 from rlhf_cli.training.overrides import Suggestion

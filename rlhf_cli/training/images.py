@@ -17,8 +17,8 @@ from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
-from rlhf_cli.models.image_features import CACHE_BYTES, probe_image
-from rlhf_cli.models.vision import IMAGES, vision_of
+from rlhf_cli.models.vision.features import CACHE_BYTES, probe_image
+from rlhf_cli.models.vision.inputs import IMAGES, vision_of
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.schema import DataConfig, DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
 from rlhf_cli.training.data_record import Role

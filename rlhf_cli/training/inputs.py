@@ -16,11 +16,10 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_p
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
 from rlhf_cli.data.render.templates import Template, TemplateChoice, describe, named_template, resolve_template
 from rlhf_cli.files import directory_aside
-from rlhf_cli.models import reward_head
+from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.load import (
     load_config,
 )
-from rlhf_cli.models.processor import Processor
 from rlhf_cli.models.save import save_new_tokenizer
 from rlhf_cli.models.tokenizer import (
     PAD,
@@ -32,6 +31,7 @@ from rlhf_cli.models.tokenizer import (
     tokenizer_of,
     train_tokenizer,
 )
+from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.runtime.distributed import broadcast_object, from_main, local_first, long_work
 from rlhf_cli.runtime.manifest import ADDED_PAD
 from rlhf_cli.schema import (

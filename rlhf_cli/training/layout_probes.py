@@ -1,6 +1,6 @@
 """Check at the start of a run that a model computes the same with shared prompts or split rows as without.
 
-A model qualifies by what it does, not by its name: its architecture must allow the layout (models/row_layout.py), and
+A model qualifies by what it does, not by its name: its architecture must allow the layout (models/layout/row_layout.py), and
 on a small batch its hidden states must be those of plain padded rows.
 
 Shapes: N probed tokens, H width.
@@ -17,10 +17,10 @@ from torch import Tensor, nn
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture, router
-from rlhf_cli.models.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
-from rlhf_cli.models.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
-from rlhf_cli.models.shared_prefix import PrefixLayout
-from rlhf_cli.models.vision import has_bidirectional_images, vision_of
+from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
+from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
+from rlhf_cli.models.layout.shared_prefix import PrefixLayout
+from rlhf_cli.models.vision.inputs import has_bidirectional_images, vision_of
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # A prefix's length and the lengths of its suffixes. Attention treats short and long prefixes differently.

@@ -24,9 +24,9 @@ from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.files import digest_tree
-from rlhf_cli.models.lm_head import enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import resolve_dtype
-from rlhf_cli.models.vision import enable_images
+from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.schema import PreferenceConfig

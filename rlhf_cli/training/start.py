@@ -21,11 +21,11 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models import lora
 from rlhf_cli.models.architecture import is_trained_vision, vocab_size
 from rlhf_cli.models.classes import is_classifier, without_towers
+from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.load import grow_embeddings, load_config, load_policy, meta_model
 from rlhf_cli.models.lora.merge import merge_adapter
 from rlhf_cli.models.lora.plan import describe_targets, plan_lora
 from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, holds_base_tensors
-from rlhf_cli.models.reward_head import load_reward_model
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
 from rlhf_cli.runtime.engine import sharded_loading
 from rlhf_cli.schema import LoadedModelConfig, RlConfig, SupervisedConfig

@@ -17,7 +17,7 @@ SIZE_OVERRIDES = ("min_pixels", "max_pixels")  # of Qwen, which take precedence 
 
 
 class StoredProcessor(Protocol):
-    """See models/processor.py."""
+    """See models/vision/processor.py."""
 
     adapter: Path | None
 

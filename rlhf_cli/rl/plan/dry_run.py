@@ -12,7 +12,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.models.kernels import slow_kernel_warnings
-from rlhf_cli.models.sequence_shard import check_split
+from rlhf_cli.models.layout.sequence_shard import check_split
 from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.reward.dry_run import training_workload, try_on_prompt

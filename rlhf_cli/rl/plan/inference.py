@@ -12,7 +12,7 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import load_config, meta_model
-from rlhf_cli.models.memory import CUDA_CONTEXT, NF4_BYTES
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.rollout.engine import choose_engine

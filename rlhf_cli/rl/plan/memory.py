@@ -1,6 +1,6 @@
 """The memory that a PPO or RAFT run needs, from the models' configs alone: no weights are loaded.
 
-The plan counts the bytes of one rank; models/memory.py has the formulas. At rest are weights, optimizer state, the
+The plan counts the bytes of one rank; models/memory/estimate.py has the formulas. At rest are weights, optimizer state, the
 weight average, what the device keeps of frozen models, and what vLLM keeps while it sleeps. Each phase adds to that:
 
     generate    vLLM: its share of the GPU, less the trainer state that is offloaded meanwhile. Built-in engine: under
@@ -24,9 +24,9 @@ import torch
 from transformers import PretrainedConfig
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.models import memory
 from rlhf_cli.models.architecture import hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.rl.plan.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.rl.plan.sources import (
     AT_REST,

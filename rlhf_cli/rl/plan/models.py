@@ -11,10 +11,10 @@ from transformers import PretrainedConfig
 from rlhf_cli.artifacts import at_key, choose_label, has_tokenizer, locate
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.heads.reward_head import load_reward_config, reward_config
 from rlhf_cli.models.load import meta_model, num_positions, read_config, resolve_dtype
 from rlhf_cli.models.lora import adapter_size
-from rlhf_cli.models.memory import nf4_saving
-from rlhf_cli.models.reward_head import load_reward_config, reward_config
+from rlhf_cli.models.memory.estimate import nf4_saving
 from rlhf_cli.models.router import router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.reward.model import labels_of

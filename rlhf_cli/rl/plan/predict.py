@@ -12,8 +12,8 @@ from typing import NamedTuple
 
 import torch
 
-from rlhf_cli.models import memory
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
+from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.rl.plan.memory import Estimate
 from rlhf_cli.runtime.metrics import flops_per_token, measured_peak_flops

@@ -10,10 +10,10 @@ from transformers import PretrainedConfig
 from rlhf_cli.artifacts import Artifact, find, find_model, locate, why_no_critic
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models import reward_head
 from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.load import read_config
-from rlhf_cli.models.reward_head import ScoreScale
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.reward.model import head_rows
 from rlhf_cli.runtime.frozen import Placement

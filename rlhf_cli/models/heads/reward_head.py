@@ -8,8 +8,8 @@ After `enable_scores(model)` it is called for scores alone:
 Shapes: N sequences, T positions, H width, C scores of each (1, or one per label). last (N,) is the index of the last
 token, where the score is read. transformers finds it by looking for padding, but a text may contain the pad token.
 
-Where a row holds several sequences (models/shared_prefix.py), `rows=` (N,) gives the row of each. With
-`sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py).
+Where a row holds several sequences (models/layout/shared_prefix.py), `rows=` (N,) gives the row of each. With
+`sequence_group=`, the ranks of that group divide the positions (models/layout/sequence_shard.py).
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models import load
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, classifier_name, is_classifier, remote_class
-from rlhf_cli.models.lm_head import probe_head
+from rlhf_cli.models.heads.lm_head import probe_head
+from rlhf_cli.models.layout.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.lora import shared_copy, wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
-from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
-from rlhf_cli.models.vision import taking_images
+from rlhf_cli.models.vision.inputs import taking_images
 from rlhf_cli.schema import ReadModelConfig
 
 HEAD = "score"

@@ -1,7 +1,7 @@
 """Let a forward pass say which tokens of its rows attend to each other, in place of an attention mask.
 
 Only attention mixes tokens, so every other layer can work on rows in any arrangement. A `RowLayout` takes them apart
-for attention: models/shared_prefix.py and models/sequence_shard.py have one each. It reaches the attention function as
+for attention: models/layout/shared_prefix.py and models/layout/sequence_shard.py have one each. It reaches the attention function as
 a keyword argument of the model, so calls without one are not affected, and a block that is recomputed in the backward
 pass gets it again. training/layout_probes.py checks that a model honors it.
 
@@ -23,7 +23,7 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
 from rlhf_cli.models import architecture
-from rlhf_cli.models.causal_attention import causal_attention
+from rlhf_cli.models.layout.causal_attention import causal_attention
 
 LAYOUT = "row_layout"
 NO_MASK = (1, 1, 1, 1)  # the shape of a placeholder: transformers builds no mask if it gets one of four dimensions

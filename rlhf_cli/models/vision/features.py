@@ -17,7 +17,7 @@ from PIL import Image
 from torch import Tensor
 
 from rlhf_cli.data.images import ImageRef, Images, load_image
-from rlhf_cli.models.processor import Processor
+from rlhf_cli.models.vision.processor import Processor
 
 GRID = "image_grid_thw"
 CACHE_BYTES = 2 << 30  # of CPU memory on each rank

@@ -1,6 +1,6 @@
 """Give a multimodal model the images of a forward pass.
 
-After `enable_images`, the calls of models/lm_head.py and models/reward_head.py take `images=`: the references of all
+After `enable_images`, the calls of models/heads/lm_head.py and models/heads/reward_head.py take `images=`: the references of all
 images whose tokens are in `input_ids`, row by row. `Vision.inputs` turns them into what the model takes.
 
 Shapes: B rows, T tokens, N tokens of an image, H width, L layers that receive features.
@@ -21,8 +21,8 @@ from transformers.modeling_outputs import BaseModelOutputWithPooling
 from rlhf_cli.data.images import Images, load_image
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import architecture
-from rlhf_cli.models.image_features import Features, FrozenTower, probe_image, run_tower
-from rlhf_cli.models.processor import Processor
+from rlhf_cli.models.vision.features import Features, FrozenTower, probe_image, run_tower
+from rlhf_cli.models.vision.processor import Processor
 
 ATTRIBUTE = "rlhf_vision"
 IMAGES = "images"

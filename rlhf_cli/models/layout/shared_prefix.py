@@ -3,7 +3,7 @@
     | prefix A | suffix A1 | suffix A2 | ... | prefix B | suffix B1 | ...
 
 Every layer but attention computes a prefix once and sees no padding. Attention takes the row apart again
-(models/row_layout.py): each suffix attends to its prefix and to itself, and autograd sums the prefix's gradient over
+(models/layout/row_layout.py): each suffix attends to its prefix and to itself, and autograd sums the prefix's gradient over
 its suffixes. Time and memory are linear in the number of suffixes. It is still one forward pass, so gradient
 checkpointing and ZeRO-3 work unchanged.
 
@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from rlhf_cli.models.row_layout import Attend, RowLayout
+from rlhf_cli.models.layout.row_layout import Attend, RowLayout
 
 
 class PrefixGroup:

@@ -1,4 +1,4 @@
-"""How many numbers a block produces and caches per token, for the memory estimates of models/memory.py.
+"""How many numbers a block produces and caches per token, for the memory estimates of models/memory/estimate.py.
 
 With hidden size h, head size d and MLP width I, a block keeps these for the backward pass, per position:
 
@@ -30,7 +30,7 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.dense_mlps import NUM_TILES
-from rlhf_cli.models.sequence_shard import exchanged_heads
+from rlhf_cli.models.layout.sequence_shard import exchanged_heads
 from rlhf_cli.models.trainable import find_blocks
 
 GATED_OUTPUTS = ("down_proj", "w2", "output_linear")  # names of the last matrix of a gated MLP

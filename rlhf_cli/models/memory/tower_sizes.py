@@ -1,4 +1,4 @@
-"""The memory that a vision tower needs for the images of a micro-batch, for the estimates of models/memory.py.
+"""The memory that a vision tower needs for the images of a micro-batch, for the estimates of models/memory/estimate.py.
 
 With the tower's width h and MLP width I, a block keeps 8h + 2I numbers per patch for the backward pass. Rotary
 positions (Qwen), and gated MLPs with RMS norms (Gemma 4, Pixtral) keep more.

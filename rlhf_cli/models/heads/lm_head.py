@@ -8,8 +8,8 @@
 
 Shapes: B sequences, T positions, N positions with a target, H width, V vocabulary. targets (B, T) are shifted already:
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
-With `sequence_group=`, the ranks of that group divide the positions (models/sequence_shard.py). For `images=`, see
-models/vision.py.
+With `sequence_group=`, the ranks of that group divide the positions (models/layout/sequence_shard.py). For `images=`, see
+models/vision/inputs.py.
 
 All are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
 forwards are bound methods of instances: a deep copy of the model gets its own.
@@ -34,12 +34,12 @@ from transformers.modeling_outputs import BaseModelOutputWithPast
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
-from rlhf_cli.models.divergence_head import module_divergence
+from rlhf_cli.models.heads.divergence_head import module_divergence
+from rlhf_cli.models.layout.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
-from rlhf_cli.models.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.token_rows import head_logits, rows_of
-from rlhf_cli.models.vision import taking_images, vision_of
+from rlhf_cli.models.vision.inputs import taking_images, vision_of
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,

@@ -7,7 +7,7 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     gradients   4·T (summed in fp32), 1/N from ZeRO-2 on; ZeRO-1 in bf16 has two more copies of 2·T while it steps
     optimizer   12·T/N: fp32 master weights and Adam's two moments; 8·T/N where `shares_master_weights`
     buckets     w·min(T, reduce_bucket_size), gradients on their way; none where `steps_in_place`
-    activations see models/block_sizes.py; dropout before adapters adds an input and a mask for each adapted layer,
+    activations see models/memory/block_sizes.py; dropout before adapters adds an input and a mask for each adapted layer,
                 where otherwise neighbors share one input. Within about 20% of what autograd saves. With gradient
                 checkpointing, h per position and block. Plus as much as exceeds the head of what one block needs in
                 the backward pass: gradients, one more copy of its trained or adapted experts, and with checkpointing
@@ -15,7 +15,7 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     head        logits of one chunk three times in fp32, hidden states of the trained positions twice, and the fp32
                 gradient of the head's weight if it is trained; of a reward model (whose micro-batch is one of
                 sequences) the hidden states and their gradient alone, the rest is a few rows
-    vision tower see models/tower_sizes.py
+    vision tower see models/memory/tower_sizes.py
     libraries   on a CPU, where they count as the run's memory
 
 Without a backward: `reading_bytes` (one block's activations, and what the head makes), `cache_bytes` (keys and values,
@@ -33,13 +33,14 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
-from rlhf_cli.models import architecture, block_sizes
+from rlhf_cli.models import architecture
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.dense_mlps import dense_mlps
 from rlhf_cli.models.load import check_gradient_checkpointing, meta_model
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
-from rlhf_cli.models.tower_sizes import tower_bytes
+from rlhf_cli.models.memory import block_sizes
+from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
 from rlhf_cli.ops.logprobs import chunk_rows
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig

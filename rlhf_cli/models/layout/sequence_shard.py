@@ -19,7 +19,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
-from rlhf_cli.models.row_layout import LAYOUT, Attend, RowLayout, why_no_layout
+from rlhf_cli.models.layout.row_layout import LAYOUT, Attend, RowLayout, why_no_layout
 
 
 class SequenceGroup(Protocol):

@@ -1,0 +1,1 @@
+"""Output heads: token log-probabilities, scores and divergences, computed without holding all logits."""

@@ -1,0 +1,1 @@
+"""How sequences share a row or span ranks: packing, shared prompts and sequence parallelism."""

@@ -1,0 +1,1 @@
+"""Memory estimates from a model's config, without its weights."""

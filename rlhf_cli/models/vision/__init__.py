@@ -1,0 +1,1 @@
+"""Images as model inputs: processors, features and positions."""
