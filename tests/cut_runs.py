@@ -14,7 +14,8 @@ from unittest import mock
 from rlhf_cli.data.render.clock import template_time
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rollout import driver, sampler
+from rlhf_cli.rollout import driver
+from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopListener

@@ -22,7 +22,8 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.raft import rollout as raft_rollout
 from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import SampleScorer
-from rlhf_cli.rollout import driver, sampler, storage
+from rlhf_cli.rollout import driver, storage
+from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.metrics import read_metrics

@@ -26,7 +26,9 @@ from rlhf_cli.rl.plan.memory import Estimate
 from rlhf_cli.rl.ppo import rollout as ppo_rollout
 from rlhf_cli.rl.ppo.update import Updater
 from rlhf_cli.rl.scoring import SampleScorer
-from rlhf_cli.rollout import vllm, vllm_memory, vllm_weights
+from rlhf_cli.rollout.vllm import client as vllm
+from rlhf_cli.rollout.vllm import memory as vllm_memory
+from rlhf_cli.rollout.vllm import weights as vllm_weights
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener

@@ -1,5 +1,5 @@
 """Stands in for the package vllm, which lives in an environment of its own: the parts of its interface that
-rollout/vllm_server.py uses, for Llamas without transformers, and for Idefics3 with it. `write_python` makes
+rollout/vllm/server.py uses, for Llamas without transformers, and for Idefics3 with it. `write_python` makes
 the "Python" of that environment.
 
 What it cannot show: that vLLM's own interface is still this. `rlhf install-vllm` pins the tested version.

@@ -24,8 +24,8 @@ from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import OBEYED, visible
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.reward import open_reward
+from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.schema import ChatConfig, ReadModelConfig
 from rlhf_cli.schema.generation import SamplingConfig
 from tests.data_tokenizers import byte_bpe, chat_bpe

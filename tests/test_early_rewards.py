@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.rl import early_rewards
-from rlhf_cli.rollout.slots import Slots
+from rlhf_cli.rollout.builtin.slots import Slots
 from tests import rl_cases
 from tests.pairwise_inputs import grade
 from tests.rl_cases import Runs, lines, rows

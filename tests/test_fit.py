@@ -12,7 +12,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.memory.estimate import cache_bytes, estimate_memory
 from rlhf_cli.rl.plan.inference import PolicyPlan
 from rlhf_cli.rl.plan.memory import Estimate, choose_training_engine
-from rlhf_cli.rollout.vllm_memory import VllmNeeds
+from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
 from rlhf_cli.schema.generation import VllmConfig
 from rlhf_cli.training import fit

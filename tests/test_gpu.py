@@ -23,8 +23,8 @@ from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import estimate_memory
-from rlhf_cli.rollout import decoder, sampler
-from rlhf_cli.rollout.decoder import GraphDecoder
+from rlhf_cli.rollout.builtin import decoder, sampler
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime import metrics as flops

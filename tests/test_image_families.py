@@ -29,7 +29,7 @@ from rlhf_cli.models.vision.features import probe_image
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import IMAGE_MODELS
 from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
-from rlhf_cli.rollout import decoder, kernels, sampler
+from rlhf_cli.rollout.builtin import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.sample import Sample

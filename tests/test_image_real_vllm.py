@@ -11,10 +11,10 @@ from transformers import AutoTokenizer
 
 from rlhf_cli.data.images import load_image
 from rlhf_cli.models.load import load_policy
-from rlhf_cli.rollout import vllm_process
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.vllm import VllmClient
-from rlhf_cli.rollout.vllm_weights import weight_files
+from rlhf_cli.rollout.vllm import process as vllm_process
+from rlhf_cli.rollout.vllm.client import VllmClient
+from rlhf_cli.rollout.vllm.weights import weight_files
 from rlhf_cli.schema import ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import RolloutVllmConfig
 from tests.families import QWEN_ROPE

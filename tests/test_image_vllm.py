@@ -20,15 +20,15 @@ from rlhf_cli.errors import ConfigError, DataError, RunFailed
 from rlhf_cli.install import vllm as installer
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.rollout import vllm_process
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import make_stops
-from rlhf_cli.rollout.vllm import open_vllm
-from rlhf_cli.rollout.vllm_generation import VllmGeneration
-from rlhf_cli.rollout.vllm_images import check_images, encoded_pixels
-from rlhf_cli.rollout.vllm_memory import VllmNeeds
-from rlhf_cli.rollout.vllm_weights import tied_head_name, write_weights
+from rlhf_cli.rollout.vllm import process as vllm_process
+from rlhf_cli.rollout.vllm.client import open_vllm
+from rlhf_cli.rollout.vllm.generation import VllmGeneration
+from rlhf_cli.rollout.vllm.images import check_images, encoded_pixels
+from rlhf_cli.rollout.vllm.memory import VllmNeeds
+from rlhf_cli.rollout.vllm.weights import tied_head_name, write_weights
 from rlhf_cli.runtime.metrics import read_metrics
 from rlhf_cli.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig

@@ -12,7 +12,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rl.plan.dry_run import dry_run
-from rlhf_cli.rollout.vllm_process import VllmProcess
+from rlhf_cli.rollout.vllm.process import VllmProcess
 from tests import rl_cases
 from tests.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.stage_cases import write_rows

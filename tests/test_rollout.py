@@ -15,12 +15,12 @@ from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
-from rlhf_cli.rollout import decoder, sampler
-from rlhf_cli.rollout.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
-from rlhf_cli.rollout.kernels import SINGLE_QUERY, fast_decoding_attention
+from rlhf_cli.rollout.builtin import decoder, sampler
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
+from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
+from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
+from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request, Response
-from rlhf_cli.rollout.rows import STEPS_PER_LOOK
-from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
     Stops,

@@ -12,14 +12,14 @@ import pytest
 import torch
 
 from rlhf_cli.data.prepare.prompts import Prompt
-from rlhf_cli.rollout import sampler
-from rlhf_cli.rollout.decoder import GraphDecoder
+from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder
+from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.jobs import Job, Responses
 from rlhf_cli.rollout.request import NOTHING, Request
-from rlhf_cli.rollout.rows import STEPS_PER_LOOK
 from rlhf_cli.runtime import board
 from rlhf_cli.runtime.distributed import barrier
 from rlhf_cli.schema import RolloutConfig

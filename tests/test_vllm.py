@@ -27,10 +27,10 @@ from rlhf_cli.models.load import load_policy, make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import make_stops, token_pieces
-from rlhf_cli.rollout.vllm import VllmClient
-from rlhf_cli.rollout.vllm_generation import VllmGeneration, sampling_parameters
-from rlhf_cli.rollout.vllm_memory import WORKSPACE, VllmNeeds, gpu_arguments
-from rlhf_cli.rollout.vllm_process import SERVER, VllmProcess
+from rlhf_cli.rollout.vllm.client import VllmClient
+from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
+from rlhf_cli.rollout.vllm.memory import WORKSPACE, VllmNeeds, gpu_arguments
+from rlhf_cli.rollout.vllm.process import SERVER, VllmProcess
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.metrics import read_metrics
 from rlhf_cli.schema import ArchConfig, LoraConfig, ReadModelConfig, RolloutConfig
@@ -193,7 +193,7 @@ def count_engines(ranks: Ranks, **case: Any) -> dict[str, Any]:
 
     def count() -> None:
         children = psutil.Process().children(recursive=True)
-        alive.append(sum("vllm_server.py" in " ".join(child.cmdline()) for child in children))
+        alive.append(sum(str(SERVER) in " ".join(child.cmdline()) for child in children))
 
     def starting(client: VllmClient, *arguments: Any) -> None:
         count()
@@ -278,6 +278,6 @@ def test_a_hybrid_model_gets_no_more_sequences_than_recurrent_states_fit(ranks_o
 
 @pytest.fixture
 def ranks_of_one_gpu(monkeypatch):
-    monkeypatch.setattr("rlhf_cli.rollout.vllm_memory.gather_objects", lambda value: [value])
+    monkeypatch.setattr("rlhf_cli.rollout.vllm.memory.gather_objects", lambda value: [value])
     monkeypatch.setenv("PATH", "")  # without nvcc
     return Ranks(0, 1, 0, torch.device("cpu"))

@@ -19,8 +19,8 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.vllm import LearnerClient, VllmClient
-from rlhf_cli.rollout.vllm_weights import served_model, tied_head_name, weight_files, write_weights
+from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
+from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files, write_weights
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import RolloutVllmConfig, VllmConfig

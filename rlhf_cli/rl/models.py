@@ -47,7 +47,7 @@ from rlhf_cli.rl.plan.sources import (
     reference_placement,
 )
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
-from rlhf_cli.rollout.vllm import LearnerClient
+from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart

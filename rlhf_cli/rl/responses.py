@@ -36,7 +36,7 @@ from rlhf_cli.rollout.storage import (
     response_line,
     sample_of,
 )
-from rlhf_cli.rollout.vllm import open_vllm
+from rlhf_cli.rollout.vllm.client import open_vllm
 from rlhf_cli.runtime.distributed import broadcast_object, long_work
 from rlhf_cli.training import fit, images
 from rlhf_cli.training.partial import Progress, input_digest, open_unfinished

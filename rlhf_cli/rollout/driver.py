@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import torch.distributed as dist
 
-from rlhf_cli.rollout import sampler
+from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Counts, Demand, Generation
 from rlhf_cli.rollout.jobs import Job, JobFailed, Progress, Workload

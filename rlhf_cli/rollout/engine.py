@@ -9,9 +9,9 @@ from typing import Any, Literal, Protocol
 from torch import nn
 
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.rollout.builtin.sampler import open_slots
 from rlhf_cli.rollout.generation import Demand, Generation
-from rlhf_cli.rollout.sampler import open_slots
-from rlhf_cli.rollout.vllm_images import check_images, why_no_images
+from rlhf_cli.rollout.vllm.images import check_images, why_no_images
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
 from rlhf_cli.schema.stages import beyond_vllm
@@ -40,7 +40,7 @@ class RolloutEngine(Protocol):
 
 
 class BuiltinEngine:
-    """The sampler of rollout/sampler.py, which computes with the policy's own modules.
+    """The sampler of rollout/builtin/sampler.py, which computes with the policy's own modules.
 
     Args:
         open_model: Yields the policy in evaluation mode with unsharded weights, for one call of `open`.

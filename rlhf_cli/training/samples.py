@@ -15,8 +15,8 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import read_rows, write_rows
+from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request, Response
-from rlhf_cli.rollout.sampler import generate
 from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 from rlhf_cli.runtime.engine import Engine, gathered_for_generation, has_room_to_gather
 from rlhf_cli.schema import PreferenceConfig, SftConfig

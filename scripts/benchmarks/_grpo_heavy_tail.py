@@ -13,7 +13,7 @@ from _grpo_lengths import force_ends, forced_lengths
 from torch import Tensor
 
 from rlhf_cli.ops.sampling import draw_tokens
-from rlhf_cli.rollout import rows, sampler
+from rlhf_cli.rollout.builtin import rows, sampler
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.schema import SamplingConfig
 

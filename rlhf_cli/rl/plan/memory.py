@@ -33,11 +33,11 @@ from rlhf_cli.rl.plan.sources import (
     frozen_placement,
     reference_placement,
 )
+from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName, agree_on_engine, choose_engine
-from rlhf_cli.rollout.sampler import CPU_ROWS, prefill_bytes
-from rlhf_cli.rollout.vllm import GPU_ROWS
-from rlhf_cli.rollout.vllm_images import check_images
-from rlhf_cli.rollout.vllm_memory import RESIDENT, VllmNeeds, plan_vllm
+from rlhf_cli.rollout.vllm.client import GPU_ROWS
+from rlhf_cli.rollout.vllm.images import check_images
+from rlhf_cli.rollout.vllm.memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import Placement
 from rlhf_cli.schema import DeepspeedConfig, DistillConfig, PpoConfig, RaftConfig, RlConfig
@@ -191,7 +191,7 @@ class Estimate:
         return rows + describe_storage(self.host, self.checkpoint, self.config.train, per_node)
 
     def rows_at_once(self, gpu_bytes: int) -> int:
-        """generation.batch_size=auto on GPUs of this size; rollout/sampler.py asks the GPU itself."""
+        """generation.batch_size=auto on GPUs of this size; rollout/builtin/sampler.py asks the GPU itself."""
         sampling, policy = self.config.generation, self._trained[0][0]
         free = round((1 - memory.SPARE) * gpu_bytes) - memory.CUDA_CONTEXT
         free -= sum(self.at_rest.values()) + self._gathered_policy

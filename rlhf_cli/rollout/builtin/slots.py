@@ -7,10 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rlhf_cli.rollout.cache import Prefix
+from rlhf_cli.rollout.builtin.cache import Prefix
+from rlhf_cli.rollout.builtin.rows import Row, RunningRows
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Response, Sampled, fit_request, starting_order
-from rlhf_cli.rollout.rows import Row, RunningRows
 from rlhf_cli.rollout.stops import finished_response
 
 # With refilling, new rows begin once this share of the batch is free: reading one prompt at a time wastes passes.

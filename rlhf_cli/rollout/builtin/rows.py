@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
-from rlhf_cli.rollout.decoder import Decoder
+from rlhf_cli.rollout.builtin.decoder import Decoder
 from rlhf_cli.rollout.request import Request, Sampled
 from rlhf_cli.rollout.stops import Stops, state_after
 from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig

@@ -1,4 +1,4 @@
-"""A rank's requests in vLLM: the `Generation` whose other side is `Server.generate` in vllm_server.py."""
+"""A rank's requests in vLLM: the `Generation` whose other side is `Server.generate` in server.py."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ import numpy as np
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Response, Sampled, fit_request, starting_order
 from rlhf_cli.rollout.stops import Stops, finished_response, state_after
-from rlhf_cli.rollout.vllm_images import encoded_pixels
-from rlhf_cli.rollout.vllm_process import VllmProcess
+from rlhf_cli.rollout.vllm.images import encoded_pixels
+from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.schema import RolloutConfig
 
 POLL_SECONDS = 0.05  # that `collect` waits for a response

@@ -25,14 +25,14 @@ from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.save import write_processor_files
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.rollout import sampler
+from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops
-from rlhf_cli.rollout.vllm_generation import VllmGeneration, sampling_parameters
-from rlhf_cli.rollout.vllm_images import adapt_config, check_images, image_arguments
-from rlhf_cli.rollout.vllm_memory import gpu_arguments
-from rlhf_cli.rollout.vllm_process import VllmProcess
-from rlhf_cli.rollout.vllm_weights import served_model, tied_head_name, weight_files
+from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
+from rlhf_cli.rollout.vllm.images import adapt_config, check_images, image_arguments
+from rlhf_cli.rollout.vllm.memory import gpu_arguments
+from rlhf_cli.rollout.vllm.process import VllmProcess
+from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files
 from rlhf_cli.runtime.distributed import Ranks, barrier, broadcast_object, long_work
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested

@@ -24,12 +24,12 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.vision.inputs import vision_of
-from rlhf_cli.rollout.decoder import PREFILL_TOKENS, open_decoder
+from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
+from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
+from rlhf_cli.rollout.builtin.rows import RunningRows
+from rlhf_cli.rollout.builtin.slots import Slots
 from rlhf_cli.rollout.generation import Demand
-from rlhf_cli.rollout.kernels import fast_decoding_attention, merged_adapters
 from rlhf_cli.rollout.request import Request, Response, fit_request
-from rlhf_cli.rollout.rows import RunningRows
-from rlhf_cli.rollout.slots import Slots
 from rlhf_cli.rollout.stops import find_stops, settled_text
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.process import StopRequested

@@ -1,4 +1,4 @@
-"""vLLM's side of rollout/vllm.py. It runs in vLLM's own Python environment and imports nothing of this package.
+"""vLLM's side of rollout/vllm/client.py. It runs in vLLM's own Python environment and imports nothing of this package.
 
 Argument 1 lists the descriptors of sockets, one to each rank that shares this vLLM; argument 2 is the parent's pid.
 Both sides write JSON, one object per line:

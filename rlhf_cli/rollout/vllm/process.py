@@ -1,4 +1,4 @@
-"""The process in which vLLM runs (vllm_server.py), and a rank's connection to it.
+"""The process in which vLLM runs (server.py), and a rank's connection to it.
 
 With tensor parallelism, consecutive ranks of a node form a group and share one process, which uses all of their GPUs.
 The group's first rank starts it. Each rank has its own socket to it and waits there, not in a collective: a waiting
@@ -25,7 +25,7 @@ import psutil
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.runtime.distributed import Ranks, gather_objects, launch_timeout
 
-SERVER = Path(__file__).with_name("vllm_server.py")
+SERVER = Path(__file__).with_name("server.py")
 EXIT_SECONDS = 20.0
 PEER_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 

@@ -19,9 +19,9 @@ from transformers.cache_utils import Cache, DynamicCache, DynamicLayer, DynamicS
 from rlhf_cli.data.images import Images
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
-from rlhf_cli.rollout.cache import InPlaceLayer, NewRow, Prefix, Window
-from rlhf_cli.rollout.images import PromptImages
-from rlhf_cli.rollout.kernels import SINGLE_QUERY
+from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window
+from rlhf_cli.rollout.builtin.images import PromptImages
+from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
 
 log = logging.getLogger(__name__)
 

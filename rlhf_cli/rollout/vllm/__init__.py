@@ -1,0 +1,1 @@
+"""Generation with vLLM, which runs in its own process and Python environment."""
