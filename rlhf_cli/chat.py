@@ -36,8 +36,8 @@ from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.policy import Policy, open_policy, open_processor
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import IMAGE_MODELS, Processor
-from rlhf_cli.reward.image_inputs import ordinary_message, reserved_texts
-from rlhf_cli.reward.model import ModelSource
+from rlhf_cli.reward.model.image_inputs import ordinary_message, reserved_texts
+from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Scorer, open_reward
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response, unique_names
 from rlhf_cli.rollout.builtin.sampler import generate

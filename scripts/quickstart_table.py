@@ -26,7 +26,7 @@ from rlhf_cli.bundled import quickstart_dir
 from rlhf_cli.errors import RlhfError, tell_error
 from rlhf_cli.quickstart import evaluation_overrides
 from rlhf_cli.report.runs import read_run
-from rlhf_cli.runtime.plots import KL
+from rlhf_cli.runtime.output.plots import KL
 
 # Heading: (metric of `rlhf evaluate`, decimals, whether its standard error is shown).
 COLUMNS = {

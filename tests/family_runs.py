@@ -16,7 +16,7 @@ from peft import PeftModel
 from safetensors.torch import load_file
 from torch import Tensor
 
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import MergeConfig, MergeLoraConfig
 from rlhf_cli.stages import merge_lora

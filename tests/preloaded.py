@@ -5,7 +5,7 @@ import importlib
 
 MODULES = [
     *("deepspeed", "peft", "transformers", "hydra", "rich.live"),
-    *("matplotlib.figure", "matplotlib.backends.backend_agg", "rlhf_cli.runtime.plots"),
+    *("matplotlib.figure", "matplotlib.backends.backend_agg", "rlhf_cli.runtime.output.plots"),
     *("transformers.models.llama.modeling_llama", "tests.ranks", "tests.stage_cases"),
     *("torch._inductor.lowering", "torch._inductor.scheduler"),  # DeepSpeed's first engine on a simulated GPU
 ]

@@ -26,7 +26,7 @@ from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages import ppo, raft
 from rlhf_cli.training import session, trainer
 from tests.ppo_models import write_adapter_run, write_policy_run, write_reward_run

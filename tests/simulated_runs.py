@@ -29,11 +29,12 @@ from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
 from rlhf_cli.rollout.vllm import weights as vllm_weights
+from rlhf_cli.runtime import layout_probes
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import dpo, ppo, sft
-from rlhf_cli.training import fit, language_model, layout_probes, trainer
+from rlhf_cli.training import fit, language_model, trainer
 from rlhf_cli.training.session import open_run
 from tests import simulated_gpu
 from tests.ranks import fork_context

@@ -10,8 +10,17 @@ from typing import Any
 import pytest
 
 from rlhf_cli.report.page import PHASES
-from rlhf_cli.runtime import plots
-from rlhf_cli.runtime.plots import Chart, Curve, Point, RunMetrics, alarms, as_svg, calibration_chart, make_charts
+from rlhf_cli.runtime.output import plots
+from rlhf_cli.runtime.output.plots import (
+    Chart,
+    Curve,
+    Point,
+    RunMetrics,
+    alarms,
+    as_svg,
+    calibration_chart,
+    make_charts,
+)
 from tests.report_cases import PPO, RAFT, SFT, parsed
 
 

@@ -17,7 +17,7 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.help import BASH_COMPLETION, completions
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.command_line import start, wait_for_step
 from tests.ranks import RankFailed
 from tests.stage_cases import run_sft, words, write_dialogues, write_rows

@@ -16,7 +16,7 @@ import yaml
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.launch.launcher import SAME_SIGNAL_SECONDS
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.command_line import RLHF
 from tests.launch_case import PATIENCE, ROOT, Job, until
 from tests.stage_cases import words, write_dialogues

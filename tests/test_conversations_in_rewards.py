@@ -13,7 +13,7 @@ from rlhf_cli.data.render.templates import resolve_template, scored_templates
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.reward import open_reward
-from rlhf_cli.reward.model import decoder_inputs
+from rlhf_cli.reward.model.source import decoder_inputs
 from rlhf_cli.reward.source import ScoredText, response_format
 from tests.chat_templates import TEMPLATES, with_template
 from tests.reward_models import write_decoder

@@ -17,7 +17,7 @@ from rlhf_cli.config.recipes import recipes
 from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.report.runs import read_run
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES, flatten, to_dict
 from rlhf_cli.training.derived import derive, resolve_options, with_micro_batch
 from rlhf_cli.training.estimate import dry_run

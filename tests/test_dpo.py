@@ -23,7 +23,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import best_and_worst, kwise_reward_loss, preference_loss
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceObjective
 from rlhf_cli.training import resumable_pass

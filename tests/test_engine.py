@@ -19,7 +19,7 @@ from rlhf_cli.models.memory.estimate import steps_in_place
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.frozen import FrozenModel
-from rlhf_cli.runtime.metrics import private_memory_gb
+from rlhf_cli.runtime.output.metrics import private_memory_gb
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig
 from tests.dist_cases import difference, first_moments, make, one_step, tiny_llama, train_plain, weights, zero_config
 from tests.launch_case import until

@@ -10,7 +10,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.render.tokenize import make_encoder
 from rlhf_cli.reward import split_reasoning
-from rlhf_cli.reward.model import decoder_inputs
+from rlhf_cli.reward.model.source import decoder_inputs
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response, stored_response
 from rlhf_cli.rl.responses import response_columns

@@ -27,9 +27,9 @@ from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime import distributed
-from rlhf_cli.runtime import metrics as flops
 from rlhf_cli.runtime.engine import has_room_to_gather, make_engine, param_groups
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output import metrics as flops
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
 from tests import simulated_gpu

@@ -33,8 +33,8 @@ from rlhf_cli.rollout.builtin import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.schema import LoraConfig, RolloutConfig, TrainableConfig
-from rlhf_cli.training.layout_probes import why_not_shared
 from tests.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
 
 CPU = torch.device("cpu")

@@ -16,7 +16,7 @@ from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.reward import open_reward
-from rlhf_cli.reward.model import load_classifier
+from rlhf_cli.reward.model.source import load_classifier
 from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rollout.request import Response

@@ -29,7 +29,7 @@ from rlhf_cli.rollout.vllm.generation import VllmGeneration
 from rlhf_cli.rollout.vllm.images import check_images, encoded_pixels
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.rollout.vllm.weights import tied_head_name, write_weights
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
 from tests.generation import generate_all

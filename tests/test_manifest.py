@@ -15,7 +15,7 @@ import pytest
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import digest_file, digest_tree, write_json
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.metrics import MetricsLog
+from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
 from rlhf_cli.schema.options import FromEnv
 from tests.reward_models import write_run

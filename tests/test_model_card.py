@@ -11,7 +11,7 @@ from tokenizers import Tokenizer, processors
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.files import digest_tree, write_json
-from rlhf_cli.runtime.model_card import write_model_card
+from rlhf_cli.runtime.output.model_card import write_model_card
 from tests.published import BOS, START, edit, write_published
 
 POLICY = {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"}

@@ -13,7 +13,7 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.rows import Message
-from rlhf_cli.runtime.metrics import Display, PeakFlops
+from rlhf_cli.runtime.output.metrics import Display, PeakFlops
 from rlhf_cli.training import samples, trainer
 from rlhf_cli.training.movement import policy_movement, preference_movement, score_movement, text_movement
 from rlhf_cli.training.readable import last_user_message
@@ -267,7 +267,7 @@ def test_a_phase_is_named_once_and_not_without_progress():
 def test_the_time_left_is_estimated_from_the_steps_alone():
     terminal = io.StringIO()
     display = Display(terminal, "lines", "sft")
-    with mock.patch("rlhf_cli.runtime.metrics.time") as clock:
+    with mock.patch("rlhf_cli.runtime.output.metrics.time") as clock:
         clock.monotonic.side_effect = [0.0, 600.0, 610.0, 610.0]
         display.start(0, 7)
         display.restart_clock()

@@ -19,7 +19,7 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from tests import pairwise_inputs as inputs
 from tests.covering_array import all_pairs, covering_array
 from tests.family_runs import ZERO3

@@ -12,7 +12,7 @@ import pytest
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.artifacts import read_manifest
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.rl_cases import Runs, assert_same_run, done, equal, lines, rows, said, weights
 from tests.stage_cases import write_prompts
 from tests.test_updates import naive_logprobs

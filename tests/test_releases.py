@@ -20,7 +20,7 @@ from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
 from rlhf_cli.training.data_record import load_on_all_ranks
 from rlhf_cli.training.session import Run

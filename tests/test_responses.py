@@ -31,7 +31,7 @@ from rlhf_cli.rl import responses
 from rlhf_cli.rl.responses import Questions
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.tables import comparison
+from rlhf_cli.runtime.output.tables import comparison
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages import evaluate, generate
 from tests.data_tokenizers import byte_bpe

@@ -22,7 +22,7 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError
 from rlhf_cli.models.load import grow_embeddings
 from rlhf_cli.models.tokenizer import tokenizer_digest
 from rlhf_cli.reward import open_reward
-from rlhf_cli.reward.model import Inputs, decoder_inputs, measured
+from rlhf_cli.reward.model.source import Inputs, decoder_inputs, measured
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample

@@ -31,7 +31,7 @@ from rlhf_cli.models.memory.estimate import estimate_memory
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
 from tests.reward_models import ragged, random_rows, scores_of, tiny_reward
 from tests.stage_cases import rm_words, words_from, write_pairs

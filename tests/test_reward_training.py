@@ -2,7 +2,7 @@
 
 import pytest
 
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.rl_cases import Runs, function, rows
 from tests.test_reward_http import Server
 from tests.test_reward_judge import completion, tagged

@@ -20,7 +20,7 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import ComparisonConfig
 from rlhf_cli.training.comparisons import class_weights, evaluate_comparisons, evaluate_labels
 from tests.data_tokenizers import chat_bpe

@@ -20,7 +20,7 @@ from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import read_failures, report_failure
 from rlhf_cli.schema import ScoreConfig, SftConfig, build, to_dict
 

@@ -25,7 +25,7 @@ from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.training import session, trainer
 from rlhf_cli.training.language_model import LanguageModelObjective
 from rlhf_cli.training.session import Run

@@ -10,7 +10,7 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.trainable import apply_trainable, multiplied_parameters
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.runtime.metrics import flops_per_token
+from rlhf_cli.runtime.output.metrics import flops_per_token
 from rlhf_cli.schema import LoraConfig, RolloutConfig, TrainableConfig
 from tests.tiny_models import tiny_model, tiny_tokenizer
 

@@ -23,7 +23,7 @@ from rlhf_cli.files import write_json
 from rlhf_cli.reward.function.arguments import rendered_prompt_and_query
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from tests import rl_cases, stage_cases
 from tests.ppo_models import write_policy_run
 

@@ -20,8 +20,8 @@ from rlhf_cli.config import checks
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.runtime.metrics import MetricsLog, read_metrics
-from rlhf_cli.runtime.tables import for_tensorboard
+from rlhf_cli.runtime.output.metrics import MetricsLog, read_metrics
+from rlhf_cli.runtime.output.tables import for_tensorboard
 from rlhf_cli.runtime.trackers import delivery
 from rlhf_cli.runtime.trackers.mlflow import MlflowTracker, accepted_name
 from rlhf_cli.schema import LoggingConfig

@@ -32,7 +32,7 @@ from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
 from rlhf_cli.rollout.vllm.memory import WORKSPACE, VllmNeeds, gpu_arguments
 from rlhf_cli.rollout.vllm.process import SERVER, VllmProcess
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import ArchConfig, LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
 from rlhf_cli.stages.ppo import dry_run

@@ -35,7 +35,7 @@ from rlhf_cli.models.save import save_model
 from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.runtime.metrics import Display, private_memory_gb
+from rlhf_cli.runtime.output.metrics import Display, private_memory_gb
 from rlhf_cli.schema import MergeConfig, ReadModelConfig
 
 # Largest difference of a logit, relative to the largest logit. Merging adds in another order, which moves the last of

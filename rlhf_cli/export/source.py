@@ -26,7 +26,7 @@ from rlhf_cli.models.load import is_dequantizable, load_config, load_policy
 from rlhf_cli.models.save import base
 from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.tokenizer import tokenizer_of
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import ExportConfig, MergeConfig, ReadModelConfig
 
 # What a model consists of. Anything else in its directory, such as optimizer states, must not be published with it.

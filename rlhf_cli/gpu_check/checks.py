@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from rlhf_cli.files import read_rows
-from rlhf_cli.runtime.metrics import read_metrics
+from rlhf_cli.runtime.output.metrics import read_metrics
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart
 

@@ -20,8 +20,8 @@ from rlhf_cli.errors import DataError, visible
 from rlhf_cli.files import write_text
 from rlhf_cli.report.images import Thumbnails
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord, entries, find_runs, manifest_of, read_runs
-from rlhf_cli.runtime import plots
-from rlhf_cli.runtime.tables import Cell, Table, cut, short_names, with_error
+from rlhf_cli.runtime.output import plots
+from rlhf_cli.runtime.output.tables import Cell, Table, cut, short_names, with_error
 from rlhf_cli.schema import STAGES, flatten, known_keys, to_dict
 from rlhf_cli.schema.options import item_class
 

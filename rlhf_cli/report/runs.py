@@ -17,9 +17,9 @@ from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
 from rlhf_cli.report.images import image_key, row_images
-from rlhf_cli.runtime.plots import ITERATED, Row, RunMetrics, as_number
+from rlhf_cli.runtime.output.plots import ITERATED, Row, RunMetrics, as_number
+from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
-from rlhf_cli.runtime.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.schema import public
 
 T = TypeVar("T")

@@ -26,7 +26,7 @@ from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.http import HttpSource
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.math.source import MathSource
-from rlhf_cli.reward.model import (
+from rlhf_cli.reward.model.source import (
     LoadModel,
     ModelSource,
     RewardModelInfo,

@@ -42,7 +42,7 @@ from rlhf_cli.rollout.jobs import JobFailed, request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import any_rank
-from rlhf_cli.runtime.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
+from rlhf_cli.runtime.output.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.training.advice import Alarm, few_steps

@@ -22,7 +22,7 @@ from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import token_pieces
-from rlhf_cli.runtime.metrics import PeakFlops, flops_per_token
+from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token
 
 ENGINE_GAP = "rollout/logprob_gap"
 

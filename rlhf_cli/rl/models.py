@@ -34,7 +34,7 @@ from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.reward.model import RewardModelInfo, load_classifier
+from rlhf_cli.reward.model.source import RewardModelInfo, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rl.plan.memory import agree_on_training_engine
 from rlhf_cli.rl.plan.sources import (

@@ -1,4 +1,4 @@
-"""Probe the models of a run for shared prompts and sequence parallelism (training/layout_probes.py)."""
+"""Probe the models of a run for shared prompts and sequence parallelism (runtime/layout_probes.py)."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from torch import nn
 from rlhf_cli.models import router
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.models import Models
+from rlhf_cli.runtime.layout_probes import Call, require_splitting, sharing_obstacle
 from rlhf_cli.schema import PpoConfig, RaftConfig
-from rlhf_cli.training.layout_probes import Call, require_splitting, sharing_obstacle
 
 
 def check_splitting(models: Models) -> None:

@@ -39,9 +39,9 @@ from rlhf_cli.data.rows import (
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import write_rows
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.tables import opinion, short_names
 from rlhf_cli.runtime.process import RankProcess, rank_log
-from rlhf_cli.runtime.tables import opinion, short_names
 from rlhf_cli.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_dict
 
 RESULTS_SECONDS = 30.0

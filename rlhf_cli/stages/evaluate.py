@@ -65,9 +65,9 @@ from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import from_main, gather_objects
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.tables import ACCURACY, JUDGE, REWARD, comparison, short_names
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.runtime.tables import ACCURACY, JUDGE, REWARD, comparison, short_names
 from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, to_dict
 from rlhf_cli.training.lengths import resolve_lengths
 from rlhf_cli.training.partial import Progress, input_digest, once, open_unfinished

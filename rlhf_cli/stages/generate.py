@@ -27,7 +27,7 @@ from rlhf_cli.rl.responses import (
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import GenerateConfig
 from rlhf_cli.training.lengths import resolve_lengths

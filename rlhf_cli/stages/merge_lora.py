@@ -19,8 +19,8 @@ from rlhf_cli.export.merge import (
 )
 from rlhf_cli.files import digest_tree
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.metrics import Display, ShownWarnings
-from rlhf_cli.runtime.model_card import write_model_card
+from rlhf_cli.runtime.output.metrics import Display, ShownWarnings
+from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.schema import MergeLoraConfig, to_dict
 

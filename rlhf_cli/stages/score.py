@@ -39,7 +39,7 @@ from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.distributed import broadcast_object, from_main, gather_objects
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import ScoreConfig, SourceConfig, to_dict
 from rlhf_cli.schema.stages import ScoreSummaryConfig

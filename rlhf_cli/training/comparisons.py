@@ -26,12 +26,12 @@ from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops import losses, ranking
-from rlhf_cli.reward.model import MEASURES, measured
+from rlhf_cli.reward.model.source import MEASURES, measured
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.runtime.layout_probes import sharing_obstacle
 from rlhf_cli.schema import ComparisonConfig, TrainConfig
 from rlhf_cli.training.inputs import TokenizerBundle, shown_text
-from rlhf_cli.training.layout_probes import sharing_obstacle
 from rlhf_cli.training.movement import Movement, probe_rows, score_movement
 from rlhf_cli.training.samples import image_column
 from rlhf_cli.training.session import Run

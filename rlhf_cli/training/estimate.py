@@ -28,7 +28,7 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import MemoryEstimate, estimate_memory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import KtoConfig, ModelLoadingConfig, SftConfig, SupervisedConfig
 from rlhf_cli.schema.sections import ParallelConfig
 from rlhf_cli.training import fit, overrides

@@ -20,10 +20,10 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.models.vision.features import CACHE_BYTES, probe_image
 from rlhf_cli.models.vision.inputs import IMAGES, vision_of
 from rlhf_cli.runtime.distributed import Ranks, any_rank
+from rlhf_cli.runtime.layout_probes import Call, decoder_output
 from rlhf_cli.schema import DataConfig, DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
 from rlhf_cli.training.data_record import Role
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle, load_rows
-from rlhf_cli.training.layout_probes import Call, decoder_output
 from rlhf_cli.training.session import Run
 
 UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"

@@ -29,10 +29,10 @@ from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.frozen import load_frozen
+from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.schema import PreferenceConfig
 from rlhf_cli.training.build import model_start
 from rlhf_cli.training.inputs import TokenizerBundle
-from rlhf_cli.training.layout_probes import require_splitting
 from rlhf_cli.training.preference import PreferenceObjective
 from rlhf_cli.training.resumable_pass import measure_in_parts, remove_parts
 from rlhf_cli.training.session import Run

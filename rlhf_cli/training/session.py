@@ -29,12 +29,12 @@ from rlhf_cli.runtime import checkpoint, manifest, zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts, seed_everything
 from rlhf_cli.runtime.distributed import Ranks, any_rank, barrier, broadcast_object, from_main, gather_objects, init
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict
-from rlhf_cli.runtime.metrics import Display, MetricsLog, ShownWarnings, read_metrics
-from rlhf_cli.runtime.model_card import write_model_card
-from rlhf_cli.runtime.plots import plot_run, plot_scores
+from rlhf_cli.runtime.output.metrics import Display, MetricsLog, ShownWarnings, read_metrics
+from rlhf_cli.runtime.output.model_card import write_model_card
+from rlhf_cli.runtime.output.plots import plot_run, plot_scores
+from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
-from rlhf_cli.runtime.tables import summary_rows
 from rlhf_cli.schema import EvaluateConfig, RlConfig, StageConfig, SupervisedConfig, to_dict
 from rlhf_cli.training.advice import Alarm
 from rlhf_cli.training.commands import command_name, next_commands

@@ -30,14 +30,14 @@ from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
-from rlhf_cli.runtime.metrics import PeakFlops, flops_per_token, measured_peak_flops, peak_memory_gb
+from rlhf_cli.runtime.layout_probes import require_splitting
+from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RmConfig, SupervisedConfig, TrainConfig
 from rlhf_cli.training.advice import few_steps
 from rlhf_cli.training.build import WEIGHTS, build_model, model_path
 from rlhf_cli.training.images import check_image_inputs
 from rlhf_cli.training.inputs import Dataset, TokenizerBundle
-from rlhf_cli.training.layout_probes import require_splitting
 from rlhf_cli.training.movement import Movement
 from rlhf_cli.training.outcome import final_alarms
 from rlhf_cli.training.samples import SampleWriter

@@ -54,7 +54,7 @@ from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import VllmClient, weight_files
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.metrics import measured_peak_flops
+from rlhf_cli.runtime.output.metrics import measured_peak_flops
 from rlhf_cli.schema import RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
 from tests.generation import generate_all

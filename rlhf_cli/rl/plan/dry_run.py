@@ -21,7 +21,7 @@ from rlhf_cli.reward.source import response_format
 from rlhf_cli.rl.plan.memory import Estimate, agree_on_training_engine, choose_training_engine, with_engine
 from rlhf_cli.rl.plan.models import find_models
 from rlhf_cli.rl.plan.search import override_search
-from rlhf_cli.runtime.metrics import Display
+from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import DistillConfig, PpoConfig, PpoMethodConfig, RaftConfig, RlConfig
 from rlhf_cli.schema.rl import RlTrainConfig
 from rlhf_cli.training import fit

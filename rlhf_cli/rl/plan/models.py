@@ -17,7 +17,7 @@ from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.memory.estimate import nf4_saving
 from rlhf_cli.models.router import router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
-from rlhf_cli.reward.model import labels_of
+from rlhf_cli.reward.model.source import labels_of
 from rlhf_cli.reward.rewards import source_names
 from rlhf_cli.rl.plan.sources import check_lengths, find_critic, find_paths
 from rlhf_cli.schema import LoraConfig, PpoConfig, RlConfig

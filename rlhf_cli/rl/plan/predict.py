@@ -16,7 +16,7 @@ from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.rl.plan.memory import Estimate
-from rlhf_cli.runtime.metrics import flops_per_token, measured_peak_flops
+from rlhf_cli.runtime.output.metrics import flops_per_token, measured_peak_flops
 from rlhf_cli.schema import PpoConfig, SftConfig
 from rlhf_cli.training.estimate import planned_dtype
 from rlhf_cli.training.inputs import pretrained_tokenizer_bundle

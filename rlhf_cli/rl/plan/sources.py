@@ -15,7 +15,7 @@ from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.load import read_config
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
-from rlhf_cli.reward.model import head_rows
+from rlhf_cli.reward.model.source import head_rows
 from rlhf_cli.runtime.frozen import Placement
 from rlhf_cli.schema import DistillConfig, PpoConfig, RaftConfig, RlConfig
 from rlhf_cli.training.build import check_rows

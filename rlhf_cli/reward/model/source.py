@@ -39,8 +39,8 @@ from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.reward.image_inputs import reserved_texts, without_reserved
-from rlhf_cli.reward.inputs import ImagesTooLong, Inputs, decoder_inputs, encoder_inputs
+from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
+from rlhf_cli.reward.model.inputs import ImagesTooLong, Inputs, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.source import Progress, ScoredText, describe_text
 from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 

@@ -20,7 +20,7 @@ from rlhf_cli.artifacts import ADAPTER, is_hub_id, read_manifest, with_derived_v
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.models.save.base import read_settings
-from rlhf_cli.runtime.card_usage import adapter_usage, model_usage
+from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
 from rlhf_cli.schema import flatten
 
 METHODS = {

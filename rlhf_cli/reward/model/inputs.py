@@ -22,7 +22,7 @@ from rlhf_cli.data.render.tokenize import (
 )
 from rlhf_cli.data.rows import DialogueRow, RowError, TextRow, TrainingRow, contents, plain_prompt
 from rlhf_cli.errors import DataError
-from rlhf_cli.reward.image_inputs import truncated_around
+from rlhf_cli.reward.model.image_inputs import truncated_around
 from rlhf_cli.reward.source import ScoredText
 
 log = logging.getLogger(__name__)

@@ -18,7 +18,7 @@ from rich.text import Text
 
 from rlhf_cli.errors import message, visible
 from rlhf_cli.files import read_rows, write_rows
-from rlhf_cli.runtime.tables import Table
+from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.trackers import open_trackers
 from rlhf_cli.runtime.trackers.delivery import close_all
 from rlhf_cli.schema import LoggingConfig

@@ -1,0 +1,1 @@
+"""Reward models and classifiers as reward sources."""
