@@ -19,7 +19,7 @@ from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopListener
-from rlhf_cli.training.trainer import Loop
+from rlhf_cli.supervised.loop import Loop
 from tests.stage_cases import run_stage
 
 

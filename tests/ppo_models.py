@@ -19,13 +19,13 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import gathered_for_generation, gathered_state_dict
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.schema.options import build
-from rlhf_cli.training.inputs import pretrained_tokenizer_bundle
-from rlhf_cli.training.session import open_run
 from tests.reward_models import write_adapter, write_decoder, write_run
 from tests.tiny_models import tiny_model, tiny_tokenizer
 

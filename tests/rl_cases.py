@@ -24,11 +24,12 @@ from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.run import session
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages import ppo, raft
-from rlhf_cli.training import session, trainer
+from rlhf_cli.supervised import loop as trainer
 from tests.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.stage_cases import run_stage, write_prompts
 

@@ -21,21 +21,23 @@ from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeCon
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rl.generation import SampleGenerator
-from rlhf_cli.rl.plan.memory import Estimate
 from rlhf_cli.rl.ppo import rollout as ppo_rollout
 from rlhf_cli.rl.ppo.update import Updater
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
 from rlhf_cli.rollout.vllm import weights as vllm_weights
+from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime import layout_probes
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import dpo, ppo, sft
-from rlhf_cli.training import fit, language_model, trainer
-from rlhf_cli.training.session import open_run
+from rlhf_cli.supervised import loop as trainer
+from rlhf_cli.supervised import text as language_model
 from tests import simulated_gpu
 from tests.ranks import fork_context
 from tests.simulated_gpu import GIB, held, hold

@@ -18,10 +18,11 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.rl import loop
+from rlhf_cli.run import session
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import distill, dpo, evaluate, generate, kto, ppo, raft, rm, score, sft
-from rlhf_cli.training import session, trainer
+from rlhf_cli.supervised import loop as trainer
 
 # --- data of a small language
 

@@ -7,10 +7,10 @@ import pytest
 
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.run.advice import few_steps, stronger_run
+from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.schema import DpoConfig, RmConfig, SftConfig
-from rlhf_cli.training.advice import few_steps, stronger_run
-from rlhf_cli.training.commands import command_name, next_commands
-from rlhf_cli.training.outcome import stopped_ending
+from rlhf_cli.supervised.outcome import stopped_ending
 
 REWARD = "reward.sources=[{type: math}]"
 EXPLICIT = ["train.epochs=1", "train.global_batch_size=64", "train.micro_batch_size=8", "optim.lr=2e-5"]

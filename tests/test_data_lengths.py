@@ -12,9 +12,9 @@ from rlhf_cli.data.batches import pack_length
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.run.lengths import resolve_lengths, resolve_run_lengths
 from rlhf_cli.schema import DataConfig
 from rlhf_cli.schema.options import AutoLength
-from rlhf_cli.training.lengths import resolve_lengths, resolve_run_lengths
 from tests.data_tokenizers import byte_bpe, data_keys
 
 TOKENIZER = byte_bpe()

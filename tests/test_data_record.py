@@ -13,7 +13,7 @@ from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
-from rlhf_cli.training.data_record import read_record
+from rlhf_cli.run.data.record import read_record
 from tests.rl_cases import Runs
 from tests.stage_cases import words, words_from, write_dialogues
 

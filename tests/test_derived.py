@@ -16,11 +16,11 @@ from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.report.runs import read_run
+from rlhf_cli.run.derived import derive, resolve_options, with_micro_batch
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES, flatten, to_dict
-from rlhf_cli.training.derived import derive, resolve_options, with_micro_batch
-from rlhf_cli.training.estimate import dry_run
 from tests.stage_cases import write_pairs
 
 RUN = "tests.stage_cases:run_sft"

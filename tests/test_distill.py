@@ -15,11 +15,11 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import router
-from rlhf_cli.rl.plan.models import find_models
+from rlhf_cli.plan.rl.models import find_models
+from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.stages import distill
-from rlhf_cli.training.inputs import pretrained_tokenizer_bundle
 from tests.families import write_family
 from tests.family_runs import ZERO3
 from tests.report_cases import texts

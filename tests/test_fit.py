@@ -10,12 +10,12 @@ import torch
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.memory.estimate import cache_bytes, estimate_memory
-from rlhf_cli.rl.plan.inference import PolicyPlan
-from rlhf_cli.rl.plan.memory import Estimate, choose_training_engine
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.inference import PolicyPlan
+from rlhf_cli.plan.rl.memory import Estimate, choose_training_engine
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
 from rlhf_cli.schema.generation import VllmConfig
-from rlhf_cli.training import fit
 from tests.families import FAMILIES, family_config, family_model
 from tests.ranks import fork_context
 from tests.simulated_runs import GIB, LLAMA3_70B, QWEN3_8B, QWEN3_32B, RECIPES, USABLE, VARIANTS, simulate

@@ -17,7 +17,7 @@ from rlhf_cli.files import write_rows, write_text
 from rlhf_cli.gpu_check import cases, checks, report, runs
 from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
 from rlhf_cli.launch import job
-from rlhf_cli.rl.plan.predict import Prediction
+from rlhf_cli.plan.predict import Prediction
 from rlhf_cli.runtime.process import requested_stop
 from tests.test_vllm_weights import REAL_VLLM
 

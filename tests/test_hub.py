@@ -22,14 +22,14 @@ from rlhf_cli.export.merge import find_inputs
 from rlhf_cli.models.load import DownloadBar, explain_load_error, load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.policy import open_policy
-from rlhf_cli.rl.plan.dry_run import Estimate
+from rlhf_cli.plan.rl.dry_run import Estimate
+from rlhf_cli.run import session
+from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
+from rlhf_cli.run.revisions import with_commits
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict
 from rlhf_cli.stages.evaluate import open_candidates
-from rlhf_cli.training import session
-from rlhf_cli.training.inputs import TokenizerBundle, pretrained_tokenizer_bundle
-from rlhf_cli.training.revisions import with_commits
 from tests.data_tokenizers import byte_bpe
 from tests.ppo_models import ppo_config
 from tests.reward_models import write_encoder, write_policy
@@ -69,7 +69,7 @@ def test_an_adapter_stays_with_the_commit_that_it_was_trained_on(commit: Callabl
 def test_a_run_stays_with_the_commits_that_it_began_with(
     commit: Callable[[str], Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rlhf_cli.training.revisions.broadcast_object", lambda value: value)
+    monkeypatch.setattr("rlhf_cli.run.revisions.broadcast_object", lambda value: value)
     source = {"type": "classifier", "path": NAME, "label": "yes"}
     config = ppo_config(Path(NAME), [source, {"type": "function", "function": "module.function"}])
 

@@ -10,8 +10,8 @@ import pytest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
+from rlhf_cli.plan.rl.dry_run import dry_run
 from rlhf_cli.report.page import write_report
-from rlhf_cli.rl.plan.dry_run import dry_run
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from tests import rl_cases
 from tests.rl_cases import Runs, assert_same_run, function, lines, rows

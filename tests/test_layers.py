@@ -14,7 +14,7 @@ PACKAGE = Path(__file__).parent.parent / "rlhf_cli"
 LAYERS = [
     *("errors", "bundled", "install", "download", "files", "schema", "artifacts", "sandbox", "user_code"),
     *("ops", "data", "models", "runtime", "rollout", "reward", "environment"),
-    *("annotate", "compat", "training", "rl", "export", "stages", "terminal", "chat"),
+    *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages", "terminal", "chat"),
     *("config", "launch", "report", "help", "quickstart", "gpu_check", "api", "cli", "__main__"),
 ]
 

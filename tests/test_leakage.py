@@ -7,7 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from rlhf_cli.files import write_json
-from rlhf_cli.training.leakage import TRAINED_ROWS, find_leaked, save_row_digests
+from rlhf_cli.run.data.leakage import TRAINED_ROWS, find_leaked, save_row_digests
 
 
 def run(folder: Path, trained: list[int] | None, *parents: Path) -> Path:

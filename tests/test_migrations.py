@@ -12,10 +12,10 @@ from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
+from rlhf_cli.run.partial import open_unfinished
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
 from rlhf_cli.schema import RewardSourceConfig, to_dict
-from rlhf_cli.training.partial import open_unfinished
-from rlhf_cli.training.session import Run
 
 TRAINING = {"stage": "rm", "train": {}}
 SCORING = {"stage": "score"}

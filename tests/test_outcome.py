@@ -13,10 +13,11 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.rows import Message
+from rlhf_cli.run.data.readable import last_user_message
+from rlhf_cli.run.movement import policy_movement, preference_movement, score_movement, text_movement
 from rlhf_cli.runtime.output.metrics import Display, PeakFlops
-from rlhf_cli.training import samples, trainer
-from rlhf_cli.training.movement import policy_movement, preference_movement, score_movement, text_movement
-from rlhf_cli.training.readable import last_user_message
+from rlhf_cli.supervised import loop as trainer
+from rlhf_cli.supervised import samples
 from tests.rl_cases import Runs, equal, function, rows, said, weights
 from tests.stage_cases import rm_words, run_stage, words, words_from, write_rows
 from tests.tiny_models import tiny_tokenizer

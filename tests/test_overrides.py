@@ -17,11 +17,12 @@ from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_rows
 from rlhf_cli.launch.job import checked, request_problems
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
+from rlhf_cli.plan import fit, overrides
+from rlhf_cli.plan import supervised as estimate
+from rlhf_cli.plan.overrides import Change
+from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows
+from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.schema import STAGES, DeepspeedConfig
-from rlhf_cli.training import estimate, fit, overrides
-from rlhf_cli.training.derived import with_micro_batch
-from rlhf_cli.training.inputs import load_tokenizer_bundle, prepare_rows
-from rlhf_cli.training.overrides import Change
 from tests.families import FAMILIES, family_config
 from tests.test_recipes import write_model
 

@@ -15,11 +15,11 @@ from transformers import LlamaConfig
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.rl.plan.dry_run import describe_ppo, describe_raft, dry_run
-from rlhf_cli.rl.plan.memory import Estimate
+from rlhf_cli.plan.rl.dry_run import describe_ppo, describe_raft, dry_run
+from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rollout.engine import choose_engine
+from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RaftConfig, build
-from rlhf_cli.training.inputs import TokenizerBundle
 from tests.ppo_models import ppo_config, write_policy_run, write_reward_run
 from tests.tiny_models import tiny_tokenizer
 

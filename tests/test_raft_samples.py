@@ -28,9 +28,9 @@ from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout.request import Response, TextEnding
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
+from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RaftConfig, build
 from rlhf_cli.stages.raft import training_rows
-from rlhf_cli.training.inputs import TokenizerBundle
 from tests.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.image_data import image_model
 from tests.tiny_models import tiny_model, tiny_tokenizer

@@ -19,11 +19,11 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.run.data.record import load_on_all_ranks
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
-from rlhf_cli.training.data_record import load_on_all_ranks
-from rlhf_cli.training.session import Run
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version

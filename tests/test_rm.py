@@ -22,7 +22,7 @@ from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.reward import open_reward
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import ComparisonConfig
-from rlhf_cli.training.comparisons import class_weights, evaluate_comparisons, evaluate_labels
+from rlhf_cli.supervised.evaluation import class_weights, evaluate_comparisons, evaluate_labels
 from tests.data_tokenizers import chat_bpe
 from tests.stage_cases import NOUNS, rm_words, words_from, write_pairs, write_rows
 from tests.tiny_models import comparison_rows, write_chat_model

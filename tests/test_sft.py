@@ -22,14 +22,15 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
+from rlhf_cli.run import session
+from rlhf_cli.run.model.writer import ModelWriter
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.training import session, trainer
-from rlhf_cli.training.language_model import LanguageModelObjective
-from rlhf_cli.training.session import Run
-from rlhf_cli.training.writer import ModelWriter
+from rlhf_cli.supervised import loop as trainer
+from rlhf_cli.supervised.text import LanguageModelObjective
 from tests.data_tokenizers import chat_bpe
 from tests.stage_cases import run_sft, run_stage, words, words_from, write_dialogues
 from tests.tiny_models import write_chat_model

@@ -49,7 +49,7 @@ def main(words: list[str]) -> int:
 
 def _check_node(size_name: str, names: list[str], folder: Path, overrides: list[str], num_ranks: int) -> int:
     from rlhf_cli.gpu_check import cases, inputs, report, runs
-    from rlhf_cli.rl.plan.predict import measure_device
+    from rlhf_cli.plan.predict import measure_device
 
     with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
         device = pool.submit(measure_device).result()

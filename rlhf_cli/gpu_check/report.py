@@ -17,7 +17,7 @@ from rlhf_cli import __version__
 from rlhf_cli.errors import message
 from rlhf_cli.gpu_check.runs import Result
 from rlhf_cli.gpu_check.sizes import GIB
-from rlhf_cli.rl.plan.predict import Device
+from rlhf_cli.plan.predict import Device
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.manifest import PACKAGES
 from rlhf_cli.schema.generation import VllmConfig

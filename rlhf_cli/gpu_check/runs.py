@@ -20,10 +20,10 @@ from rlhf_cli.gpu_check.cases import Case, quoted
 from rlhf_cli.gpu_check.checks import Finding
 from rlhf_cli.gpu_check.sizes import GIB, Size
 from rlhf_cli.launch import job
-from rlhf_cli.rl.plan.predict import Device, Prediction, predict_grpo, predict_sft
+from rlhf_cli.plan.predict import Device, Prediction, predict_grpo, predict_sft
+from rlhf_cli.plan.supervised import planned_dtype
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import request_stop
-from rlhf_cli.training.estimate import planned_dtype
 
 
 class Result(NamedTuple):

@@ -22,6 +22,7 @@ from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.files import write_rows
 from rlhf_cli.ops.diversity import distinct_n
+from rlhf_cli.plan.rl.dry_run import check_memory
 from rlhf_cli.reward.rewards import with_crashes_last
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.rl.alarms import (
@@ -35,22 +36,21 @@ from rlhf_cli.rl.metrics import Clock, Work, iteration_flops, reward_metrics
 from rlhf_cli.rl.models import POLICY, Models
 from rlhf_cli.rl.movement import make_probe, measure_probe
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.plan.dry_run import check_memory
 from rlhf_cli.rl.samples import sample_row
 from rlhf_cli.rl.scoring import CollectingFailed, SampleScorer, crashed
 from rlhf_cli.rollout.jobs import JobFailed, request_for
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.advice import Alarm, few_steps
+from rlhf_cli.run.data.images import for_data, load_text
+from rlhf_cli.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
+from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import any_rank
 from rlhf_cli.runtime.output.metrics import MetricsLog, PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import DataConfig, RlConfig
-from rlhf_cli.training.advice import Alarm, few_steps
-from rlhf_cli.training.images import for_data, load_text
-from rlhf_cli.training.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
-from rlhf_cli.training.language_model import TextReader
-from rlhf_cli.training.movement import check_movement, kept_too_early, policy_movement
-from rlhf_cli.training.session import Run
+from rlhf_cli.supervised.text import TextReader
 
 TAX_LENGTH = 1024  # tokens of a row of held-out text that count
 EVALUATION = 1 << 62  # evaluations number their samples from here, so that all of them draw with the same noise

@@ -34,10 +34,8 @@ from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.reward.model.source import RewardModelInfo, load_classifier
-from rlhf_cli.reward.rewards import Rewards, open_rewards
-from rlhf_cli.rl.plan.memory import agree_on_training_engine
-from rlhf_cli.rl.plan.sources import (
+from rlhf_cli.plan.rl.memory import agree_on_training_engine
+from rlhf_cli.plan.rl.sources import (
     AT_REST,
     CriticSource,
     check_lengths,
@@ -46,8 +44,16 @@ from rlhf_cli.rl.plan.sources import (
     frozen_placement,
     reference_placement,
 )
+from rlhf_cli.reward.model.source import RewardModelInfo, load_classifier
+from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.start import Start, find_start, load_base, load_reference, make_trainable
+from rlhf_cli.run.model.untrained_tokens import warn_of_untrained_tokens
+from rlhf_cli.run.model.writer import ModelWriter
+from rlhf_cli.run.revisions import pinned
+from rlhf_cli.run.session import Run, engine_part
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
@@ -57,12 +63,6 @@ from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtyp
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.runtime.zero_state import Ema
 from rlhf_cli.schema import PpoConfig, RewardSourceConfig, RlConfig
-from rlhf_cli.training.inputs import TokenizerBundle
-from rlhf_cli.training.revisions import pinned
-from rlhf_cli.training.session import Run, engine_part
-from rlhf_cli.training.start import Start, find_start, load_base, load_reference, make_trainable
-from rlhf_cli.training.untrained_tokens import warn_of_untrained_tokens
-from rlhf_cli.training.writer import ModelWriter
 
 # Directories in a checkpoint, and in a run beside model/.
 POLICY, CRITIC, AVERAGE = "policy", "critic", "ema"

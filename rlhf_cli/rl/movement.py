@@ -1,4 +1,4 @@
-"""How far RL has moved the policy, on responses of the first iteration. See training/movement.py.
+"""How far RL has moved the policy, on responses of the first iteration. See run/movement.py.
 
 The logged KL cannot tell: its reference may be another model, and it is measured before an iteration's update.
 """
@@ -14,7 +14,7 @@ import numpy as np
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.training.movement import PROBE_TOKENS, probe_rows
+from rlhf_cli.run.movement import PROBE_TOKENS, probe_rows
 
 
 def make_probe(samples: Sequence[Sample]) -> list[dict[str, Any]]:

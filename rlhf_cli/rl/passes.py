@@ -16,8 +16,8 @@ from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import check_splitting, choose_batching
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.data.images import check_image_inputs
 from rlhf_cli.schema import RaftConfig, RlConfig
-from rlhf_cli.training.images import check_image_inputs
 
 RESPONSES_PER_KL_SAMPLE = 16
 MIN_KL_SAMPLES = 4

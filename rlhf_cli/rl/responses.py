@@ -19,11 +19,12 @@ from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.inference import PolicyPlan, WritingStageConfig, response_settings
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, response_format
 from rlhf_cli.rl.generation import new_workload
-from rlhf_cli.rl.plan.inference import PolicyPlan, WritingStageConfig, response_settings
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.jobs import Job, request_for
@@ -37,10 +38,10 @@ from rlhf_cli.rollout.storage import (
     sample_of,
 )
 from rlhf_cli.rollout.vllm.client import open_vllm
+from rlhf_cli.run.data import images
+from rlhf_cli.run.partial import Progress, input_digest, open_unfinished
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, long_work
-from rlhf_cli.training import fit, images
-from rlhf_cli.training.partial import Progress, input_digest, open_unfinished
-from rlhf_cli.training.session import Run
 
 
 class Questions(NamedTuple):

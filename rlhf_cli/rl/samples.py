@@ -16,10 +16,10 @@ from rlhf_cli.reward.source import ResponseFormat, stored_response
 from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.scoring import ScoredResponses
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.runtime.output.tables import Table, for_tensorboard
 from rlhf_cli.schema import RlConfig
-from rlhf_cli.training.session import Run
 
 SHOWN_CHARS = 240  # of a prompt's end and a response in the terminal
 

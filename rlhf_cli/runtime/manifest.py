@@ -41,16 +41,16 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "output": None,
         "base_model": config.get("model", {}).get("path") if adapter is None else adapter.base,
         "base_digest": _base_digest(config, found) if adapter is None else _adapter_base_digest(adapter),
-        "commits": old.get("commits", {}),  # of models on the hub, see training/revisions.py
-        "lengths": old.get("lengths", {}),  # chosen for "auto", see training/lengths.py
-        "derived": old.get("derived", {}),  # likewise, see training/derived.py
+        "commits": old.get("commits", {}),  # of models on the hub, see run/revisions.py
+        "lengths": old.get("lengths", {}),  # chosen for "auto", see run/lengths.py
+        "derived": old.get("derived", {}),  # likewise, see run/derived.py
         "template": None,
         "parents": found,
         "inputs": inputs(config, found),
         "reward": None,
         "data": old.get("data", []),
-        "data_changes": old.get("data_changes", []) if goes_on else [],  # see training/data_record.py
-        "token_rows": old.get("token_rows") if goes_on else None,  # see training/untrained_tokens.py
+        "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
+        "token_rows": old.get("token_rows") if goes_on else None,  # see run/model/untrained_tokens.py
         "metrics": {},
         "world_size": world_size,
         "seed": (config.get("train") or config.get(config["stage"]) or {}).get("seed"),

@@ -32,7 +32,7 @@ REFERENCE = re.compile(r"\$\{oc\.env:(\w+)\}")
 
 AUTO = "auto"
 if typing.TYPE_CHECKING:
-    Length = int  # stages see only numbers, since training/lengths.py replaces "auto" before they start
+    Length = int  # stages see only numbers, since run/lengths.py replaces "auto" before they start
     IntOrAuto = int  # in a typed config, "auto" is an Unset number
     FloatOrAuto = float
 else:
@@ -42,7 +42,7 @@ else:
 
 
 class Unset:
-    """Marks the default of an option that is derived from the data (training/derived.py); it is written as "auto".
+    """Marks the default of an option that is derived from the data (run/derived.py); it is written as "auto".
 
     It is a number, the one for large datasets, so that programs can compute with it. The result is a plain number,
     which counts as set.

@@ -1,18 +1,18 @@
 """`rlhf dpo`: a policy learns which answers are preferred, from pairs and rankings, without a reward model.
 
 The score of an answer is its implicit reward, β (log π − log π_ref) (Rafailov et al., arXiv 2305.18290). So a policy is
-evaluated on held-out rows as a reward model is (training/comparisons.py).
+evaluated on held-out rows as a reward model is (supervised/evaluation.py).
 """
 
 from __future__ import annotations
 
+from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DpoConfig
-from rlhf_cli.training.estimate import dry_run as dry_run
-from rlhf_cli.training.preference import PreferenceObjective
-from rlhf_cli.training.preparation import prepare_run
-from rlhf_cli.training.reference import reference_logprobs
-from rlhf_cli.training.session import Run, as_rank
-from rlhf_cli.training.trainer import train_model
+from rlhf_cli.supervised.loop import train_model
+from rlhf_cli.supervised.preference import PreferenceObjective
+from rlhf_cli.supervised.reference import reference_logprobs
+from rlhf_cli.supervised.train import prepare_run
 
 
 def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:

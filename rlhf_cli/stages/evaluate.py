@@ -34,6 +34,7 @@ from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import beaten_share, pass_at_k, ranking_accuracy, win_rate
+from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.reward.distributed import on_main_rank, score_on_all_ranks
 from rlhf_cli.reward.dry_run import CHARS_PER_TOKEN, Workload, describe_requests, try_on_prompt
 from rlhf_cli.reward.judge import VERDICTS, Judge, Verdict, VerdictStore
@@ -51,7 +52,6 @@ from rlhf_cli.reward.judge.pairs import (
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards, with_crashes_last
 from rlhf_cli.reward.source import ScoredText, scored_response
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
-from rlhf_cli.rl.plan.inference import describe_plan
 from rlhf_cli.rl.responses import (
     Questions,
     generate_responses,
@@ -64,15 +64,15 @@ from rlhf_cli.rl.scoring import crashed
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.lengths import resolve_lengths
+from rlhf_cli.run.partial import Progress, input_digest, once, open_unfinished
+from rlhf_cli.run.revisions import commit_of
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main, gather_objects
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.output.tables import ACCURACY, JUDGE, REWARD, comparison, short_names
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, to_dict
-from rlhf_cli.training.lengths import resolve_lengths
-from rlhf_cli.training.partial import Progress, input_digest, once, open_unfinished
-from rlhf_cli.training.revisions import commit_of
-from rlhf_cli.training.session import Run, as_rank
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 VERSION = 1  # of evaluation.json; a file without one has the same layout

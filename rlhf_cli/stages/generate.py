@@ -14,8 +14,8 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.files import write_rows
 from rlhf_cli.models.policy import open_processor
+from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.reward.source import scored_response
-from rlhf_cli.rl.plan.inference import describe_plan
 from rlhf_cli.rl.responses import (
     Questions,
     generate_responses,
@@ -26,12 +26,12 @@ from rlhf_cli.rl.responses import (
 )
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.run.lengths import resolve_lengths
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import GenerateConfig
-from rlhf_cli.training.lengths import resolve_lengths
-from rlhf_cli.training.session import Run, as_rank
 
 OUTPUT = "responses.jsonl"
 

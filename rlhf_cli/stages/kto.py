@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from functools import partial
 
+from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import KtoConfig
-from rlhf_cli.training.estimate import dry_run as dry_run
-from rlhf_cli.training.feedback import FeedbackObjective, plan_mismatches
-from rlhf_cli.training.preparation import prepare_run
-from rlhf_cli.training.reference import reference_logprobs
-from rlhf_cli.training.session import Run, as_rank
-from rlhf_cli.training.trainer import train_model
+from rlhf_cli.supervised.feedback import FeedbackObjective, plan_mismatches
+from rlhf_cli.supervised.loop import train_model
+from rlhf_cli.supervised.reference import reference_logprobs
+from rlhf_cli.supervised.train import prepare_run
 
 
 def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:

@@ -30,6 +30,7 @@ from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_
 from rlhf_cli.models import router
 from rlhf_cli.ops.defaults import SFT_RATE
 from rlhf_cli.ops.schedule import LORA_FACTOR, learning_rate
+from rlhf_cli.plan.rl.dry_run import dry_run as dry_run
 from rlhf_cli.rl.alarms import (
     watched_metrics,
 )
@@ -39,23 +40,22 @@ from rlhf_cli.rl.loop import IterationLoop, Results, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.plan.dry_run import dry_run as dry_run
 from rlhf_cli.rl.raft.rollout import produce_rollout
 from rlhf_cli.rl.raft.selection import Selection, first_responses, sample_cells, sample_metrics
 from rlhf_cli.rl.raft.state import RaftState
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.advice import stronger_run
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.writer import MODEL
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RaftConfig, RlConfig, TrainConfig
-from rlhf_cli.training.advice import stronger_run
-from rlhf_cli.training.inputs import TokenizerBundle
-from rlhf_cli.training.language_model import TextObjective, TextReader
-from rlhf_cli.training.session import Run, as_rank
-from rlhf_cli.training.trainer import Loop, LoopState, StepData
-from rlhf_cli.training.writer import MODEL
+from rlhf_cli.supervised.loop import Loop, LoopState, StepData
+from rlhf_cli.supervised.text import TextObjective, TextReader
 
 LAST, BEST, ITERATIONS = "last_policy", "best_policy", "models"  # directories of further policies in a run
 SUMMARY = (

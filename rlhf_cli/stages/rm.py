@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import RmConfig
-from rlhf_cli.training.comparisons import ComparisonObjective
-from rlhf_cli.training.estimate import dry_run as dry_run
-from rlhf_cli.training.preparation import prepare_run
-from rlhf_cli.training.session import Run, as_rank
-from rlhf_cli.training.trainer import train_model
+from rlhf_cli.supervised.evaluation import ComparisonObjective
+from rlhf_cli.supervised.loop import train_model
+from rlhf_cli.supervised.train import prepare_run
 
 
 def train(config: RmConfig, run: Run[RmConfig]) -> dict[str, float]:

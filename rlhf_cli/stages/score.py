@@ -38,13 +38,13 @@ from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, try_sources
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.run.partial import Progress, input_digest, open_unfinished
+from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main, gather_objects
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import ScoreConfig, SourceConfig, to_dict
 from rlhf_cli.schema.stages import ScoreSummaryConfig
-from rlhf_cli.training.partial import Progress, input_digest, open_unfinished
-from rlhf_cli.training.session import Run, as_rank
 
 OUTPUT = "scores.jsonl"
 PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together, few enough to lose with a kill

@@ -32,7 +32,7 @@ from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import PpoConfig, PtxConfig
-from rlhf_cli.training.language_model import TextReader
+from rlhf_cli.supervised.text import TextReader
 
 # What a step sums over its micro-batches and ranks: means over the kept tokens of its mini-batch.
 POLICY_MEANS = (

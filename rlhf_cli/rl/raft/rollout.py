@@ -27,9 +27,9 @@ from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.schema import RaftConfig
-from rlhf_cli.training.session import Run
 
 PART = 256  # responses that are scored between two looks at whether to stop, and then are on disk
 OWN = "mean_logprob"  # the reward where there is no source

@@ -1,0 +1,140 @@
+"""Whether a memory plan fits on a GPU, and what to change if it does not."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any, ParamSpec, TypeVar
+
+import torch
+
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
+from rlhf_cli.plan.overrides import Suggestion
+from rlhf_cli.runtime.distributed import Ranks, broadcast_object, gather_objects
+from rlhf_cli.schema import RlConfig, SupervisedConfig
+
+PLANNED_GPUS = tuple(size * 2**30 for size in (24, 40, 80))  # what a dry run plans for on a node without a GPU
+# The parts of a plan that assume sequences of full length, which a run may never see.
+LENGTH_DEPENDENT = ("activations", "head", "KV cache", "logits")
+NOTHING_FITS = "it does not fit with any overrides that leave the result unchanged"
+
+Search = Callable[[int], Suggestion | None]  # from the size of the GPUs
+Arguments = ParamSpec("Arguments")
+ResultT = TypeVar("ResultT")
+
+log = logging.getLogger(__name__)
+
+
+class Memo:
+    """Remembers the estimates that several plans have in common, each of which builds a model without weights."""
+
+    def __init__(self) -> None:
+        self._results: dict[tuple[object, str], Any] = {}
+
+    def call(
+        self, function: Callable[Arguments, ResultT], *args: Arguments.args, **kwargs: Arguments.kwargs
+    ) -> ResultT:
+        """Call a pure function unless it was called with arguments of the same `repr`."""
+        key = (function, repr((args, kwargs)))
+        if key not in self._results:
+            self._results[key] = function(*args, **kwargs)
+        result: ResultT = self._results[key]
+        return result
+
+
+def gpu_bytes() -> int | None:
+    """The size of this node's GPUs, or None if it has none."""
+    return torch.cuda.mem_get_info()[1] if torch.cuda.device_count() else None
+
+
+def check_on_all_ranks(check: Callable[[int], None], ranks: Ranks) -> None:
+    """If the ranks have GPUs, call `check` on rank 0 with the smallest GPU's size, and raise its ConfigError on all."""
+    if ranks.device.type != "cuda":
+        return
+    smallest = min(gather_objects(torch.cuda.mem_get_info(ranks.device)[1]))
+    problems: list[Problem] = []
+    try:
+        if ranks.is_main:
+            check(smallest)
+    except ConfigError as error:
+        problems = list(error.problems)
+    except Exception:  # a model that cannot be estimated may still run; one that cannot be loaded is reported then
+        log.info("the memory plan could not be checked", exc_info=True)
+    if problems := broadcast_object(problems):
+        raise ConfigError(problems)
+
+
+def fits(phases: Mapping[str, Mapping[str, int]], total: int) -> bool:
+    """Whether each phase fits on GPUs of `total` bytes with the longest sequences."""
+    return max(sum(sizes.values()) for sizes in phases.values()) + CUDA_CONTEXT <= total
+
+
+def check_fit(
+    phases: Mapping[str, Mapping[str, int]],
+    total: int,
+    config: SupervisedConfig | RlConfig,
+    warn: Callable[[str], None],
+    search: Search | None = None,
+) -> None:
+    """Reject a plan that cannot fit on GPUs of `total` bytes, and warn of one that fits only with short sequences.
+
+    Args:
+        phases: For each phase, a rank's bytes by purpose.
+        search: Finds the overrides to suggest. Without it, the advice is general.
+
+    Raises:
+        ConfigError: A phase needs more than the GPU has, however short its sequences are.
+    """
+    has = f"the GPU has {total / 2**30:.1f} GiB"
+    for phase, sizes in phases.items():
+        fixed = sum(size for purpose, size in sizes.items() if purpose not in LENGTH_DEPENDENT)
+        if fixed > total:
+            needs = f"{phase} needs {fixed / 2**30:.1f} GiB per GPU without activations, but {has}"
+            raise ConfigError(Problem("deepspeed", f"{needs}; {advice(search, total, _less_state(config, phase))}"))
+    if not fits(phases, total):
+        phase = max(phases, key=lambda name: sum(phases[name].values()))
+        peak = sum(phases[phase].values()) + CUDA_CONTEXT
+        needs = f"with the longest sequences, {phase} needs an estimated {peak / 2**30:.1f} GiB per GPU, and {has}"
+        general = f"if it runs out of memory, {_fewer_activations(config, phase)}"
+        warn(f"warning: {needs}; {advice(search, total, general)}")
+
+
+def advice(search: Search | None, total: int, general: str = "") -> str:
+    """The overrides that make a plan fit on GPUs of `total` bytes, or else the general advice."""
+    if search is None:
+        return general
+    suggestion = search(total)
+    return "; ".join(filter(None, [NOTHING_FITS, general])) if suggestion is None else str(suggestion)
+
+
+def describe_planned_gpus(search: Search) -> list[str]:
+    """A line for each usual size of GPU. They are not part of a table, which would wrap the overrides."""
+    return [f"on GPUs of {total / 2**30:.0f} GiB, {advice(search, total)}" for total in PLANNED_GPUS]
+
+
+def _less_state(config: SupervisedConfig | RlConfig, phase: str) -> str:
+    if isinstance(config, RlConfig) and phase == "generation" and config.deepspeed.zero_stage == 3:
+        return (
+            "the built-in engine needs the unsharded policy on every GPU, so use generation.engine=vllm with"
+            " generation.vllm.tensor_parallel"
+        )
+    options = []
+    if config.deepspeed.zero_stage < 3 and config.model.quantization == "none":
+        options.append("deepspeed=zero3")
+    if not config.lora.enabled:
+        options.append("lora=r16")
+    if isinstance(config, RlConfig) and config.algorithm.frozen != "offload" and config.model.quantization == "none":
+        options.append(f"{config.stage}.frozen=offload")
+    if not config.deepspeed.offloads("param") and config.model.quantization == "none":
+        options.append("deepspeed=zero3_offload")
+    return f"use {', '.join([*options, 'more GPUs'])} or a smaller model"
+
+
+def _fewer_activations(config: SupervisedConfig | RlConfig, phase: str) -> str:
+    options = ["lower generation.batch_size" if phase == "generation" else "lower train.micro_batch_size"]
+    if phase == "scoring":
+        options.append("lower reward.batch_size")
+    if phase == "training" and not config.model.gradient_checkpointing:
+        options.append("set model.gradient_checkpointing=true")
+    return f"{', '.join(options)}, or {_less_state(config, phase)}"

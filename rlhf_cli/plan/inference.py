@@ -1,0 +1,106 @@
+"""The dry run of `rlhf generate` and `rlhf evaluate`, and the GPU memory of a policy that only generates."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import torch
+
+from rlhf_cli import schema
+from rlhf_cli.artifacts import find_readable
+from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.models.architecture import context_length
+from rlhf_cli.models.load import load_config, meta_model
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES
+from rlhf_cli.models.policy import open_processor
+from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.supervised import Rows, gib, num_ranks, planned_dtype
+from rlhf_cli.rollout.engine import choose_engine
+from rlhf_cli.rollout.vllm.images import check_images
+from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
+from rlhf_cli.schema.evaluation import ResponsesConfig
+
+WritingStageConfig = schema.GenerateConfig | schema.EvaluateConfig
+
+
+def response_settings(config: WritingStageConfig) -> ResponsesConfig:
+    """How many responses are written."""
+    return config.generate if isinstance(config, schema.GenerateConfig) else config.evaluate
+
+
+def describe_plan(
+    prompts: list[Prompt], config: WritingStageConfig, models: list[schema.ReadModelConfig], ranks: int
+) -> Rows:
+    """The dry run's lines about the responses of these policies. No weights are read.
+
+    Raises:
+        ConfigError: A policy cannot fit on this node's GPUs.
+    """
+    count = len(prompts)
+    sampling = config.generation
+    per_prompt = response_settings(config).samples_per_prompt
+    for_gpu = torch.cuda.is_available() or ranks > 1  # several ranks are several GPUs, also when planned without any
+    gpu_bytes = fit.gpu_bytes()
+    longest = max(len(prompt.token_ids) for prompt in prompts)
+    responses = (
+        f"{count * per_prompt:,} per policy, {per_prompt} per prompt, of at most {sampling.max_new_tokens} tokens"
+    )
+    rows = [
+        ("prompts", f"{count}, the longest has {longest} tokens"),
+        ("responses", f"{responses}, shared by {num_ranks(ranks)}"),
+    ]
+    has_images = any(prompt.images for prompt in prompts)
+    if sampling.engine == "auto":
+        engine, why = choose_engine(config, for_gpu, [open_processor(model) for model in models if has_images])
+        sampling = replace(sampling, engine=engine)
+        rows.append(("generation.engine=auto", f"{engine}, since {why}"))
+    for model in models:
+        plan = PolicyPlan(model, sampling, longest + sampling.max_new_tokens, ranks, for_gpu, has_images)
+        rows.append((f"policy {model.path}", plan.description))
+        if plan.vllm is not None and for_gpu:
+            rows += plan.vllm.describe(fit.PLANNED_GPUS if gpu_bytes is None else [gpu_bytes], CUDA_CONTEXT)
+        if gpu_bytes is not None:
+            plan.check_fit(gpu_bytes)
+    return rows
+
+
+class PolicyPlan:
+    """The GPU memory that a policy needs to generate sequences of up to `length` tokens."""
+
+    def __init__(
+        self,
+        model: schema.ReadModelConfig,
+        sampling: schema.WritingConfig,
+        length: int,
+        ranks: int,
+        for_gpu: bool,
+        has_images: bool = False,
+    ):
+        found = find_readable(str(model.path), "policy", weights=False)
+        architecture = load_config(*found.weights(model.revision), model.trust_remote_code)
+        parameters = count_parameters(meta_model(architecture)).total
+        dtype = planned_dtype(model, for_gpu)
+        self.weights = int(parameters * (NF4_BYTES if model.quantization == "nf4" else dtype.itemsize))
+        self.vllm: VllmNeeds | None = None
+        if sampling.engine == "vllm":
+            length = min(length, context_length(architecture))
+            check_images(sampling.vllm, open_processor(model) if has_images else None, for_gpu)
+            self.vllm = plan_vllm(sampling.vllm, architecture, dtype, length, ranks, has_images=has_images)
+            self.weights = self.vllm.weights
+        self.description = f"{parameters:,} parameters, {gib(self.weights)} on each rank"
+        if found.is_adapter:
+            self.description += ", with an adapter"
+
+    def check_fit(self, gpu_bytes: int) -> None:
+        """Raise ConfigError if the policy cannot generate on GPUs of this size."""
+        if self.vllm is not None:
+            if problem := self.vllm.problem(gpu_bytes - CUDA_CONTEXT, gpu_bytes):
+                raise ConfigError(problem)
+        elif self.weights > gpu_bytes:
+            needs = (
+                f"the built-in engine needs {gib(self.weights)} for weights on every GPU, which has {gib(gpu_bytes)}"
+            )
+            advice = "use generation.engine=vllm with generation.vllm.tensor_parallel, or model.quantization=nf4"
+            raise ConfigError(Problem("generation.engine", f"{needs}; {advice}"))

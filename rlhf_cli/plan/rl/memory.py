@@ -1,0 +1,433 @@
+"""The memory that a PPO or RAFT run needs, from the models' configs alone: no weights are loaded.
+
+The plan counts the bytes of one rank; models/memory/estimate.py has the formulas. At rest are weights, optimizer state, the
+weight average, what the device keeps of frozen models, and what vLLM keeps while it sleeps. Each phase adds to that:
+
+    generate    vLLM: its share of the GPU, less the trainer state that is offloaded meanwhile. Built-in engine: under
+                ZeRO-3 the unsharded policy; the KV cache and logits of generation.batch_size sequences. Where a size
+                is `auto` and the GPU is unknown, the least that works is counted.
+    score       the largest of: the reward models with one of their batches; the reference; a trained model. Sharded
+                models are gathered block by block.
+    train       gradients and buckets of the trained models (at rest under ZeRO-3), and for one of them the gathered
+                blocks, activations and head
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from transformers import PretrainedConfig
+
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.models.architecture import hidden_size, vocab_size
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.rl.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
+from rlhf_cli.plan.rl.sources import (
+    AT_REST,
+    frozen_placement,
+    reference_placement,
+)
+from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, gib, planned_dtype
+from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
+from rlhf_cli.rollout.engine import EngineName, agree_on_engine, choose_engine
+from rlhf_cli.rollout.vllm.client import GPU_ROWS
+from rlhf_cli.rollout.vllm.images import check_images
+from rlhf_cli.rollout.vllm.memory import RESIDENT, VllmNeeds, plan_vllm
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.frozen import Placement
+from rlhf_cli.schema import DeepspeedConfig, DistillConfig, PpoConfig, RaftConfig, RlConfig
+
+PHASE_NAMES = {"generate": "generation", "score": "scoring", "train": "training"}
+
+
+class FrozenEstimate(NamedTuple):
+    """The reference or a reward model. `num_bytes` are its own weights; if `shared`, it also uses the policy's base."""
+
+    config: PretrainedConfig
+    dtype: torch.dtype
+    num_bytes: int
+    placement: Placement
+    shared: bool
+
+
+class Estimate:
+    """The memory plan of one rank.
+
+    Args:
+        for_gpu: Plan for GPUs, where model.dtype=auto means bf16.
+        gpu_bytes: The size of the GPUs, if it is known.
+        found: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
+        search: Finds the overrides that `check_fit` suggests.
+
+    Attributes:
+        at_rest: Bytes on the device between the phases, by purpose.
+        phases: What each phase adds to that, by purpose.
+        host: Bytes that are offloaded to CPU memory.
+        models: A line of the dry run for each model.
+
+    Raises:
+        ModelError: As loading the models would.
+    """
+
+    def __init__(
+        self,
+        config: RlConfig,
+        bundle: TokenizerBundle,
+        longest_prompt: int,
+        world_size: int,
+        for_gpu: bool,
+        gpu_bytes: int | None = None,
+        found: PlannedModels | None = None,
+        search: fit.Search | None = None,
+    ):
+        self.config = config
+        self.search = search
+        self.image_tokens = bundle.image_tokens
+        self.world_size = world_size
+        self.on_cpu = not for_gpu
+        self.gpu_bytes = gpu_bytes
+        self.length = longest_prompt + config.generation.max_new_tokens
+        self.dtype = planned_dtype(config.model, for_gpu)
+        self.is_sharded = config.deepspeed.zero_stage == 3 and world_size > 1
+        self.at_rest: dict[str, int] = {}
+        self.models: Rows = []
+        self._trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
+        self._frozen: list[FrozenEstimate] = []
+        self.found = found or find_models(config, bundle, self.dtype)
+        for trained in self.found.trained:
+            self._add_trained(trained)
+        self._add_frozen(self.found.reference, reference_placement(config, world_size, for_gpu))
+        for reward in self.found.rewards:
+            self._add_frozen(reward, frozen_placement(config, world_size))
+        self.vllm: VllmNeeds | None = None
+        if config.generation.engine == "vllm":
+            length = config.data.max_prompt_length + config.generation.max_new_tokens
+            settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
+            check_images(settings, bundle.used_processor, for_gpu)
+            self.vllm = self.found.memo.call(
+                plan_vllm, settings, self._trained[0][0], self.dtype, length, world_size, self.length, bundle.has_images
+            )
+
+        needs = [needed for _, needed in self._trained]
+        gradients = {name: sum(m.device[name] for m in needs) for name in ("gradients", "buckets")}
+        names = ("gathered", "activations", "head", "vision tower")
+        passes = [{name: m.device[name] for name in names if name in m.device} for m in needs]
+        training = max(passes, key=lambda sizes: sum(sizes.values()))
+        if config.deepspeed.zero_stage == 3:
+            self.at_rest |= gradients
+        else:
+            training = gradients | training
+        self.at_rest["optimizers"] = sum(m.device["optimizer"] for m in needs)
+        self.at_rest["frozen"] = sum(self._resident(model) for model in self._frozen)
+        if self.on_cpu:
+            self.at_rest["libraries"] = memory.LIBRARIES
+        self.host = sum(m.host for m in needs) + self._offloaded
+        self.host += sum(self._share(m.num_bytes) for m in self._frozen if m.placement in ("offload", "stream"))
+        self.checkpoint = 12 * sum(m.trainable_params for m in needs)
+        if isinstance(config, PpoConfig) and config.ppo.ema is not None:
+            average = 4 * needs[0].trainable_params
+            self.at_rest["average"] = self._share(average)
+            self.checkpoint += average
+        self._beside_vllm = sum(self.at_rest.values()) - self._offloaded + memory.CUDA_CONTEXT
+        if self.vllm is not None and for_gpu:
+            self.at_rest["sleeping vLLM"] = RESIDENT
+        self.phases = {"generate": self._generate()} if config.generates else {}
+        self.phases |= {"score": self._score(), "train": training}
+        if isinstance(config, DistillConfig):
+            self._add_teacher_states(config)
+
+    def total(self, phase: str) -> int:
+        """Bytes on a rank's device in a phase."""
+        return sum(self.at_rest.values()) + sum(self.phases[phase].values())
+
+    @property
+    def most(self) -> int:
+        """Bytes on a rank's device in the phase that needs most."""
+        return max(self.total(phase) for phase in self.phases)
+
+    @property
+    def fits(self) -> bool:
+        """Whether `check_fit` has nothing to report on GPUs of the given size."""
+        assert self.gpu_bytes is not None
+        return fit.fits(self._checked_phases, self.gpu_bytes) and self.vllm_problem() is None
+
+    def check_fit(self, warn: Callable[[str], None]) -> None:
+        """Reject a plan that cannot fit on GPUs of the given size, if there is one; see `fit.check_fit`."""
+        if self.gpu_bytes is None:
+            return
+        problem = self.vllm_problem()
+        warn = warn if problem is None else lambda warning: None
+        fit.check_fit(self._checked_phases, self.gpu_bytes, self.config, warn, self.search)
+        if problem is not None:
+            messages = [problem.message, fit.advice(self.search, self.gpu_bytes)]
+            raise ConfigError(Problem(problem.key, "; ".join(filter(None, messages))))
+
+    @property
+    def _checked_phases(self) -> dict[str, dict[str, int]]:
+        checked = [phase for phase in self.phases if phase != "generate" or self.vllm is None]
+        return {PHASE_NAMES[name]: {"at rest": sum(self.at_rest.values())} | self.phases[name] for name in checked}
+
+    def vllm_problem(self) -> Problem | None:
+        """Why vLLM does not fit beside the trainer; None if it does, is not used, or the GPUs are unknown."""
+        if self.vllm is None or self.gpu_bytes is None:
+            return None
+        return self.vllm.problem(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
+
+    def describe_memory(self) -> Rows:
+        """The dry run's lines about memory."""
+        rows = [("at rest", f"{gib(sum(self.at_rest.values()))} ({describe_sizes(self.at_rest)})")]
+        for phase, added in self.phases.items():
+            rows.append((phase, f"{gib(self.total(phase))} (at rest, {describe_sizes(added) or 'nothing else'})"))
+        rows.append(("memory per rank", f"{gib(self.most)} at most"))
+        per_node = 0 if self.vllm is None else self.vllm.weights * self.vllm.settings.tensor_parallel
+        return rows + describe_storage(self.host, self.checkpoint, self.config.train, per_node)
+
+    def rows_at_once(self, gpu_bytes: int) -> int:
+        """generation.batch_size=auto on GPUs of this size; rollout/builtin/sampler.py asks the GPU itself."""
+        sampling, policy = self.config.generation, self._trained[0][0]
+        free = round((1 - memory.SPARE) * gpu_bytes) - memory.CUDA_CONTEXT
+        free -= sum(self.at_rest.values()) + self._gathered_policy
+        has_turns = self.config.environment.is_enabled
+        longest = self.length if has_turns or self._lag else self.length - sampling.max_new_tokens
+        reading = self.found.memo.call(_prefill_bytes, policy, self.dtype, longest)
+        columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
+        refill = sampling.refill and not has_turns
+        room = memory.row_room(policy, self.dtype, free, self._num_in_flight, columns, refill, sampling.top_p, *reading)
+        return memory.rows_at_once([room])
+
+    @property
+    def concurrent_responses(self) -> int:
+        """How many full-length responses are generated at a time, per rank."""
+        sampling = self.config.generation
+        if self.gpu_bytes is None:
+            return self._num_sequences
+        if self.vllm is None:
+            return self.rows_at_once(self.gpu_bytes) if sampling.batch_size == "auto" else self._num_sequences
+        cached = self.vllm.num_sequences(self.phases["generate"]["vLLM"]) // sampling.vllm.tensor_parallel
+        limit = GPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size
+        return max(1, min(cached, limit, self._num_in_flight))
+
+    def describe_generation(self) -> Rows:
+        """The dry run's lines about how many responses are generated concurrently."""
+        if not self.config.generates:
+            return []
+        sizes = fit.PLANNED_GPUS if self.gpu_bytes is None else [self.gpu_bytes]
+        responses = f"{self._num_in_flight:,} responses per rank"
+        if self.vllm is not None:
+            trainer = max(self.total("score"), self.total("train"))
+            large_enough = [size for size in sizes if trainer < size] or sizes[-1:]
+            plans = [] if self.on_cpu else self.vllm.describe(large_enough, self._beside_vllm)
+            return [("generation", f"{responses}, by vLLM"), *plans]
+        if self.config.generation.batch_size != "auto" or self.on_cpu:
+            return [("generation", f"{responses}, {self._num_sequences:,} at a time")]
+        planned = [f"{self.rows_at_once(size):,} on {size / 2**30:.0f} GiB" for size in sizes if self.most < size]
+        at_a_time = ", ".join(planned) or "as many as fit"
+        return [("generation", f"{responses}; at a time {at_a_time} (generation.batch_size=auto)")]
+
+    def _resident(self, model: FrozenEstimate) -> int:
+        """Bytes of a frozen model that stay on the device."""
+        return {"keep": model.num_bytes, "shard": self._share(model.num_bytes)}.get(model.placement, 0)
+
+    @property
+    def _offloaded(self) -> int:
+        """Bytes that generation.vllm.offload_trainer moves off the device."""
+        if self.vllm is None or self.on_cpu or not self.config.generation.vllm.offload_trainer:
+            return 0
+        if self.config.deepspeed.zero_stage == 3:
+            return sum(self.at_rest[name] for name in ("optimizers", "gradients", "buckets"))
+        return self.at_rest["optimizers"] + self.dtype.itemsize * sum(m.trainable_params for _, m in self._trained)
+
+    @property
+    def _gathered_policy(self) -> int:
+        return self.dtype.itemsize * self._trained[0][1].total_params if self.is_sharded else 0
+
+    def _share(self, count: int) -> int:
+        """One rank's part of `count`, rounded up."""
+        return -(-count // self.world_size)
+
+    def _add_teacher_states(self, config: DistillConfig) -> None:
+        """The hidden states of an iteration wait in CPU memory, and a sharded teacher's head is copied."""
+        teacher = self._frozen[0]
+        row_bytes = teacher.dtype.itemsize * hidden_size(teacher.config)
+        length = config.generation.max_new_tokens if config.distill.responses == "student" else self.length
+        self.host += row_bytes * self._num_responses * length
+        self.phases["train"]["head"] += row_bytes * math.prod(self._micro_batch)
+        if teacher.placement != "keep":
+            for phase in ("score", "train"):
+                self.phases[phase]["teacher's head"] = row_bytes * vocab_size(teacher.config)
+
+    def _add_trained(self, model: PlannedTrained) -> None:
+        config = self.config
+        sequences, length = self._micro_batch
+        is_packed = False
+        if isinstance(config, PpoConfig) and config.ppo.ptx.coef:
+            ptx = (config.train.micro_batch_size, config.ppo.ptx.data.max_length)
+            sequences, length = max((sequences, length), ptx, key=math.prod)
+            is_packed = config.ppo.ptx.data.packing and (sequences, length) == ptx
+        is_policy = model.name == "policy"
+        needs = self.found.memo.call(
+            memory.estimate_memory,
+            model.config,
+            config.model if is_policy else replace(config.model, path=None),  # the policy's adapter is its own
+            config.lora,
+            config.deepspeed,
+            self.dtype,
+            self.world_size,
+            sequences,
+            length,
+            self.on_cpu,
+            sequence_parallel=config.train.sequence_parallel,
+            is_packed=is_packed,
+            image_tokens=self.image_tokens,
+        )
+        own = self.dtype.itemsize * needs.trainable_params
+        own = self._share(own) if self.is_sharded else own
+        self.at_rest[model.name] = own if model.on_base else needs.device["weights"]
+        counted = f"{needs.total_params:,} parameters, {needs.trainable_params:,} trained"
+        self.models.append((model.name, f"{model.about}; {counted}" + ", on the policy's base" * model.on_base))
+        if is_policy and self.found.adapter is not None:
+            self.models.append(("LoRA", self.found.adapter))
+        self._trained.append((model.config, needs))
+
+    def _add_frozen(self, model: PlannedFrozen, placement: Placement) -> None:
+        about = f"{gib(model.num_bytes)}, {AT_REST[placement]}"
+        if model.on_base:
+            placement = "keep"
+            about = "on the policy's base" + (f", {gib(model.num_bytes)} of its own" if model.num_bytes else "")
+        self.models.append((model.name, about))
+        self._frozen.append(FrozenEstimate(model.config, model.dtype, model.num_bytes, placement, model.on_base))
+
+    def _generate(self) -> dict[str, int]:
+        sampling = self.config.generation
+        policy = self._trained[0][0]
+        if self.vllm is not None:
+            taken = self.vllm.minimum
+            if self.gpu_bytes is not None:
+                share = self.vllm.share(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
+                taken = max(taken, round(share * self.gpu_bytes))
+            return {"vLLM": taken, "offloaded": -self._offloaded}
+        sequences = self.concurrent_responses
+        refills = sampling.refill and (sequences < self._num_in_flight or self.gpu_bytes is None)
+        columns = memory.refilled_columns(self.length) if refills else self.length
+        if self.config.environment.is_enabled:
+            columns = memory.turn_columns(self.length, sampling.refill)
+        return {
+            "gathered": self._gathered_policy,
+            "KV cache": memory.cache_bytes(policy, self.dtype, sequences, columns),
+            "logits": memory.logit_bytes(policy, sequences, sampling.top_p),
+        }
+
+    @property
+    def _micro_batch(self) -> tuple[int, int]:
+        """The sequences and the length of the largest micro-batch of responses."""
+        budget = self.config.train.micro_batch_tokens
+        if budget is None:
+            return self.config.train.micro_batch_size, self.length
+        sequences = max(1, budget // self.length)
+        return sequences, max(self.length, budget // sequences)
+
+    @property
+    def _num_responses(self) -> int:
+        """Those of an iteration that a rank writes."""
+        config = self.config
+        if isinstance(config, DistillConfig):
+            return self._share(config.distill.batch_size)
+        assert isinstance(config, PpoConfig | RaftConfig)
+        return self._share(config.ppo.rollout_batch_size if isinstance(config, PpoConfig) else config.raft.num_samples)
+
+    @property
+    def _num_in_flight(self) -> int:
+        count = self._num_responses * (1 + self._lag)
+        environment = self.config.environment
+        return min(count, environment.max_concurrent) if environment.is_enabled else count
+
+    @property
+    def _lag(self) -> int:
+        return self.config.ppo.lag if isinstance(self.config, PpoConfig) else 0
+
+    @property
+    def _num_sequences(self) -> int:
+        """Those that the phase `generate` counts."""
+        batch_size = self.config.generation.batch_size
+        if batch_size == "auto":
+            batch_size = CPU_ROWS if self.on_cpu else 1
+        return min(batch_size, self._num_in_flight)
+
+    def _score(self) -> dict[str, int]:
+        """The largest of the passes that run one after the other."""
+        passes = []
+        call = self.found.memo.call
+        split = self.config.train.sequence_parallel
+        reward_batch = (min(self.config.reward.batch_size, self._num_responses), self.length)
+        for group, shape, parts in ((self._frozen[:1], self._micro_batch, split), (self._frozen[1:], reward_batch, 1)):
+            if group:
+                most = max(call(memory.reading_bytes, m.config, m.dtype, *shape, self.on_cpu, parts) for m in group)
+                passes.append({"gathered": sum(map(self._gathered_frozen, group)), "activations": most})
+        for architecture, _ in self._trained:
+            live = 0
+            if self.is_sharded:
+                live = self.dtype.itemsize * call(_largest_live, architecture, self.config.deepspeed)
+            needed = call(memory.reading_bytes, architecture, self.dtype, *self._micro_batch, self.on_cpu, split)
+            passes.append({"gathered": live, "activations": needed})
+        return max(passes, key=lambda needs: sum(needs.values()))
+
+    def _gathered_frozen(self, model: FrozenEstimate) -> int:
+        """Bytes that a frozen model adds to the device while it is used."""
+        moved = self._share(model.num_bytes) if model.placement == "offload" else 0
+        is_sharded = self.is_sharded if model.shared else model.placement != "keep" and self.world_size > 1
+        if is_sharded or model.placement == "stream":
+            _, live = self.found.memo.call(frozen_parameters, model.config)
+            return moved + model.dtype.itemsize * live
+        return moved
+
+
+def _prefill_bytes(policy: PretrainedConfig, dtype: torch.dtype, longest: int) -> tuple[int, int | None]:
+    return prefill_bytes(meta_model(policy), dtype, longest)
+
+
+def _largest_live(architecture: PretrainedConfig, deepspeed: DeepspeedConfig) -> int:
+    return memory.largest_live(meta_model(architecture), deepspeed)
+
+
+def with_engine(config: RlConfig, engine: EngineName) -> RlConfig:
+    """A copy of the config in which generation.engine is resolved."""
+    return replace(config, generation=replace(config.generation, engine=engine))
+
+
+def choose_training_engine(
+    config: RlConfig,
+    bundle: TokenizerBundle,
+    world_size: int,
+    for_gpu: bool,
+    gpu_bytes: int | None = None,
+    found: PlannedModels | None = None,
+) -> tuple[EngineName, str]:
+    """As `choose_engine`, but the built-in engine if vLLM does not fit beside the trainer.
+
+    Args:
+        gpu_bytes: The size of the GPUs; by default that of this node's.
+        found: As for `Estimate`.
+    """
+    engine, why = choose_engine(config, for_gpu, [bundle.used_processor])
+    if engine == "vllm" and (gpu_bytes := gpu_bytes or fit.gpu_bytes()) is not None:
+        longest = config.data.max_prompt_length
+        plan = Estimate(with_engine(config, engine), bundle, longest, world_size, True, gpu_bytes, found)
+        if problem := plan.vllm_problem():
+            return "own", f"vLLM does not fit beside the trainer ({problem})"
+    return engine, why
+
+
+def agree_on_training_engine(
+    config: RlConfig, bundle: TokenizerBundle, ranks: Ranks, report: Callable[[str], None]
+) -> EngineName:
+    """`agree_on_engine` with `choose_training_engine`."""
+    choose = partial(choose_training_engine, config, bundle, ranks.world_size, ranks.device.type != "cpu")
+    return agree_on_engine(config, ranks, report, choose, [bundle.used_processor])

@@ -1,0 +1,179 @@
+"""What the models of PPO and RAFT start from and where they are placed, decided before any weights are loaded."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from transformers import PretrainedConfig
+
+from rlhf_cli.artifacts import Artifact, find, find_model, locate, why_no_critic
+from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.errors import ModelError
+from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.reward_head import ScoreScale
+from rlhf_cli.models.load import read_config
+from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
+from rlhf_cli.reward.model.source import head_rows
+from rlhf_cli.run.data.images import image_mismatch
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.build import check_rows
+from rlhf_cli.run.model.start import find_start
+from rlhf_cli.runtime.frozen import Placement
+from rlhf_cli.schema import DistillConfig, PpoConfig, RaftConfig, RlConfig
+
+AT_REST = {
+    "keep": "unsharded on every device",
+    "shard": "sharded over the ranks",
+    "offload": "in CPU memory between uses",
+    "stream": "in CPU memory, copied to the GPU block by block",
+}
+
+
+def frozen_placement(config: RlConfig, world_size: int) -> Placement:
+    """ppo.frozen or raft.frozen, with auto resolved for a reward model."""
+    if config.algorithm.frozen == "auto":
+        return "shard" if config.deepspeed.zero_stage == 3 and world_size > 1 else "keep"
+    return config.algorithm.frozen
+
+
+def reference_placement(config: RlConfig, world_size: int, on_gpu: bool) -> Placement:
+    """As frozen_placement, for a reference that has its own weights."""
+    if config.model.quantization == "nf4":
+        return "keep"  # quantized weights cannot be sharded
+    if not isinstance(config, PpoConfig | RaftConfig):  # a teacher reads every response
+        return frozen_placement(config, world_size)
+    method = config.ppo if isinstance(config, PpoConfig) else config.raft
+    if on_gpu and method.kl_coef == 0 and method.frozen in ("auto", "offload"):
+        return "stream"  # it only reads a few responses, for the KL metrics
+    return frozen_placement(config, world_size)
+
+
+def check_lengths(config: RlConfig, policy: PretrainedConfig, positions: int) -> None:
+    """Raise ModelError when prompt and response are longer than all models have `positions`, or when the policy cannot
+    read the text beside the prompts (ppo.ptx)."""
+    longest = config.data.max_prompt_length + config.generation.max_new_tokens
+    if longest > positions:
+        raise ModelError(
+            f"data.max_prompt_length + generation.max_new_tokens: {config.data.max_prompt_length} +"
+            f" {config.generation.max_new_tokens} = {longest} exceeds the context length, {positions};"
+            " lower one of them"
+        )
+    if isinstance(config, PpoConfig) and config.ppo.ptx.coef:
+        check_rows(policy, config.ppo.ptx.data, config.model.attn_implementation, "ppo.ptx.data")
+
+
+def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, str | None]:
+    """(the policy, the reference), directories or hub ids; reference None = the policy's own weights without its
+    adapter. bundle: the policy's, which others must agree with; None to leave that out (a dry run has configs only).
+
+    Raises ModelError for a model that is missing, of another kind, or whose tokenizer or template is another one.
+    """
+    policy = find_start(config.model.path, None).path
+    wanted = config.algorithm.ref
+    if wanted is None:
+        return policy, None if config.lora.enabled else policy
+    reference = find_start(wanted, None)
+    if isinstance(config, DistillConfig):  # see rl/teacher.py
+        return policy, reference.path
+    differs = token_mismatch(bundle, reference.adapter or reference.path, None, config.model.trust_remote_code)
+    if differs:
+        raise ModelError(f"{config.stage}.ref: {wanted} {differs}; KL compares the two token by token")
+    return policy, reference.path
+
+
+def token_mismatch(
+    bundle: TokenizerBundle | None, path: str, revision: str | None, trust_remote_code: bool
+) -> str | None:
+    """What is wrong with tokenizer or template of a model that will read the policy's tokens; None = they are the same,
+    as far as is known: a model without its run does not tell its template. bundle: the policy's, None = not known."""
+    if bundle is None:
+        return None
+    try:
+        theirs = tokenizer_of(find(path), revision, trust_remote_code)
+        stored = find(path).template
+        template = resolve_template("auto", stored, theirs) if stored is not None else bundle.template
+    except ModelError as error:
+        return f"has no tokenizer to compare with the policy's ({error})"
+    if tokenizer_digest(theirs, with_pad=False) != tokenizer_digest(bundle.tokenizer, with_pad=False):
+        return "has a different tokenizer from the policy"
+    if template.jinja != bundle.template.jinja:
+        ours = bundle.template.name
+        return (
+            f"was trained with the template {template.name}, but the policy uses {ours}; train it again with"
+            f" data.template={ours}"
+        )
+    return image_mismatch(bundle, path, revision)
+
+
+class CriticSource(NamedTuple):
+    """path: a classifier, or a causal LM that gets a new head; adapter: one on it to continue, or None; about: for
+    the user; scale: that its head speaks on, None for an untrained head."""
+
+    path: str
+    revision: str | None
+    adapter: str | None
+    about: str
+    scale: ScoreScale | None = None
+
+
+def find_critic(config: PpoConfig, bundle: TokenizerBundle | None, policy: str) -> CriticSource | None:
+    """policy: directory or hub id; bundle: as for find_paths. None without a critic.
+
+    Raises ModelError for a model that cannot be one.
+    """
+    wanted, trust = config.ppo.critic, config.model.trust_remote_code
+    if not config.ppo.has_critic:
+        return None
+    start = find_start(config.model.path, config.model.revision)
+    from_policy = CriticSource(policy, start.revision, start.adapter, "the policy's weights with a new head")
+    if wanted == "policy":
+        return from_policy
+    if wanted not in ("auto", "reward"):
+        found = find_model(wanted, "policy", "reward", weights=False)
+        unfit = _why_unfit(found, None, trust, config, bundle)
+        if unfit is not None:
+            raise ModelError(f"ppo.critic: {wanted} {unfit}")
+        stored = read_config(found.path, trust_remote_code=trust)
+        return CriticSource(
+            found.path, None, None, wanted, reward_head.score_scale(stored) if is_classifier(stored) else None
+        )
+    reasons = []
+    for number, source in enumerate(config.reward.sources):
+        if source.type != "model":
+            continue
+        if source.weight <= 0:
+            reasons.append(f"{source.path} has weight {source.weight:g}, so its score is not optimized")
+            continue
+        found = locate(str(source.path), f"reward.sources[{number}].path")
+        unfit = _why_unfit(found, source.revision, source.trust_remote_code, config, bundle)
+        if unfit is not None:
+            reasons.append(f"{source.path} {unfit}")
+            continue
+        about = f"the reward model {source.path} with a new head"
+        if found.is_adapter:
+            return CriticSource(*found.weights(None), found.path, f"{about}, continuing its adapter")
+        return CriticSource(found.path, source.revision, None, about)
+    why_not = "; ".join(reasons) or "there is no reward source of type model"
+    if wanted == "reward":
+        raise ModelError(f"ppo.critic: reward is not possible: {why_not}. Use ppo.critic=policy or auto")
+    return from_policy._replace(about=f"{from_policy.about} ({why_not})")
+
+
+def _why_unfit(
+    found: Artifact, revision: str | None, trust_remote_code: bool, config: PpoConfig, bundle: TokenizerBundle | None
+) -> str | None:
+    """Why a critic cannot start from this model; None when it can."""
+    unfit = why_no_critic(found, config)
+    if unfit is not None:
+        return unfit
+    try:
+        architecture = reward_head.load_reward_config(*found.weights(revision), config.model.trust_remote_code)
+        num_labels = max(architecture.num_labels, head_rows(Path(found.path)) if found.is_adapter else 1)
+    except ModelError as error:
+        return f"cannot become a critic ({error})"
+    if num_labels != 1:
+        return f"has {num_labels} labels; a critic has one score"
+    differs = token_mismatch(bundle, found.path, revision, trust_remote_code)
+    return f"{differs}; a critic reads the policy's tokens" if differs else None

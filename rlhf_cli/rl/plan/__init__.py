@@ -1,1 +1,0 @@
-"""Everything that is decided or estimated before weights are loaded."""

@@ -1,0 +1,1 @@
+"""One run of a stage: its session, the options that it derives, and its advice."""

@@ -1,0 +1,1 @@
+"""The tokenizer and the data of a run."""

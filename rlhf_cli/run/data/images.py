@@ -1,0 +1,154 @@
+"""Decide whether a run has images, and check that its settings and models can handle them."""
+
+from __future__ import annotations
+
+import heapq
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import numpy as np
+import torch
+import transformers
+from torch import nn
+
+from rlhf_cli.artifacts import find
+from rlhf_cli.data.images import image_ref
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
+from rlhf_cli.models.vision.features import CACHE_BYTES, probe_image
+from rlhf_cli.models.vision.inputs import IMAGES, vision_of
+from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_rows
+from rlhf_cli.run.data.record import Role
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.distributed import Ranks, any_rank
+from rlhf_cli.runtime.layout_probes import Call, decoder_output
+from rlhf_cli.schema import DataConfig, DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
+
+UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
+NUM_LONGEST = 1000
+TRAINED_PARTS = {
+    "none": f"vision tower and connector are frozen, with up to {CACHE_BYTES >> 30} GiB of features in CPU memory",
+    "connector": "the connector is trained, the vision tower is frozen",
+    "all": "vision tower and connector are trained",
+}
+PROBE_TEXT = "Look: {} What is this?"
+# Of the hidden states' norm. Both paths run the same kernels, unless one of them builds an attention mask.
+TOLERANCE = 1e-3
+LOW_PRECISION_TOLERANCE = 0.1
+
+
+def has_images(data: Dataset | PreparedPrompts) -> bool:
+    if isinstance(data, PreparedPrompts):
+        return any(prompt.images for prompt in (*data.train, *(data.eval or ())))
+    return any(side is not None and side.images is not None for side in (data.train, data.eval))
+
+
+def most_image_tokens(data: Dataset | PreparedPrompts, token_id: int) -> int:
+    """Of a training row, among the longest ones."""
+    if isinstance(data, PreparedPrompts):
+        rows = heapq.nlargest(NUM_LONGEST, (prompt.token_ids for prompt in data.train if prompt.images), key=len)
+    else:
+        offsets = data.train.offsets
+        longest = np.argsort(-data.train.lengths)[:NUM_LONGEST]
+        rows = [data.train.input_ids[offsets[row] : offsets[row + 1]] for row in longest]
+    return max((int((token_ids == token_id).sum()) for token_ids in rows), default=0)
+
+
+def describe_images(bundle: TokenizerBundle, model: LoadedModelConfig) -> list[tuple[str, str]]:
+    """The dry run's line, if there are images."""
+    if not bundle.has_images:
+        return []
+    return [("images", f"up to {bundle.image_tokens:,} image tokens in a row; {TRAINED_PARTS[model.train_vision]}")]
+
+
+def for_data(
+    bundle: TokenizerBundle, data: Dataset | PreparedPrompts, config: SupervisedConfig | RlConfig
+) -> TokenizerBundle:
+    """The bundle of a run on this data. Only if the data has images are the models prepared for them.
+
+    Raises:
+        ConfigError: A setting does not work with images, or needs them.
+    """
+    found = has_images(data)
+    if problems := list(_problems_with_images(config) if found else _problems_without_images(config.model)):
+        raise ConfigError(problems)
+    if not found:
+        return bundle
+    assert bundle.processor is not None, "it has tokenized them"
+    return bundle._replace(has_images=True, image_tokens=most_image_tokens(data, bundle.processor.token_id))
+
+
+def _problems_with_images(config: SupervisedConfig | RlConfig) -> Iterator[Problem]:
+    if isinstance(config, DistillConfig):
+        yield Problem("data.path", "has images, which rlhf distill does not support; use rlhf grpo method=distill")
+    if config.train.sequence_parallel > 1:
+        yield Problem("train.sequence_parallel", "does not support images; set it to 1")
+
+
+def _problems_without_images(model: LoadedModelConfig) -> Iterator[Problem]:
+    if model.processor_kwargs:
+        yield Problem("model.processor_kwargs", UNUSED)
+    if model.train_vision != "none":
+        yield Problem("model.train_vision", UNUSED)
+
+
+def load_text(data: DataConfig, key: str, bundle: TokenizerBundle, run: Run, role: Role | None = None) -> PreparedText:
+    """`load_rows` for the text that an RL run reads beside its prompts.
+
+    Raises:
+        DataError: It has images or, in a run with images, their tokens.
+    """
+    text: PreparedText = load_rows(data, bundle._replace(processor=None), run, role)
+    for token in () if bundle.used_processor is None else bundle.used_processor.reserved_ids():
+        if token in text.train.input_ids:
+            raise DataError(
+                f"{key}: the text has the token {bundle.tokenizer.decode([token])}, which in a run with images stands"
+                " for the features of one; remove it"
+            )
+    return text
+
+
+def image_mismatch(bundle: TokenizerBundle, path: str, revision: str | None) -> str | None:
+    """Why another model cannot read the policy's image tokens and pixels; None if it can, or if the run has none."""
+    if (ours := bundle.used_processor) is None:
+        return None
+    theirs = ours.of_model(find(path), revision)
+    if not theirs.reads_images:
+        return "cannot read images"
+    if (theirs.token_id, theirs.digest) != (ours.token_id, ours.digest):
+        return "has other image processor settings than the policy (model.processor_kwargs applies to both)"
+    return None
+
+
+def check_image_inputs(model: nn.Module, call: Call, ranks: Ranks) -> None:
+    """Check that a model computes the same from our image inputs as from its processor's. All ranks call it.
+
+    transformers ignores arguments that it does not know, so another version could drop the images without an error.
+
+    Raises:
+        ModelError: The hidden states differ.
+    """
+    if (vision := vision_of(model)) is None:
+        return
+    processor = vision.processor
+    with tempfile.TemporaryDirectory() as folder:
+        path = Path(folder) / "probe.png"
+        probe_image().save(path)
+        theirs = processor.prompt_inputs(probe_image(), PROBE_TEXT)
+        theirs = {name: tensor.to(ranks.device) for name, tensor in theirs.items() if name != "attention_mask"}
+        input_ids = theirs.pop("input_ids")
+        positions = torch.arange(input_ids.shape[1], device=ranks.device)[None]
+        found = decoder_output(
+            model, call, {"input_ids": input_ids, "position_ids": positions, IMAGES: (image_ref(path),)}
+        )
+    dtype = found.dtype
+    theirs["pixel_values"] = theirs["pixel_values"].to(dtype)
+    expected = decoder_output(model, call, {"input_ids": input_ids, **theirs}).float()
+    error = ((found.float() - expected).norm() / expected.norm()).item()
+    if any_rank(not error < (TOLERANCE if dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE)):
+        raise ModelError(
+            f"{processor.name}: with transformers {transformers.__version__}, the model's output for an image differs"
+            f" by {error:.1%} from that for its processor's inputs; install the version in scripts/tested-versions.txt"
+        )

@@ -1,0 +1,116 @@
+"""Build the model of a supervised stage from its config."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+from transformers import PretrainedConfig
+
+from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.errors import ModelError
+from rlhf_cli.models.architecture import context_length, grow_vocab_size
+from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.lm_head import check_packing, enable_loss
+from rlhf_cli.models.load import enable_gradient_checkpointing, make_config, new_model, resolve_dtype
+from rlhf_cli.models.router import enable_router_loss, router_loss_coef
+from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.start import Start, find_start, load_base, make_trainable, policy_config
+from rlhf_cli.run.model.untrained_tokens import train_untrained_tokens
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
+from rlhf_cli.schema import RmConfig, SupervisedConfig
+from rlhf_cli.schema.data import TextDataConfig, TokenSourceConfig
+
+WEIGHTS = "weights"  # a checkpoint's directory of whole weights (LISA)
+
+
+def model_config(
+    config: SupervisedConfig, bundle: TokenizerBundle, labels: tuple[str, ...] | None = None
+) -> PretrainedConfig:
+    """The transformers config of the model to be trained. labels: of a classifier; None = one score (rm)."""
+    settings, is_reward_model = config.model, isinstance(config, RmConfig)
+    if settings.init == "scratch":
+        architecture = make_config(settings.arch, bundle.tokenizer, config.data.max_length)
+    else:
+        start = model_start(config)
+        if is_reward_model:
+            architecture = reward_head.load_reward_config(start.path, start.revision, settings.trust_remote_code)
+        else:
+            architecture = policy_config(start, settings)
+        grow_vocab_size(architecture, len(bundle.tokenizer))
+    router_loss_coef(architecture, settings.router_aux_loss_coef)  # so that a dry run rejects what the run would
+    return reward_head.reward_config(architecture, labels) if is_reward_model else architecture
+
+
+def model_start(config: SupervisedConfig) -> Start:
+    """The weights, and perhaps the adapter, that model.path names."""
+    kinds = ("policy", "reward") if isinstance(config, RmConfig) else ("policy",)
+    return find_start(config.model.path, config.model.revision, *kinds)
+
+
+def model_path(config: SupervisedConfig) -> str:
+    """Directory or Hub id of the full weights to start from."""
+    return model_start(config).path
+
+
+def build_model(
+    config: SupervisedConfig,
+    bundle: TokenizerBundle,
+    rows: TokenRows | ComparisonRows,
+    labels: tuple[str, ...] | None,
+    run: Run,
+    checkpoint: Path | None,
+) -> nn.Module:
+    """The model with its adapters and with requires_grad set, ready for the engine. labels: as for model_config.
+
+    rows: the training data. checkpoint: to continue from. It has whole weights where frozen parameters were
+    trained before (LISA).
+    """
+    settings, seed, is_reward_model = config.model, config.train.seed, isinstance(config, RmConfig)
+    dtype = resolve_dtype(settings.dtype, run.ranks.device)
+    trained = checkpoint / WEIGHTS / "model" if checkpoint is not None and (checkpoint / WEIGHTS).is_dir() else None
+    model: Any
+    if settings.init == "scratch" and trained is None:
+        start = Start("")
+        kernel = None if settings.attn_implementation == "auto" else settings.attn_implementation
+        architecture = model_config(config, bundle, labels)
+        if is_reward_model:
+            model = reward_head.new_reward_model(architecture, labels, dtype, seed, kernel)
+        else:
+            model = new_model(architecture, dtype, seed, kernel)
+    else:
+        start = model_start(config) if trained is None else Start(str(trained))
+        num_tokens = len(bundle.tokenizer) if trained is None else None
+        model = load_base(config, start, dtype, run.ranks.device, num_tokens, is_reward_model, labels)
+        if trained is not None:  # the result inherits the files of the base, which outlives the checkpoint
+            base = Start("") if settings.init == "scratch" else model_start(config)
+            model.config.name_or_path = base.path
+            model.config._commit_hash = base.revision
+    check_rows(model.config, config.data, settings.attn_implementation)
+    if settings.gradient_checkpointing:
+        enable_gradient_checkpointing(model)
+    model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
+    train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
+    if settings.tiled_mlp:
+        enable_tiled_mlp(model)
+    enable_router_loss(model, settings.router_aux_loss_coef, run.say)
+    (reward_head.enable_scores if is_reward_model else enable_loss)(model)
+    enable_images(model, bundle.used_processor, settings.train_vision != "none")
+    trainable, total = count_parameters(model)
+    precision = str(dtype).removeprefix("torch.")
+    run.say(f"model: {trainable:,} of {total:,} parameters are trained ({trainable / total:.2%}), {precision}")
+    return model
+
+
+def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, attention: str, key: str = "data") -> None:
+    """Raise ModelError when sequences are longer than the model has positions, or are to be packed and the model would
+    not keep their rows apart. attention: model.attn_implementation; key: where the options of `data` stand."""
+    positions, longest = context_length(architecture), data.max_length
+    if longest > positions:
+        raise ModelError(f"{key}.max_length: {longest} exceeds the model's context length of {positions}; lower it")
+    if isinstance(data, TextDataConfig) and data.packing:
+        check_packing(architecture, f"{key}.packing", attention)

@@ -1,0 +1,67 @@
+"""Write a trained model: in the layout of transformers, or an adapter in that of PEFT."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor, nn
+from transformers import PretrainedConfig
+
+from rlhf_cli.data.render.templates import scored_templates
+from rlhf_cli.files import check_space
+from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.lora import save_adapter
+from rlhf_cli.models.save import save_model
+from rlhf_cli.models.token_rows import with_rows_written
+from rlhf_cli.run.data.inputs import TokenizerBundle
+
+MODEL = "model"  # the result's directory in a run
+
+
+@dataclass(frozen=True)
+class ModelWriter:
+    """base: what an adapter belongs to, None for a whole model. config: None = the model's own. is_reward_model: the
+    saved tokenizer then writes dialogues as they are scored; False for a critic, which reads what the policy writes."""
+
+    bundle: TokenizerBundle
+    base: str | None
+    config: PretrainedConfig | None = None
+    is_reward_model: bool = False
+
+    def write(
+        self, directory: Path, weights: dict[str, Tensor], model: nn.Module, reward: dict[str, Any] | None = None
+    ) -> None:
+        """weights: whole ones by name; of an adapter the trained ones. reward: moments and labels of the scores."""
+        check_space(directory.parent, sum(t.nbytes for t in weights.values()), f"{directory.name}/")
+        tokenizer, stop = self.bundle.tokenizer, self.bundle.template.stop
+        tokenizer.chat_template = self._chat_template()
+        processor = self.bundle.processor
+        if self.base is not None:
+            # An absolute path is found from anywhere; a hub id stays one.
+            base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
+            has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
+            save_adapter(model, weights, directory, tokenizer, base, processor if has_settings else None)
+            return
+        plain = plain_model(model)
+        weights = with_rows_written(plain, weights)
+        generation = getattr(plain, "generation_config", None)  # a critic cannot generate
+        config = self.config or plain.config
+        save_model(config, weights, directory, tokenizer, generation, stop, reward=reward, processor=processor)
+
+    def output(self) -> dict[str, str]:
+        """The manifest's entry of a policy or reward model."""
+        kind, task = ("reward", "sequence_classification") if self.is_reward_model else ("policy", "causal_lm")
+        kind, layout = (kind, "hf") if self.base is None else ("adapter", "peft")
+        return {"kind": kind, "task": task, "path": MODEL, "format": layout}
+
+    def _chat_template(self) -> str | dict[str, str] | None:
+        """The chat template to save, so that the tokenizer writes dialogues as they were trained."""
+        template, tokenizer = self.bundle.template, self.bundle.tokenizer
+        if template.name == "none" and not tokenizer.chat_template:
+            return None
+        if self.is_reward_model:
+            return scored_templates(template, tokenizer.special_tokens_map)
+        return tokenizer.chat_template if template.name == "tokenizer" else template.jinja

@@ -1,0 +1,107 @@
+"""Partial results and progress of the stages without checkpoints (score, generate, evaluate)."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, TypeVar
+
+from rlhf_cli.artifacts import OLD_PARTS, PARTS, PARTS_VERSION, PARTS_VERSION_FILE, read_manifest
+from rlhf_cli.compat.release import started_before
+from rlhf_cli.compat.result_keys import result_keys
+from rlhf_cli.files import digest_file, digest_tree, write_json
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.distributed import broadcast_object
+from rlhf_cli.runtime.process import StopRequested
+
+T = TypeVar("T")
+
+
+def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
+    """Where unfinished results are kept: a directory that an earlier start from the same inputs may have begun to fill.
+    Rank 0 only.
+
+    made_from: plain values, digests of files and models among them. alone: results of all other inputs are removed.
+    """
+    root = run.run_dir / PARTS
+    key, *old_keys = result_keys(made_from)
+    folders = [root / key]
+    if started_before(run.run_dir, "0.3.0"):
+        _move_old_parts(run.run_dir)
+        folders += [root / old_key for old_key in old_keys]
+    # Results keep the name that an earlier release gave them, because the names of others are derived from it.
+    parts = next((folder for folder in folders if folder.is_dir()), folders[0])
+    others = [path for path in root.glob("*") if path.is_dir() and path != parts]
+    if alone and others:
+        run.say("the data, a model or a grader has changed since this run was started; discarding its partial results")
+        for other in others:
+            shutil.rmtree(other)
+    parts.mkdir(parents=True, exist_ok=True)
+    write_json(root / PARTS_VERSION_FILE, {"version": PARTS_VERSION})
+    return parts
+
+
+def _move_old_parts(run_dir: Path) -> None:
+    old = run_dir / OLD_PARTS
+    if not old.is_dir():
+        return
+    (run_dir / PARTS).mkdir(exist_ok=True)
+    for folder in old.iterdir():
+        if not (run_dir / PARTS / folder.name).exists():
+            folder.rename(run_dir / PARTS / folder.name)
+    shutil.rmtree(old)
+
+
+def input_digest(run: Run, path: str | None) -> str:
+    """Digest of the file or model that a config names; "" for none, and for what is not on this machine (a hub id)."""
+    place = Path(path).expanduser().resolve() if path else None
+    if place is None or not place.exists():
+        return ""
+    of_runs = {entry["run_dir"]: entry["digest"] for entry in read_manifest(run.run_dir)["parents"]}
+    return of_runs.get(str(place)) or (digest_file(place) if place.is_file() else digest_tree(place))
+
+
+def once(run: Run, made_from: Any, make: Callable[[], T]) -> T:
+    """What `make` returns, plain values, the same on every rank; an earlier start may have made it. All ranks call it.
+
+    made_from: see open_unfinished; what else was made stays.
+    """
+    path = open_unfinished(run, made_from, alone=False) / "made.json" if run.ranks.is_main else None
+    known = [json.loads(path.read_text(encoding="utf-8"))] if path is not None and path.is_file() else []
+    if known := broadcast_object(known):
+        return known[0]
+    made = make()
+    if path is not None:
+        write_json(path, made)
+    return made
+
+
+class Progress:
+    """Shows how far all ranks are, taking the others to be as far as this one. unit: what is counted."""
+
+    def __init__(self, run: Run, done: int, total: int, unit: str, weight: float = 1.0):
+        """done: by earlier starts; weight: how much a call of `advance` counts for each thing that it is told of."""
+        self.run, self.first, self.total, self.unit, self.weight = run, done, total, unit, weight
+        self.mine, self.began = 0.0, time.monotonic()
+        if run.display is not None:
+            if done:
+                run.say(f"{done:,} of {total:,} {unit}s are done already")
+            run.display.stop()
+            run.display.start(done, total, unit)
+
+    def advance(self, count: int) -> None:
+        """So much more is done on this rank. Raises StopRequested."""
+        if self.run.watch.requested:
+            raise StopRequested
+        self.mine += count * self.weight
+        done = self.first + round(self.mine * self.run.ranks.world_size)
+        self.show(min(self.total - 1, done))  # the last one is not done before every rank says so
+
+    def show(self, done: int) -> None:
+        """`done` are done."""
+        if self.run.display is not None:
+            rate = (done - self.first) / max(1e-9, time.monotonic() - self.began)
+            self.run.display.step(done, {f"{self.unit}s/s": f"{rate:,.1f}"})

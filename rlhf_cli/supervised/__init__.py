@@ -1,0 +1,1 @@
+"""What the stages share that train on a fixed dataset."""

@@ -1,0 +1,493 @@
+"""A supervised training from its model to its results: what sft, rm and dpo do alike once their data is there.
+raft uses the loop alone.
+
+A step is a pure function of its number: which rows, in which order, at which learning rate. So a checkpoint needs the
+step, the engine's state and every rank's random generators, and a resumed run repeats the uninterrupted one.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal, NamedTuple, Protocol
+
+import numpy as np
+import torch
+from torch import nn
+
+from rlhf_cli.data.arrays import ComparisonRows, TokenRows
+from rlhf_cli.data.batches import BatchSchedule, num_steps
+from rlhf_cli.errors import RunFailed
+from rlhf_cli.models import router
+from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
+from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
+from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.run.advice import few_steps
+from rlhf_cli.run.data.images import check_image_inputs
+from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle
+from rlhf_cli.run.model.build import WEIGHTS, build_model, model_path
+from rlhf_cli.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.run.movement import Movement
+from rlhf_cli.run.session import Run, TrainingConfig, engine_part
+from rlhf_cli.runtime import zero_state
+from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
+from rlhf_cli.runtime.distributed import sum_over_ranks
+from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.runtime.layout_probes import require_splitting
+from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops, peak_memory_gb
+from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.schema import RmConfig, SupervisedConfig, TrainConfig
+from rlhf_cli.supervised.outcome import final_alarms
+from rlhf_cli.supervised.samples import SampleWriter
+
+OPTIMIZER = "optimizer"  # its directory in a checkpoint
+SUMMARY = (
+    "loss",
+    "accuracy",
+    "rewards/accuracies",
+    "rewards/margins",
+    "perf/tokens_per_s",
+    "perf/samples_per_s",
+    "perf/peak_memory_gb",
+    "perf/mfu",
+)
+SHOWN_EVALUATION = (  # while training; the summary has all metrics
+    "eval_loss",
+    "eval_perplexity",
+    "eval_accuracy",
+    "eval_margin",
+    "eval_rewards/accuracies",
+    "eval_rewards/auc",
+    "eval_rewards/margins",
+)
+Metrics = dict[str, float]
+Ending = Literal["finished", "early_stopped", "interrupted"]
+
+
+def train_model(
+    config: SupervisedConfig,
+    run: Run[TrainingConfig],
+    bundle: TokenizerBundle,
+    labels: tuple[str, ...] | None,
+    make_objective: Callable[[Engine], Objective],
+    data: Dataset,
+) -> dict[str, float]:
+    """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted.
+
+    labels: of a classifier; None = one score (rm).
+    """
+    uses_lisa = config.model.trainable.mode == "lisa"
+    dtype = resolve_dtype(config.model.dtype, run.ranks.device)
+    state = LoopState(data_digest=data.digest)
+    checkpoint = run.resume(state, needs_best=config.train.early_stopping.patience > 0)
+    run.warn(few_steps(config, int(data.train.repeats.sum()), run.ranks.world_size))
+    run.announce("loading the model")
+    model = build_model(config, bundle, data.train, labels, run, checkpoint)
+    if checkpoint is not None and uses_lisa:
+        lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
+    saved_config = turn_off_dropout(model) if config.HAS_REFERENCE else None
+    steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
+    groups = param_groups(model, config.optim.weight_decay, steps)
+    engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
+    engine.module.train()
+    base = model_path(config) if config.lora.enabled else None
+    writer = ModelWriter(bundle, base, saved_config, isinstance(config, RmConfig))
+    if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
+        run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
+
+    check_image_inputs(engine.module, engine.forward, run.ranks)
+    require_splitting(engine.module, engine.forward, run.ranks)
+    objective = make_objective(engine)
+    loop = Loop(
+        run, engine, objective, state, config.train, lambda s: learning_rate(config.optim, s, objective.total_steps),
+        flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
+        peak=PeakFlops(lambda: measured_peak_flops(run.ranks.device, dtype)),
+    )  # fmt: skip
+    parts = lambda: checkpoint_parts(loop.engine, writer, uses_lisa)  # LISA changes the engine
+    loop.save_checkpoint = lambda: run.save_checkpoint(state, parts())
+
+    def save_best() -> None:
+        state.best_probe = objective.probe(loop.engine)
+        run.save_best(loop.engine, state.step, only_trainable=not uses_lisa)
+
+    loop.save_best = save_best
+    if uses_lisa:
+        loop.before_step = lambda: redraw_lisa(loop, config, dtype)
+    if state.step == 0:
+        state.first_probe = objective.probe(engine)
+        if objective.samples is not None and not objective.evaluates_first:
+            objective.samples.write(engine, 0)
+    # The line of step 0, or of a step whose evaluation is still to do, is written again.
+    log = run.open_log(state.step if state.step and state.unevaluated is None else state.step - 1)
+    if log is not None:
+        loop.write_line = log.write
+    run.watch.loop_started()
+    ending = loop.train()
+    if log is not None:
+        log.close(interrupted=ending == "interrupted")
+    if ending == "interrupted":
+        return run.interrupted(f"step {state.step}")
+    if ending == "early_stopped":
+        run.say(f"stopped early after step {state.step}; the best evaluation was after step {state.best_step}")
+    return finish(config, loop, writer, parts())
+
+
+def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Parts) -> dict[str, float]:
+    """Save the model (the best one with early stopping), draw the curves, print the summary, close the manifest.
+
+    Raises RunFailed, on all ranks, when something of this cannot be written; a checkpoint then keeps the training.
+    """
+    run, engine, state = loop.run, loop.engine, loop.state
+    engine.module.eval()
+    best_step = state.best_step if config.train.early_stopping.patience > 0 else None
+    kept_step = best_step or state.step
+    run.stop_progress()
+    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):
+        evaluation = loop.objective.conclude(engine, kept_step)
+    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):  # a failure must not precede a collective
+        alarms = final_alarms(config, loop, kept_step)
+        run.record_alarms(alarms)
+    reward = evaluation.get("reward") if writer.is_reward_model else None
+    metrics = dict(state.last_eval) if best_step is None else state.best_eval | {"best_step": float(best_step)}
+    if "eval_loss" in state.first_eval:
+        metrics["eval_loss_before"] = state.first_eval["eval_loss"]
+    metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
+    run.announce("saving the model")
+    weights = gathered_state_dict(engine, only_trainable=config.lora.enabled)
+    with run.checkpoint_on_failure(state, parts, Exception):  # rank 0 is by itself here, so whatever it is
+        if run.ranks.is_main:
+            for name, value in (run.load_best(best_step) if best_step is not None else {}).items():
+                weights[name].copy_(value)  # in place: names that share a tensor (tied embeddings) change together
+            writer.write(run.run_dir / MODEL, weights, engine.module, reward)
+            run.show_results(metrics, SUMMARY, evaluation)
+    run.close(status="complete", output=writer.output(), reward=reward, metrics=metrics)
+    samples = loop.objective.samples
+    run.show_next_steps(alarms, samples.comparison(kept_step) if samples and run.ranks.is_main else ())
+    return metrics
+
+
+def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) -> Parts:
+    """What a checkpoint holds beside the loop's state. with_weights (LISA): also the whole model in HF layout, since
+    parameters that are frozen now were trained before."""
+    parts = {OPTIMIZER: engine_part(engine)}
+    if with_weights:
+
+        def write(directory: Path) -> None:
+            weights = gathered_state_dict(engine)
+            if weights:  # rank 0
+                writer.write(directory / MODEL, weights, engine.module)
+
+        parts[WEIGHTS] = CheckpointPart(write, lambda directory: None, 4 * count_parameters(engine.module).total)
+    return parts
+
+
+def lisa_blocks(config: SupervisedConfig, model: nn.Module, step: int) -> list[int]:
+    settings = config.model.trainable
+    num_blocks = len(find_blocks(plain_model(model)))
+    return lisa_draw(num_blocks, settings.lisa_layers, config.train.seed, step // settings.lisa_interval)
+
+
+def redraw_lisa(loop: Loop, config: SupervisedConfig, dtype: torch.dtype) -> None:
+    """Make another engine when LISA draws other blocks for the next step: flags alone would not stop the old ones."""
+    step, model = loop.state.step, loop.engine.module
+    blocks = lisa_blocks(config, model, step)
+    if step == 0 or blocks == lisa_blocks(config, model, step - 1):
+        return
+    held = zero_state.hold_state(loop.engine)
+    loop.engine.destroy()
+    lisa_apply(plain_model(model), blocks)
+    groups = param_groups(model, config.optim.weight_decay, held.steps)
+    loop.engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, loop.run.ranks)
+    zero_state.restore_state(loop.engine, held)
+    model.train()
+    loop.run.say(f"step {step}: LISA trains blocks {blocks}")
+
+
+# --- the loop
+
+
+class StepData(NamedTuple):
+    """What one optimizer step trains on.
+
+    micro_batches: this rank's; as many on every rank. normaliser: loss terms of the whole step over all ranks, the
+    denominator of the loss. tokens, samples: of the whole step over all ranks. sequences: likewise, where a sample has
+    several (pairs, rankings). shared_tokens: repetitions of prompts, which count as tokens but are not computed.
+    """
+
+    micro_batches: Sequence[Any]
+    normaliser: float
+    tokens: int
+    samples: int
+    sequences: int | None = None
+    shared_tokens: int = 0
+
+
+class Objective(Protocol):
+    """What the loop asks of a stage: its batches, loss and evaluation.
+
+    total_steps: the steps after which it ends; evaluates_first: also before the first step, so that the gain is known.
+    False where nothing is known then: a new head only guesses, dpo's rewards are 0. samples: of a model that generates.
+    shown: label -> metric of a step, for the progress line.
+    """
+
+    schedule: BatchSchedule
+    total_steps: int
+    evaluates_first: bool = False
+    samples: SampleWriter | None = None
+    shown: Mapping[str, str] = {}
+
+    def step_data(self, step: int) -> StepData:
+        """Rows of step `step` (0 is the first) as this rank's micro-batches."""
+
+    def begin_step(self, engine: Engine, step: int) -> Metrics:
+        """Called on all ranks before a step's micro-batches, for what their losses share. Returns metrics to log."""
+        return {}
+
+    def loss(self, engine: Engine, batch: Any) -> dict[str, torch.Tensor]:
+        """Sums over one micro-batch: its `loss` with the graph, and further metrics, which are logged as means over the
+        samples of the step."""
+
+    def evaluate(self, engine: Engine, step: int) -> Metrics:
+        """Metrics after `step` steps, named eval_..., the same on every rank; {} without evaluation data. Beside them
+        perf/generate_s, the seconds that sample texts took.
+
+        Raises StopRequested, and is then called again when the run goes on.
+        """
+        return {}
+
+    def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
+        """Called on all ranks when the loop has ended. step: the one whose weights are kept. Returns on rank 0 what the
+        evaluation of comparisons or labels says of it (see RewardEvaluation); reward is for the manifest."""
+        return {}
+
+    def probe(self, engine: Engine) -> list[float]:
+        """The model's outputs on a few fixed training rows, the same on every rank. See run/movement.py."""
+
+    def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
+        """Compare two results of `probe`."""
+
+
+def plan_steps(rows: TokenRows | ComparisonRows, config: TrainConfig) -> tuple[BatchSchedule, int]:
+    """Which rows each step trains on, and how many steps there are."""
+    schedule = BatchSchedule(rows.repeats, config.global_batch_size, config.seed)
+    return schedule, num_steps(schedule.rows_per_epoch, config.global_batch_size, config.epochs, config.max_steps)
+
+
+@dataclass
+class LoopState:
+    """What a checkpoint keeps of the loop beside engine and random generators.
+
+    first_eval: metrics before the first step; best_eval: those of the evaluation with the lowest eval_loss.
+    unevaluated: the line of the last step when a stop request came before its evaluation, which is then still to do.
+    first_probe, best_probe: Objective.probe before the first step, and of the weights that early stopping keeps.
+    """
+
+    step: int = 0
+    tokens: int = 0
+    samples: int = 0
+    seconds: float = 0.0
+    first_eval: Metrics = field(default_factory=dict)
+    best_eval: Metrics = field(default_factory=dict)
+    best_step: int | None = None
+    evaluations_without_gain: int = 0
+    last_eval: Metrics = field(default_factory=dict)
+    unevaluated: dict[str, Any] | None = None
+    data_digest: str | None = None
+    first_probe: list[float] = field(default_factory=list)
+    best_probe: list[float] = field(default_factory=list)
+
+    @property
+    def number(self) -> int:
+        """The number in the name of its checkpoint."""
+        return self.step
+
+
+@dataclass
+class Loop:
+    """Trains `engine` from state.step to the objective's last step.
+
+    learning_rate: step (0 is the first) -> its rate. write_line: takes the metrics of a logged step. before_step: may
+    replace the engine. save_checkpoint, save_best: called on all ranks when it is time to. flops_per_token, peak
+    (of one rank): for perf/mfu.
+    """
+
+    run: Run[TrainingConfig]
+    engine: Engine
+    objective: Objective
+    state: LoopState
+    config: TrainConfig
+    learning_rate: Callable[[int], float]
+    write_line: Callable[[dict[str, Any]], None] = lambda line: None
+    before_step: Callable[[], None] = lambda: None
+    save_checkpoint: Callable[[], None] = lambda: None
+    save_best: Callable[[], None] = lambda: None
+    flops_per_token: float = 0.0
+    peak: PeakFlops = field(default_factory=lambda: PeakFlops(lambda: 1.0))
+    # since the last logged line
+    tokens: int = 0
+    shared_tokens: int = 0
+    samples: int = 0
+    seconds: float = 0.0
+
+    def train(self) -> Ending:
+        """When interrupted, a checkpoint is there. Raises RunFailed for a loss or gradient that is not finite."""
+        state, config, total_steps = self.state, self.config, self.objective.total_steps
+        if self.run.display is not None:
+            self.run.display.start(state.step, total_steps)
+        if self.objective.evaluates_first and state.step == 0:
+            line: dict[str, Any] = {"step": 0, "epoch": 0.0}
+            if not self._evaluate(line):
+                return "interrupted"  # nothing is learnt yet that a checkpoint could keep
+            if state.first_eval:
+                self._say_evaluation(line)
+                self.write_line(line | {"seconds": round(state.seconds, 3)})
+        if state.unevaluated is not None:
+            line = state.unevaluated
+            if not self._evaluate(line):
+                return "interrupted"  # all is as the checkpoint has it
+            self._show(line)
+        if self.run.display is not None:
+            self.run.display.restart_clock()
+        while state.step < total_steps:
+            if 0 < config.early_stopping.patience <= state.evaluations_without_gain:
+                return "early_stopped"
+            self.before_step()
+            line, stop, is_unsaved = self._step()
+            last = state.step == total_steps
+            due = last or (config.eval_every > 0 and state.step % config.eval_every == 0)
+            if due or state.step % config.log_every == 0:
+                line |= self._speed_and_memory()
+            if due:
+                state.unevaluated = line  # an evaluation can take longer than whoever stops us waits
+                stop = stop or not self._evaluate(line)
+            if state.unevaluated is None:
+                self._show(line)
+            if stop:
+                self.save_checkpoint()
+                return "interrupted"
+            if config.save_every and (state.step % config.save_every == 0 or last):
+                self.save_checkpoint()
+            elif is_unsaved and not (config.save_every or last):
+                self.run.save_unasked(self.save_checkpoint)
+        return "finished"
+
+    def _step(self) -> tuple[dict[str, Any], bool, bool]:
+        """The metrics of an optimizer step; whether any rank was asked to stop; Run.is_unsaved."""
+        began, state, ranks = time.monotonic(), self.state, self.run.ranks
+        data = self.objective.step_data(state.step)
+        of_step = self.objective.begin_step(self.engine, state.step)
+        sums: dict[str, torch.Tensor] = {}
+        for batch in data.micro_batches:
+            found = self.objective.loss(self.engine, batch)
+            loss = found["loss"] / data.normaliser
+            if (balancing := router.take_router_loss(self.engine.module)) is not None:
+                # An empty micro-batch only keeps this rank in step with the others.
+                share = balancing.total * bool(len(batch)) / (data.sequences or data.samples)
+                loss = loss + balancing.coef * share
+                found[router.METRIC] = share * data.samples  # metrics are logged as means over the samples
+            self.engine.backward(loss)
+            for name, value in found.items():
+                sums[name] = sums.get(name, 0.0) + value.detach().float()
+        lr = self.learning_rate(state.step)
+        grad_norm = self.engine.step(lr)
+        if ranks.repeats_batches:
+            sums = {name: torch.zeros_like(total) for name, total in sums.items()}
+        # One collective for all metrics, and for what all ranks have to know.
+        sums["stop"] = torch.tensor(float(self.run.watch.requested), device=ranks.device)
+        sums["unsaved"] = torch.tensor(float(self.run.is_unsaved), device=ranks.device)
+        totals = dict(zip(sums, sum_over_ranks(torch.stack(list(sums.values()))).tolist(), strict=True))
+        stop, is_unsaved = totals.pop("stop") > 0, totals.pop("unsaved") > 0
+        mean_loss = totals.pop("loss") / data.normaliser
+        state.step += 1
+        state.tokens += data.tokens
+        state.samples += data.samples
+        if not math.isfinite(mean_loss) or (not math.isfinite(grad_norm) and not self.engine.scales_loss):
+            raise RunFailed(
+                f"step {state.step}: the loss is {mean_loss}, the gradient norm {grad_norm}. Earlier checkpoints"
+                " are kept. Lower optim.lr, use model.dtype=bf16 or fp32, or inspect the data of this step."
+            )
+        line = {
+            "step": state.step, "epoch": round(self.objective.schedule.epoch(state.step), 6), "loss": mean_loss,
+            **{name: total / data.samples for name, total in totals.items()}, "grad_norm": grad_norm,
+            "learning_rate": lr, "tokens": state.tokens, "num_tokens": state.tokens, "samples": state.samples,
+            **of_step,
+        }  # fmt: skip
+        if self.engine.skipped:
+            line["skipped"] = 1
+        seconds = time.monotonic() - began
+        state.seconds += seconds
+        self.tokens += data.tokens
+        self.shared_tokens += data.shared_tokens
+        self.samples += data.samples
+        self.seconds += seconds
+        return line, stop, is_unsaved
+
+    def _evaluate(self, line: dict[str, Any]) -> bool:
+        """Evaluate after state.step steps, add the metrics to that step's line, and keep the best weights.
+
+        Returns False when it was stopped; nothing has changed then, and state.unevaluated still asks for it.
+        """
+        began, state = time.monotonic(), self.state
+        try:
+            metrics = self.objective.evaluate(self.engine, state.step)
+        except StopRequested:
+            return False
+        state.unevaluated = None
+        generating = metrics.pop("perf/generate_s", 0.0)
+        line |= metrics | {"perf/generate_s": generating, "perf/score_s": time.monotonic() - began - generating}
+        if state.step == 0:
+            state.first_eval = metrics
+        else:
+            state.last_eval = metrics
+            self._compare_with_best(metrics)
+        state.seconds += time.monotonic() - began
+        return True
+
+    def _compare_with_best(self, metrics: Metrics) -> None:
+        state, stopping = self.state, self.config.early_stopping
+        if "eval_loss" not in metrics:
+            return
+        if metrics["eval_loss"] < state.best_eval.get("eval_loss", math.inf) - stopping.min_delta:
+            state.best_eval, state.best_step, state.evaluations_without_gain = metrics, state.step, 0
+            if stopping.patience:
+                self.save_best()
+        else:
+            state.evaluations_without_gain += 1
+
+    def _speed_and_memory(self) -> Metrics:
+        """The perf/... metrics of the steps since the last logged line. Starts counting anew."""
+        seconds = max(self.seconds, 1e-9)
+        speed = self.tokens / seconds
+        flops = (self.tokens - self.shared_tokens) * self.flops_per_token / self.run.ranks.world_size
+        metrics = {
+            "perf/tokens_per_s": speed,
+            "perf/samples_per_s": self.samples / seconds,
+            "perf/train_s": self.seconds,
+            "perf/generate_s": 0.0,  # of an evaluation
+            "perf/score_s": 0.0,
+            "perf/mfu": self.peak.utilization(flops / seconds),
+            "perf/peak_memory_gb": peak_memory_gb(self.run.ranks.device),
+        }
+        self.tokens, self.samples, self.seconds = 0, 0, 0.0
+        self.shared_tokens = 0
+        return metrics
+
+    def _show(self, line: dict[str, Any]) -> None:
+        """Report a finished step: in the terminal, and in metrics.jsonl if its line is due."""
+        if self.run.display is not None:
+            if "eval_loss" in line:
+                self._say_evaluation(line)
+            speed = line.get("perf/tokens_per_s") or self.tokens / max(self.seconds, 1e-9)
+            shown = {label: f"{line[name]:.2f}" for label, name in self.objective.shown.items() if name in line}
+            shown = {"loss": f"{line['loss']:.4f}", **shown, "tokens/s": f"{speed:,.0f}"}
+            self.run.display.step(self.state.step, shown)
+        if "perf/tokens_per_s" in line:
+            self.write_line(line | {"seconds": round(self.state.seconds, 3)})
+
+    def _say_evaluation(self, line: dict[str, Any]) -> None:
+        metrics = "  ".join(f"{name} {line[name]:.4f}" for name in SHOWN_EVALUATION if name in line)
+        self.run.say(f"step {self.state.step}: {metrics}")

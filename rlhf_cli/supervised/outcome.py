@@ -1,0 +1,61 @@
+"""Whether a finished supervised run has achieved anything, and the advice if it has not."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.ops.defaults import learning_rate_for, rates_for
+from rlhf_cli.run.advice import Alarm, lower_rate, stronger_run
+from rlhf_cli.run.movement import check_movement, kept_too_early
+from rlhf_cli.schema import DpoConfig, PreferenceConfig, SupervisedConfig
+from rlhf_cli.supervised.samples import RUNS_ON, Row, has_ended
+
+if TYPE_CHECKING:
+    from rlhf_cli.supervised.loop import Loop
+
+
+def final_alarms(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]:
+    """Alarms about the weights of `step`, which are the result. All ranks call it; rank 0 gets all of them."""
+    alarms = _hardly_moved(config, loop, step)
+    samples = loop.objective.samples
+    if isinstance(config, PreferenceConfig) and samples is not None and loop.run.ranks.is_main:
+        alarms += stopped_ending(config, samples.pairs(step), step)
+    return alarms
+
+
+def stopped_ending(config: PreferenceConfig, pairs: list[tuple[Row | None, Row]], step: int) -> list[Alarm]:
+    """The alarm if the number of samples that end has fallen by half or more. pairs: of `SampleWriter.pairs`."""
+    num_ended = sum(before is not None and has_ended(before) for before, _ in pairs)
+    num_lost = sum(bool(after.get(RUNS_ON)) for _, after in pairs)
+    num_gained = sum(before is not None and not has_ended(before) and has_ended(after) for before, after in pairs)
+    if num_lost < (2 if len(pairs) > 1 else 1) or 2 * (num_lost - num_gained) < num_ended:
+        return []
+    options = lower_rate(config.optim.lr)
+    if isinstance(config, DpoConfig) and config.dpo.loss != "orpo":
+        options += f" dpo.sft_coef={max(1.0, 2 * config.dpo.sft_coef):g}"
+    message = (
+        f"responses have stopped ending: {num_lost} of the {num_ended} samples that ended before training now run on to"
+        f" at least twice the expected length. Run it again in a new run_dir with: {options}"
+    )
+    return [Alarm("stopped_ending", step, message)]
+
+
+def _hardly_moved(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]:
+    run, state, objective = loop.run, loop.state, loop.objective
+    if not state.first_probe:  # an earlier release started the run
+        return []
+    before = np.array(state.first_probe)
+    kept = last = objective.movement(before, np.array(objective.probe(loop.engine)))
+    if step != state.step:
+        kept = objective.movement(before, np.array(state.best_probe))
+    if last.is_small:
+        num_rows = objective.schedule.rows_per_epoch
+        rates = rates_for(config.tuned_as, hidden_size(plain_model(loop.engine.module).config), config.lora.enabled)
+        num_samples = max(num_rows, objective.total_steps * min(num_rows, config.train.global_batch_size))
+        advice = stronger_run(config, num_rows, run.ranks.world_size, learning_rate_for(rates, num_samples))
+    else:
+        advice = kept_too_early(f"step {step}", "train.early_stopping.patience=0")
+    return check_movement(run, step, kept, advice)

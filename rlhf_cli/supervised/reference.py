@@ -1,0 +1,113 @@
+"""The log-probabilities of DPO's and KTO's reference, the model that the policy starts from.
+
+They are computed once and kept with the tokens, also for other runs from the same model on the same data, so that no
+second model is in memory while the policy trains.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+from collections.abc import Mapping
+from dataclasses import replace
+from hashlib import blake2b
+from pathlib import Path
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.data.arrays import ComparisonRows
+from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
+from rlhf_cli.data.mismatches import Mismatches
+from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
+from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.files import digest_tree
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.load import resolve_dtype
+from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.build import model_start
+from rlhf_cli.run.model.start import load_reference
+from rlhf_cli.run.resumable_pass import measure_in_parts, remove_parts
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.distributed import broadcast_object
+from rlhf_cli.runtime.frozen import load_frozen
+from rlhf_cli.runtime.layout_probes import require_splitting
+from rlhf_cli.schema import PreferenceConfig
+from rlhf_cli.supervised.preference import PreferenceObjective
+
+Splits = Mapping[str, ComparisonRows | Mismatches]
+
+
+def reference_logprobs(
+    config: PreferenceConfig,
+    data: PreparedComparisons,
+    bundle: TokenizerBundle,
+    run: Run[PreferenceConfig],
+    mismatches: Mapping[str, Mismatches] = {},
+) -> dict[str, Tensor]:
+    """log π_ref of the responses in all sequences, (S,) fp32 for "train", "eval" and each of `mismatches`.
+
+    All ranks call it.
+    """
+    settings = config.model
+    dtype = resolve_dtype(settings.dtype, run.ranks.device)
+    model_digest = broadcast_object(read_manifest(run.run_dir)["base_digest"] if run.ranks.is_main else None)
+    named = model_digest or f"{settings.path}@{settings.revision}"
+    tokens = data.entry.name if data.entry else data.digest  # the name also has the parser version
+    content = [tokens, named, str(dtype), settings.quantization]
+    start = model_start(config)
+    if start.adapter is not None:
+        content += [digest_tree(Path(start.adapter)), not config.lora.enabled]
+    content += [rows.digest for rows in mismatches.values()]
+    entry = cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
+    found = broadcast_object(load_entry(entry) if run.ranks.is_main else None)
+    if found is None:
+        run.say(f"reference: computing the log-probabilities of {settings.path} once")
+        splits: Splits = {"train": data.train, **({} if data.eval is None else {"eval": data.eval}), **mismatches}
+        logprobs = _measure_reference(config, data, splits, bundle, entry, run)
+        gc.collect()  # its modules refer to each other
+        if run.ranks.is_main:
+            with new_entry(entry) as (folder, _):
+                append_columns(folder / "reference", logprobs)
+            remove_parts(entry)
+    else:
+        run.say(f"reference: log-probabilities from the cache {entry}")
+        logprobs = {name: np.array(values) for name, values in found[1]["reference"].items()}
+    return {name: torch.from_numpy(values) for name, values in logprobs.items()}
+
+
+def _measure_reference(
+    config: PreferenceConfig,
+    data: PreparedComparisons,
+    splits: Splits,
+    bundle: TokenizerBundle,
+    entry: Path,
+    run: Run[PreferenceConfig],
+) -> dict[str, np.ndarray]:
+    """Load the reference and read all rows with it. entry: where the results will be cached."""
+    ranks = run.ranks
+    start = model_start(config)
+    dtype = resolve_dtype(config.model.dtype, ranks.device)
+
+    def load(place: torch.device) -> nn.Module:
+        loaded = load_reference(start, config.model, dtype, place, len(bundle.tokenizer), not config.lora.enabled)
+        enable_loss(loaded)
+        enable_images(loaded, bundle.used_processor)
+        return loaded
+
+    is_sharded = config.deepspeed.zero_stage == 3 and ranks.world_size > 1
+    with load_frozen(load, "shard" if is_sharded else "keep", ranks).gathered() as model:
+        require_splitting(model, model, ranks)
+        objective = PreferenceObjective(config, data, None, bundle, replace(run, display=None), model)
+
+        def measure(name: str, numbers: np.ndarray) -> np.ndarray:
+            rows = splits[name]
+            source, only = (rows.rows(numbers), None) if isinstance(rows, Mismatches) else (rows, numbers)
+            return objective.measure(model, source, stoppable=False, only=only)[:, 0].astype(np.float32)
+
+        counts = {name: len(part) for name, part in splits.items()}
+        window = WINDOW_MICRO_BATCHES * config.train.micro_batch_size * ranks.data_size
+        return measure_in_parts(measure, counts, window, entry, "reference row", run)

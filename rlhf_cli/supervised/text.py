@@ -1,0 +1,123 @@
+"""The objective of sft: token cross-entropy over the global batch, held-out loss, sample texts."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+import numpy as np
+import torch
+
+from rlhf_cli.data import batches
+from rlhf_cli.data.arrays import TokenRows
+from rlhf_cli.data.batches import MicroBatch, collate
+from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.movement import PROBE_TOKENS, Movement, probe_rows, text_movement
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_batches
+from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.schema import SftConfig, TrainConfig
+from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
+from rlhf_cli.supervised.samples import SampleWriter
+
+
+@dataclass(frozen=True)
+class TextReader:
+    """How a model reads `rows` of text. pack_length: several rows in one sequence of so many tokens, None = one row
+    each; flatten: see data.batches.collate."""
+
+    rows: TokenRows
+    pad_id: int
+    micro_batch_size: int
+    pack_length: int | None = None
+    flatten: bool = False
+
+    def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
+        """This rank's part of these rows (B,)."""
+        lengths = self.rows.lengths[rows]
+        split = batches.split_batch(rows, lengths, ranks.data_size, self.micro_batch_size, self.pack_length)
+        return split[ranks.data_rank]
+
+    def loss(self, engine: Engine, micro_batch: MicroBatch) -> torch.Tensor:
+        """Sum of the losses of all trained tokens, with its graph."""
+        packed, device = self.pack_length is not None, engine.ranks.device
+        batch = collate(self.rows, micro_batch, self.pad_id, packed=packed, flatten=self.flatten)
+        loss_sum: torch.Tensor = engine.forward(**batch.to(device).model_inputs)
+        return loss_sum
+
+    @torch.no_grad()
+    def evaluate(self, engine: Engine, run: Run) -> dict[str, float]:
+        """Loss and perplexity per token of all rows, the same on every rank. Raises StopRequested."""
+        run.announce("evaluating")
+        ranks, was_training = run.ranks, engine.module.training
+        engine.module.eval()
+        total = torch.zeros((), device=ranks.device, dtype=torch.float64)
+        for window in batches.windows(len(self.rows), self.micro_batch_size, ranks.data_size):
+            run.raise_if_stop_requested()
+            for micro_batch in self.micro_batches(window, ranks):
+                total += self.loss(engine, micro_batch).double()
+        engine.module.train(was_training)
+        loss = sum_over_batches(total, ranks).item() / self.rows.num_trained(range(len(self.rows)))
+        return {"eval_loss": loss, "eval_perplexity": math.exp(min(loss, 700.0))}
+
+    @torch.no_grad()
+    def logprobs(self, engine: Engine, rows: np.ndarray) -> list[list[float]]:
+        """The log-probabilities of the trained tokens of each row, the same on every rank."""
+        was_training = engine.module.training
+        engine.module.eval()
+        mine = {}
+        for micro_batch in replace(self, pack_length=None).micro_batches(rows, engine.ranks):
+            batch = collate(self.rows, micro_batch, self.pad_id)
+            found = engine.forward(**batch.to(engine.ranks.device).model_inputs, logprobs=True)
+            counts = [self.rows.num_trained(row) for row in micro_batch]
+            for (row,), values in zip(micro_batch, found.logprobs.split(counts) if counts else (), strict=True):
+                mine[row] = values.tolist()
+        engine.module.train(was_training)
+        by_row = {row: values for part in gather_objects(mine) for row, values in part.items()}
+        return [by_row[row] for row in rows]
+
+
+class TextObjective(Objective):
+    """Token cross-entropy over the global batch."""
+
+    def __init__(self, text: TextReader, train: TrainConfig, run: Run):
+        self.text, self.run = text, run
+        self.schedule, self.total_steps = plan_steps(text.rows, train)
+
+    def step_data(self, step: int) -> StepData:
+        rows, source = self.schedule.rows(step), self.text.rows
+        micro_batches, num_tokens = self.text.micro_batches(rows, self.run.ranks), int(source.lengths[rows].sum())
+        return StepData(micro_batches, float(source.num_trained(rows)), num_tokens, len(rows))
+
+    def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, torch.Tensor]:
+        return {"loss": self.text.loss(engine, batch)}
+
+    def probe(self, engine: Engine) -> list[float]:
+        by_row = self.text.logprobs(engine, probe_rows(self.text.rows.repeats))
+        return [value for values in by_row for value in values[:PROBE_TOKENS]]
+
+    def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
+        return text_movement(before, after, self.schedule.rows_per_epoch, self.schedule.epoch(self.total_steps))
+
+
+class LanguageModelObjective(TextObjective):
+    """That of sft, with evaluation on held-out rows and samples."""
+
+    evaluates_first = True
+
+    def __init__(self, config: SftConfig, data: PreparedText, bundle: TokenizerBundle, run: Run):
+        sides = [side.lengths for side in (data.train, data.eval) if side is not None]
+        pack_length = batches.pack_length(config.data, np.concatenate(sides))
+        flatten = config.data.packing and config.model.attn_implementation.startswith("flash")
+        pad_id, size = bundle.tokenizer.pad_token_id, config.train.micro_batch_size
+        super().__init__(TextReader(data.train, pad_id, size, pack_length, flatten), config.train, run)
+        self.held_out = None if data.eval is None else replace(self.text, rows=data.eval)
+        source = (self.held_out or self.text).rows
+        sequences = ((source.row(index), source.images_of(index)) for index in range(len(source)))
+        self.samples: SampleWriter = SampleWriter(config, bundle, run, sequences, self.held_out is not None)
+
+    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
+        """Loss and perplexity per token on the held-out rows; writes samples."""
+        metrics = {} if self.held_out is None else self.held_out.evaluate(engine, self.run)
+        return metrics | self.samples.write(engine, step)
