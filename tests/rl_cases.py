@@ -19,8 +19,6 @@ from rlhf_cli.errors import RlhfError
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rl import loop
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.raft import rollout as raft_rollout
-from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
@@ -28,7 +26,10 @@ from rlhf_cli.run import session
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.stages import ppo, raft
+from rlhf_cli.stages.ppo import algorithm as ppo
+from rlhf_cli.stages.raft import algorithm as raft
+from rlhf_cli.stages.raft import rollout as raft_rollout
+from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.supervised import loop as trainer
 from tests.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.stage_cases import run_stage, write_prompts

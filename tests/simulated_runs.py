@@ -24,8 +24,6 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rl.generation import SampleGenerator
-from rlhf_cli.rl.ppo import rollout as ppo_rollout
-from rlhf_cli.rl.ppo.update import Updater
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
@@ -35,7 +33,10 @@ from rlhf_cli.runtime import layout_probes
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
-from rlhf_cli.stages import dpo, ppo, sft
+from rlhf_cli.stages import dpo, sft
+from rlhf_cli.stages.ppo import algorithm as ppo
+from rlhf_cli.stages.ppo import rollout as ppo_rollout
+from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised import text as language_model
 from tests import simulated_gpu

@@ -23,17 +23,16 @@ from rlhf_cli.ops.masks import masked_mean, masked_sum, masked_variance, whiten
 from rlhf_cli.rl.alarms import (
     DISTINCT_2,
     ENDED,
-    EXPLAINED,
     KL,
     LENGTH,
     SEPARATORS,
     find_alarms,
     find_evaluation_alarms,
-    find_ppo_alarms,
     keep_watched,
 )
-from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.schema import AlarmConfig, PpoMethodConfig
+from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
+from rlhf_cli.stages.ppo.batch import RolloutBatch
 
 Rows = list[list[float]]
 NAN = math.nan

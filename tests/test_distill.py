@@ -19,7 +19,7 @@ from rlhf_cli.plan.rl.models import find_models
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardSourceConfig
-from rlhf_cli.stages import distill
+from rlhf_cli.stages.distill import algorithm as distill
 from tests.families import write_family
 from tests.family_runs import ZERO3
 from tests.report_cases import texts

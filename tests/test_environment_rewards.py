@@ -14,13 +14,13 @@ from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.rules import RuleHits
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rl.raft.selection import select
 from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.stages.evaluate import rank_crashes_last
-from rlhf_cli.stages.ppo import PpoState, final_scores
+from rlhf_cli.stages.ppo.algorithm import PpoState, final_scores
+from rlhf_cli.stages.raft.selection import select
 from tests.ppo_models import ppo_config
 from tests.rl_cases import Runs, rows
 from tests.stage_cases import write_rows

@@ -22,7 +22,8 @@ from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.storage import sample_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import AnnotationConfig, SourceConfig
-from rlhf_cli.stages import annotate, raft
+from rlhf_cli.stages import annotate
+from rlhf_cli.stages.raft import algorithm as raft
 from tests.data_tokenizers import byte_bpe
 from tests.rl_cases import Runs, assert_same_run, lines, rows, weights
 from tests.stage_cases import run_stage, write_rows

@@ -24,8 +24,8 @@ from rlhf_cli.report import images as report_images
 from rlhf_cli.report.page import compare_responses, render
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.reward import open_reward
-from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.schema import AnnotationConfig, SourceConfig
+from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.stages.score import survey_rows
 from tests.image_families import write_image, write_image_model
 from tests.report_cases import make_run, parsed, texts

@@ -22,9 +22,9 @@ from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.vision.features import run_tower
 from rlhf_cli.reward.columns import with_ignored_images
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.rl.ppo.measure import measure_rollout
 from rlhf_cli.schema import LoadedModelConfig
 from rlhf_cli.stages.evaluate import annotated_pairs
+from rlhf_cli.stages.ppo.measure import measure_rollout
 from tests.family_runs import ZERO3, documented_reward_model, gradient_norm, logged, tensors
 from tests.image_families import (
     IMAGE_FAMILIES,
@@ -229,7 +229,7 @@ def grpo_with_gaps(ranks, run_dir, overrides):
         gaps.append([(found - sampled).abs().max().item() for found in passes.policy_and_reference(samples)])
         return measure_rollout(passes, samples, *args, **kwargs)
 
-    with mock.patch("rlhf_cli.stages.ppo.measure_rollout", measure):
+    with mock.patch("rlhf_cli.stages.ppo.algorithm.measure_rollout", measure):
         run_stage("grpo", ranks, run_dir, overrides)
     return gaps
 

@@ -34,11 +34,13 @@ def imported(path: Path) -> set[str]:
 def test_imports_go_down_only() -> None:
     wrong = []
     for path in PACKAGE.rglob("*.py"):
-        mine = path.relative_to(PACKAGE).with_suffix("").parts[0]
+        parts = path.relative_to(PACKAGE).with_suffix("").parts
+        mine = parts[0]
         below = [] if mine == "__init__" else LAYERS[: LAYERS.index(mine)]
         allowed = {*below, "__version__", mine if mine != "stages" else ""}
         for package, _, name in (name.partition(".") for name in imported(path)):
-            upward = package == "rlhf_cli" and name.partition(".")[0] not in allowed
+            is_own_stage = tuple(name.split(".")[:2]) == parts[:2]
+            upward = package == "rlhf_cli" and name.partition(".")[0] not in allowed and not is_own_stage
             if upward or (package == "deepspeed" and mine != "runtime"):
                 wrong.append(f"{path.relative_to(PACKAGE)} imports {package}.{name}")
     assert not wrong

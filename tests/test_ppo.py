@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.rl.alarms import EXPLAINED
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.stages.ppo.alarms import EXPLAINED
 from tests.rl_cases import Runs, assert_same_run, equal, function, lines, rows, weights
 
 

@@ -13,15 +13,15 @@ from transformers import AutoModelForCausalLM
 from rlhf_cli.models import router
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing
-from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.generation import deal_requests
-from rlhf_cli.rl.metrics import engine_gap, objective_metrics
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.ppo.measure import measure_for_update, measure_rollout, reuses_logprobs
-from rlhf_cli.rl.ppo.rollout import num_replacements
-from rlhf_cli.rl.ppo.update import Updater, mini_batches
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime.frozen import FrozenModel
+from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, reuses_logprobs
+from rlhf_cli.stages.ppo.metrics import engine_gap, objective_metrics
+from rlhf_cli.stages.ppo.rollout import num_replacements
+from rlhf_cli.stages.ppo.update import Updater, mini_batches
 from tests import test_updates
 from tests.dist_cases import first_moments
 from tests.ppo_models import as_samples, ppo_config

@@ -22,15 +22,15 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.ops.diversity import self_bleu
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rl.metrics import Work, iteration_flops
-from rlhf_cli.rl.raft.selection import Selection, sample_metrics, select, to_rows
-from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout.request import Response, TextEnding
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RaftConfig, build
-from rlhf_cli.stages.raft import training_rows
+from rlhf_cli.stages.raft.algorithm import training_rows
+from rlhf_cli.stages.raft.selection import Selection, sample_metrics, select, to_rows
+from rlhf_cli.stages.raft.store import ResponseStore
 from tests.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.image_data import image_model
 from tests.tiny_models import tiny_model, tiny_tokenizer

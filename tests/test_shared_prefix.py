@@ -12,8 +12,8 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, turn_off_dropout
 from rlhf_cli.rl.forward import CPU, collate_shared, predict_tokens
 from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches
-from rlhf_cli.rl.ppo.update import mini_batches
 from rlhf_cli.runtime.layout_probes import why_not_shared
+from rlhf_cli.stages.ppo.update import mini_batches
 from tests.ppo_models import as_samples
 from tests.test_updates import config_of, grouped_texts, make_critic
 from tests.tiny_models import noisy, small_config

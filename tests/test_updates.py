@@ -26,18 +26,18 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import enable_scores, new_reward_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.schedule import learning_rate
-from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import CPU
 from rlhf_cli.rl.micro_batches import Batching
-from rlhf_cli.rl.ppo.update import PtxTerm, Updater, check_finite
-from rlhf_cli.rl.raft.state import RaftState
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import LoraConfig, PpoConfig, RaftConfig, build
-from rlhf_cli.stages.raft import tune_on_selected
+from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.update import PtxTerm, Updater, check_finite
+from rlhf_cli.stages.raft.algorithm import tune_on_selected
+from rlhf_cli.stages.raft.state import RaftState
 from tests.dist_cases import first_moments
 from tests.ppo_models import Named, Pairs, as_samples, ppo_config, random_texts, zero
 from tests.tiny_models import noisy, tiny_config, tiny_model

@@ -35,7 +35,7 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import ArchConfig, LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
-from rlhf_cli.stages.ppo import dry_run
+from rlhf_cli.stages.ppo.algorithm import dry_run
 from tests.data_tokenizers import byte_bpe
 from tests.ppo_models import write_policy_run
 from tests.reward_models import write_run

@@ -293,7 +293,7 @@ def _check_rl(problems: Problems, config: schema.RlConfig, weights_needed: bool)
     key = config.reference_key
     reference = problems.ask(key, artifacts.find_readable, config.algorithm.ref, "policy", weights=weights_needed)
     reason = "the KL divergence is computed on the policy's tokens"
-    # A teacher's tokenizer and template are compared in rl/teacher.py, which allows more.
+    # A teacher's tokenizer and template are compared in stages/distill/teacher.py, which allows more.
     is_teacher = isinstance(config, schema.DistillConfig)
     if reference and not is_teacher and (misfit := _why_no_reader(reference, policy, config, reason)):
         problems.add(key, misfit)

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from rlhf_cli.ops.kl import negative_kl_test
-from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.schema import AlarmConfig
 
 # Metrics that alarms look at, under the names that checkpoints store.
@@ -20,9 +18,6 @@ LABELS = {
 }
 # A share of ended responses below which its fall may be chance: of 64 answers, half of this is 2.6 deviations away.
 RARELY = 0.3
-EXPLAINED = "val/explained_variance"
-MISLEADING = -0.1  # not 0: a critic that has learned nothing yet is a little below it by chance
-LARGEST_GAP = 0.5  # nats a token; rounding in bf16 makes 0.05 to 0.1
 
 
 def watched_metrics(kl: float, text: Mapping[str, float]) -> dict[str, float]:
@@ -80,42 +75,3 @@ def find_evaluation_alarms(
     names = {DISTINCT_2: "eval_distinct_2", LENGTH: "eval_length", ENDED: "eval_ended"}
     watched = [{metric: line[name] for metric, name in names.items() if name in line} for line in (first, newest)]
     return find_alarms(watched, settings, stage)
-
-
-def find_ppo_alarms(batch: RolloutBatch, watched: Sequence[Mapping[str, float]], gap: float) -> dict[str, str]:
-    """Alarm -> what is wrong in an iteration of ppo, beside find_alarms: KL is negative beyond chance, values were
-    worse than one number for all in each of the newest iterations, or vLLM wrote with other weights (gap)."""
-    alarms = {}
-    *_, keep_mask = batch.kl_sample()
-    found = negative_kl_test(batch.sampled_kl("k1"), keep_mask)
-    is_sample = len(keep_mask) < len(batch.keep_mask)
-    if found.alarm and (not is_sample or found.mean + three_sigma(len(keep_mask)) * found.stderr < 0):
-        alarms["negative_kl"] = (
-            f"KL to the reference is estimated as {found.mean:.3f} ± {found.stderr:.3f} nats per response, but a KL"
-            " cannot be negative: the responses were not sampled from softmax(logits / temperature). Turn off"
-            " generation.min_new_tokens (the strongest cause), generation.top_k, generation.top_p and rules with"
-            " action: discard"
-        )
-    explained = [line[EXPLAINED] for line in watched[1:] if EXPLAINED in line]
-    if explained and max(explained) < MISLEADING:
-        alarms["critic"] = (
-            "the critic predicts returns worse than their mean does (val/explained_variance"
-            f" {explained[-1]:.2f}), which misleads the policy: lower ppo.critic_lr, raise ppo.rollout_batch_size, or"
-            " train without a critic (ppo.advantage=rloo)"
-        )
-    if gap > LARGEST_GAP:
-        alarms["engine"] = (
-            f"vLLM's log-probabilities differ from the policy's by {gap:.2f} nats per token: it has stale weights or"
-            " implements the model differently; set generation.engine=own"
-        )
-    return alarms
-
-
-def three_sigma(count: int) -> float:
-    """The quantile of Student's t that the mean of `count` values exceeds as rarely as a normal one exceeds 3.
-
-    Cornish-Fisher expansion; within 3% from 8 values on. With 3 itself, 8 values would raise a false alarm in 1% of the
-    iterations.
-    """
-    freedom = count - 1
-    return 3 + 7.5 / freedom + 17.25 / freedom**2

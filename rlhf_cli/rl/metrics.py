@@ -9,22 +9,15 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
-from torch import Tensor
 
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.ops.diversity import SEPARATORS, distinct_n, expectation_adjusted_distinct, repetition
-from rlhf_cli.ops.masks import masked_mean, masked_sum
-from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.scoring import ScoredResponses
-from rlhf_cli.rollout.engine import EngineName
-from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import token_pieces
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token
-
-ENGINE_GAP = "rollout/logprob_gap"
 
 
 def reward_metrics(scored: ScoredResponses, rows: Sequence[int] | slice = slice(None)) -> dict[str, float]:
@@ -56,81 +49,6 @@ def text_metrics(samples: Sequence[Sample], tokenizer: Any, vocab_size: int) -> 
 def _separator_mask(tokenizer: Any, vocab_size: int) -> np.ndarray:
     """(V,) bool: the tokens that ops.diversity counts as separators."""
     return np.array([piece.decode(errors="replace") in SEPARATORS for piece in token_pieces(tokenizer, vocab_size)])
-
-
-def objective_metrics(
-    batch: RolloutBatch, scored: ScoredResponses, kl_coef: float, rewards: Tensor
-) -> dict[str, float]:
-    """objective/...: means over the R responses of what the policy is trained on. rewards (R, T): per token.
-
-    kl, kl_k2, kl_k3 and entropy are sums over a response's tokens (nats per response); entropy is that of the sampled
-    tokens, -log p; ref_perplexity that of the responses under the reference. non_score_reward is the KL penalty,
-    rlhf_reward what is maximised. Without a penalty, KL and ref_perplexity are estimated from a sample of kl_samples
-    responses, and so is entropy unless all responses have log-probabilities.
-    """
-    _, reference, keep = batch.kl_sample()
-    kl = {kind: masked_sum(batch.sampled_kl(kind), keep, dim=-1).double() for kind in ("k1", "k2", "k3")}
-    entropy = -masked_sum(batch.logprobs * batch.staleness_weights, batch.keep_mask, dim=-1).double()
-    if batch.has_logprobs is not None and not batch.has_logprobs.all():
-        entropy = entropy[batch.has_reference]  # the responses that were skipped are not a random choice
-    total = masked_sum(rewards, batch.keep_mask, dim=-1).double()
-    scores = batch.scores.double()
-    metrics = {
-        "objective/kl": kl["k1"].mean().item(),
-        "objective/kl_stderr": kl["k1"].std().item() / math.sqrt(len(keep)) if len(keep) > 1 else 0.0,
-        "objective/kl_samples": float(len(keep)),
-        "objective/kl_k2": kl["k2"].mean().item(),
-        "objective/kl_k3": kl["k3"].mean().item(),
-        "objective/kl_coef": kl_coef,
-        "objective/entropy": entropy.mean().item(),
-        "objective/non_score_reward": (total - scores).mean().item(),
-        "objective/rlhf_reward": total.mean().item(),
-        "objective/scores": scores.mean().item(),
-        "objective/scores_std": scores.std().item() if len(scores) > 1 else 0.0,
-        "objective/ref_perplexity": math.exp(min(700.0, -masked_sum(reference, keep).item() / int(keep.sum()))),
-        "objective/reward": scored.reward.mean().item(),
-    }
-    return metrics | reward_metrics(scored)
-
-
-def engine_gap(batch: RolloutBatch) -> dict[str, float]:
-    """How far the engine's log-probabilities are from those of the same weights in the trainer, in nats per token."""
-    known = batch.measured_mask
-    if batch.lags is not None:
-        known = known & (batch.lags == 0)
-    if batch.engine_logprobs is None or not known.any():
-        return {}
-    return {ENGINE_GAP: masked_mean((batch.logprobs - batch.engine_logprobs).abs(), known).item()}
-
-
-def engine_metrics(counts: Counts, engine: EngineName) -> dict[str, float]:
-    """rollout/...: the engine's work in an iteration, also on later batches."""
-    metrics: dict[str, float] = {
-        "rollout/prefilled_tokens": counts.prefilled,
-        "rollout/prefilled_again_tokens": counts.prefilled_again,
-    }
-    if engine == "vllm":
-        return metrics | {"rollout/weight_loads": counts.weight_loads}
-    return metrics | {
-        "rollout/decode_steps": counts.decode_steps,
-        "rollout/prefill_passes": counts.prefill_passes,
-        "rollout/slot_use": counts.used_slots / max(1, counts.slots),
-    }
-
-
-def lag_metrics(batch: RolloutBatch, cap: float | None) -> dict[str, float]:
-    """rollout/...: how many iterations old the tokens are, and how many of their importance weights are truncated."""
-    if batch.lags is None:
-        return {"rollout/lag": 0.0}
-    assert batch.engine_logprobs is not None
-    assert cap is not None
-    known = batch.measured_mask
-    is_capped = batch.logprobs - batch.engine_logprobs > math.log(cap)
-    return {
-        "rollout/lag": batch.lags[batch.keep_mask].double().mean().item(),
-        "rollout/max_lag": float(batch.lags[batch.keep_mask].max()),
-        "rollout/capped_weights": is_capped[known].double().mean().item(),
-    }
 
 
 class Work(NamedTuple):

@@ -75,7 +75,7 @@ def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, s
     if wanted is None:
         return policy, None if config.lora.enabled else policy
     reference = find_start(wanted, None)
-    if isinstance(config, DistillConfig):  # see rl/teacher.py
+    if isinstance(config, DistillConfig):  # see stages/distill/teacher.py
         return policy, reference.path
     differs = token_mismatch(bundle, reference.adapter or reference.path, None, config.model.trust_remote_code)
     if differs:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.plan.rl.dry_run import show_plan
-from rlhf_cli.rl.data_responses import prompts_of, text_settings
-from rlhf_cli.rl.teacher import check_teacher
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.schema import DistillConfig
+from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
+from rlhf_cli.stages.distill.teacher import check_teacher
 
 
 def dry_run(config: DistillConfig, world_size: int) -> None:

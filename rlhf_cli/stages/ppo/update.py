@@ -26,12 +26,12 @@ from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.losses import PolicyStats, ppo_policy_loss, ppo_value_loss, response_ratio
 from rlhf_cli.ops.masks import masked_variance
 from rlhf_cli.ops.schedule import learning_rate
-from rlhf_cli.rl.batch import RolloutBatch
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import PpoConfig, PtxConfig
+from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.supervised.text import TextReader
 
 # What a step sums over its micro-batches and ranks: means over the kept tokens of its mini-batch.

@@ -19,9 +19,6 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.passes import num_kl_samples
-from rlhf_cli.rl.raft.selection import Selection, select, selection_of, to_rows
-from rlhf_cli.rl.raft.state import RaftState
-from rlhf_cli.rl.raft.store import ResponseStore
 from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import request_for
@@ -30,6 +27,9 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.schema import RaftConfig
+from rlhf_cli.stages.raft.selection import Selection, select, selection_of, to_rows
+from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.stages.raft.store import ResponseStore
 
 PART = 256  # responses that are scored between two looks at whether to stop, and then are on disk
 OWN = "mean_logprob"  # the reward where there is no source

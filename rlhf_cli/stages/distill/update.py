@@ -24,10 +24,10 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.teacher import EndTokens
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.schema import DistillMethodConfig
+from rlhf_cli.stages.distill.teacher import EndTokens
 
 STEP_MEANS = ("loss", "distill/reverse_kl", "policy/entropy_avg", router.METRIC)
 

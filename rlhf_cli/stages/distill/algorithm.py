@@ -20,15 +20,11 @@ from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.ops.defaults import RL_RATE
 from rlhf_cli.ops.schedule import learning_rate, rate_for_size
 from rlhf_cli.reward.source import stored_response
-from rlhf_cli.rl.data_responses import prompts_of, sample_of, text_settings
-from rlhf_cli.rl.distill_plan import dry_run as dry_run
-from rlhf_cli.rl.distiller import Distiller
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop, RlState, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.samples import show_samples
-from rlhf_cli.rl.teacher import EndTokens, check_teacher
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import stronger_run
@@ -37,6 +33,9 @@ from rlhf_cli.run.data.inputs import TokenizerBundle, load_rows, pretrained_toke
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DistillConfig, RlConfig
+from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
+from rlhf_cli.stages.distill.teacher import EndTokens, check_teacher
+from rlhf_cli.stages.distill.update import Distiller
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
 

@@ -19,23 +19,12 @@ from rlhf_cli.ops import advantages as estimators
 from rlhf_cli.ops.defaults import RL_RATE
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.ops.schedule import rate_for_size
-from rlhf_cli.plan.rl.dry_run import dry_run as dry_run
 from rlhf_cli.reward.rewards import RunningMoments, with_crashes_last
-from rlhf_cli.rl.alarms import (
-    EXPLAINED,
-    find_ppo_alarms,
-    watched_metrics,
-)
-from rlhf_cli.rl.batch import RolloutBatch
+from rlhf_cli.rl.alarms import watched_metrics
 from rlhf_cli.rl.learning_signal import find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, Results, RlState, open_prompts
-from rlhf_cli.rl.metrics import ENGINE_GAP, engine_gap, lag_metrics, objective_metrics, text_metrics
+from rlhf_cli.rl.metrics import text_metrics
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.ppo.flight import IN_FLIGHT, Flight
-from rlhf_cli.rl.ppo.measure import measure_for_update, measure_rollout, planned_work
-from rlhf_cli.rl.ppo.rollout import Rollout, produce_rollout
-from rlhf_cli.rl.ppo.update import PtxTerm, Updater
-from rlhf_cli.rl.samples import write_samples
 from rlhf_cli.rl.scoring import ScoredResponses, crashed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import stronger_run
@@ -43,6 +32,13 @@ from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DataConfig, PpoConfig, PpoMethodConfig
+from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
+from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.flight import IN_FLIGHT, Flight
+from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, planned_work
+from rlhf_cli.stages.ppo.metrics import ENGINE_GAP, engine_gap, lag_metrics, objective_metrics, write_samples
+from rlhf_cli.stages.ppo.rollout import Rollout, produce_rollout
+from rlhf_cli.stages.ppo.update import PtxTerm, Updater
 
 LAST = "last_policy"  # directory of the last weights where model/ has the best or the averaged ones
 SUMMARY = (

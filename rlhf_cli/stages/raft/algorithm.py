@@ -30,7 +30,6 @@ from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_
 from rlhf_cli.models import router
 from rlhf_cli.ops.defaults import SFT_RATE
 from rlhf_cli.ops.schedule import LORA_FACTOR, learning_rate
-from rlhf_cli.plan.rl.dry_run import dry_run as dry_run
 from rlhf_cli.rl.alarms import (
     watched_metrics,
 )
@@ -40,9 +39,6 @@ from rlhf_cli.rl.loop import IterationLoop, Results, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.raft.rollout import produce_rollout
-from rlhf_cli.rl.raft.selection import Selection, first_responses, sample_cells, sample_metrics
-from rlhf_cli.rl.raft.state import RaftState
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import stronger_run
@@ -54,6 +50,9 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RaftConfig, RlConfig, TrainConfig
+from rlhf_cli.stages.raft.rollout import produce_rollout
+from rlhf_cli.stages.raft.selection import Selection, first_responses, sample_cells, sample_metrics
+from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.supervised.loop import Loop, LoopState, StepData
 from rlhf_cli.supervised.text import TextObjective, TextReader
 

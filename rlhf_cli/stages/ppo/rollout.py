@@ -17,14 +17,14 @@ from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rl.metrics import engine_metrics
-from rlhf_cli.rl.ppo.flight import Flight, ResponseId, sample_number
-from rlhf_cli.rl.ppo.measure import reuses_logprobs
 from rlhf_cli.rl.scoring import CollectingFailed, ScoredResponses, rule_hits
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
+from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
+from rlhf_cli.stages.ppo.measure import reuses_logprobs
+from rlhf_cli.stages.ppo.metrics import engine_metrics
 
 ATTEMPTS = 8  # to get a response that no rule discards
 MAY_USE_GPU = ("model", "classifier", "function")  # reward sources, for which vLLM has to release its memory

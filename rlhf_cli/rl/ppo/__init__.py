@@ -1,1 +1,0 @@
-"""The phases of a PPO or GRPO iteration."""
