@@ -72,7 +72,7 @@ def without_paths(value: Any) -> Any:
 
 
 class ImageTokens(Protocol):
-    """How a model writes images as tokens (models/vision/processor.py). Members raise ModelError if it cannot read images."""
+    """How a model writes images as tokens; see models/vision. Members raise ModelError if it cannot read images."""
 
     @property
     def placeholder(self) -> str:

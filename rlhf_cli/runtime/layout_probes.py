@@ -1,7 +1,7 @@
 """Check at the start of a run that a model computes the same with shared prompts or split rows as without.
 
-A model qualifies by what it does, not by its name: its architecture must allow the layout (models/layout/row_layout.py), and
-on a small batch its hidden states must be those of plain padded rows.
+A model qualifies by what it does, not by its name: its architecture must allow the layout
+(models/layout/row_layout.py), and on a small batch its hidden states must be those of plain padded rows.
 
 Shapes: N probed tokens, H width.
 """

@@ -8,8 +8,8 @@
 
 Shapes: B sequences, T positions, N positions with a target, H width, V vocabulary. targets (B, T) are shifted already:
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
-With `sequence_group=`, the ranks of that group divide the positions (models/layout/sequence_shard.py). For `images=`, see
-models/vision/inputs.py.
+With `sequence_group=`, the ranks of that group divide the positions (models/layout/sequence_shard.py). For `images=`,
+see models/vision/inputs.py.
 
 All are computed in the head module's own call, so that hooks which gather its weights (ZeRO-3) run as for logits. New
 forwards are bound methods of instances: a deep copy of the model gets its own.

@@ -3,8 +3,8 @@
     | prefix A | suffix A1 | suffix A2 | ... | prefix B | suffix B1 | ...
 
 Every layer but attention computes a prefix once and sees no padding. Attention takes the row apart again
-(models/layout/row_layout.py): each suffix attends to its prefix and to itself, and autograd sums the prefix's gradient over
-its suffixes. Time and memory are linear in the number of suffixes. It is still one forward pass, so gradient
+(models/layout/row_layout.py): each suffix attends to its prefix and to itself, and autograd sums the prefix's gradient
+over its suffixes. Time and memory are linear in the number of suffixes. It is still one forward pass, so gradient
 checkpointing and ZeRO-3 work unchanged.
 
 Shapes: S tokens of the row, P of a prefix, n suffixes of at most T tokens; H heads, K key/value heads, D head width.

@@ -1,7 +1,8 @@
 """Give a multimodal model the images of a forward pass.
 
-After `enable_images`, the calls of models/heads/lm_head.py and models/heads/reward_head.py take `images=`: the references of all
-images whose tokens are in `input_ids`, row by row. `Vision.inputs` turns them into what the model takes.
+After `enable_images`, the calls of models/heads/lm_head.py and models/heads/reward_head.py take `images=`: the
+references of all images whose tokens are in `input_ids`, row by row. `Vision.inputs` turns them into what the model
+takes.
 
 Shapes: B rows, T tokens, N tokens of an image, H width, L layers that receive features.
 """

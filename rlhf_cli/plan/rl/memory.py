@@ -1,7 +1,8 @@
 """The memory that a PPO or RAFT run needs, from the models' configs alone: no weights are loaded.
 
-The plan counts the bytes of one rank; models/memory/estimate.py has the formulas. At rest are weights, optimizer state, the
-weight average, what the device keeps of frozen models, and what vLLM keeps while it sleeps. Each phase adds to that:
+The plan counts the bytes of one rank; models/memory/estimate.py has the formulas. At rest are weights, optimizer state,
+the weight average, what the device keeps of frozen models, and what vLLM keeps while it sleeps. Each phase adds to
+that:
 
     generate    vLLM: its share of the GPU, less the trainer state that is offloaded meanwhile. Built-in engine: under
                 ZeRO-3 the unsharded policy; the KV cache and logits of generation.batch_size sequences. Where a size
