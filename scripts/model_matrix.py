@@ -1,9 +1,9 @@
 """Run every stage on a tiny model of every family, compare with transformers and PEFT, and print the matrix.
 
-    python scripts/model_matrix.py                        # all families of tests/families.py
+    python scripts/model_matrix.py                        # all families of tests/support/families.py
     python scripts/model_matrix.py gemma3 lfm2 -k lora    # some families; other arguments go to pytest
 
-The checks are those of tests/test_families.py, of which the suite runs only one family of each kind.
+The checks are those of tests/end_to_end/test_families.py, of which the suite runs only one family of each kind.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Matrix:
 def main(arguments: list[str]) -> int:
     os.chdir(ROOT)
     sys.path.insert(0, str(ROOT))
-    from tests.families import FAMILIES
+    from tests.support.families import FAMILIES
 
     count = next((index for index, argument in enumerate(arguments) if argument.startswith("-")), len(arguments))
     families = arguments[:count] or list(FAMILIES)
@@ -51,7 +51,7 @@ def main(arguments: list[str]) -> int:
         sys.exit(f"unknown family {unknown[0]}; allowed: {', '.join(FAMILIES)}")
     os.environ["RLHF_TEST_FAMILIES"] = " ".join(families)
     matrix = Matrix()
-    code = pytest.main(["tests/test_families.py", *arguments[count:]], plugins=[matrix])
+    code = pytest.main(["tests/end_to_end/test_families.py", *arguments[count:]], plugins=[matrix])
     Console(width=120).print(matrix.table())
     return int(code)
 

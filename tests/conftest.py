@@ -12,7 +12,7 @@ from typing import Any
 import hypothesis
 import pytest
 
-from tests.ranks import Pools, run_job
+from tests.support.ranks import Pools, run_job
 
 # A shell's background job ignores Ctrl-C, and so would every program that a test starts and stops with it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -45,7 +45,7 @@ def run_on_ranks() -> Iterator[Callable[..., list[Any]]]:
 @pytest.fixture(scope="session")
 def pairs(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Prompts with two answers, of which the polite one is better."""
-    from tests.stage_cases import write_pairs  # seconds to import
+    from tests.support.stage_cases import write_pairs  # seconds to import
 
     return write_pairs(tmp_path_factory.mktemp("pairs") / "pairs.jsonl", rows=160)
 
@@ -53,12 +53,12 @@ def pairs(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="session")
 def policy(run_on_ranks: Any, pairs: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A finished run of sft whose tokenizer knows the words of the pairs; it held out their last quarter."""
-    from tests.stage_cases import words
+    from tests.support.stage_cases import words
 
     run_dir = tmp_path_factory.mktemp("policy") / "run"
     options = {"model__tokenizer__train": "word", "data__validation_split_percentage": 25, "optim__lr": 0.003}
     overrides = words(pairs, train__max_steps=5, **options)
-    run_on_ranks(1, "tests.stage_cases:run_sft", run_dir=str(run_dir), overrides=overrides)
+    run_on_ranks(1, "tests.support.stage_cases:run_sft", run_dir=str(run_dir), overrides=overrides)
     return run_dir
 
 

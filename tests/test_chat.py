@@ -28,9 +28,9 @@ from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.schema import ChatConfig, ReadModelConfig
 from rlhf_cli.schema.generation import SamplingConfig
-from tests.data_tokenizers import byte_bpe, chat_bpe
-from tests.reward_models import write_decoder
-from tests.tiny_models import write_chat_model
+from tests.support.data_tokenizers import byte_bpe, chat_bpe
+from tests.support.reward_models import write_decoder
+from tests.support.tiny_models import write_chat_model
 
 Talk = Callable[..., tuple[str, str]]
 LENGTH = 12

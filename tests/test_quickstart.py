@@ -1,4 +1,4 @@
-"""The commands of `rlhf quickstart`, and scripts/quickstart_table.py. tests/test_wheel.py runs both for real."""
+"""The commands of `rlhf quickstart`, and scripts/quickstart_table.py. test_wheel.py runs both for real."""
 
 import runpy
 import shlex
@@ -10,8 +10,9 @@ from rlhf_cli import cli
 from rlhf_cli.bundled import or_bundled, quickstart_dir
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import Outcome
+from tests.support import ROOT
 
-TABLE_SCRIPT = Path(__file__).parent.parent / "scripts" / "quickstart_table.py"
+TABLE_SCRIPT = ROOT / "scripts" / "quickstart_table.py"
 
 
 @pytest.fixture

@@ -1,7 +1,7 @@
 """Models under training with DeepSpeed ZeRO.
 
 Only files in this directory know DeepSpeed. When an upgrade breaks what they assume about its private parts,
-tests/test_engine.py and tests/test_zero_state.py fail.
+tests/runtime/test_engine.py and tests/runtime/test_zero_state.py fail.
 """
 
 from __future__ import annotations

@@ -13,7 +13,7 @@ import psutil
 
 from rlhf_cli.reward import open_reward
 
-ANSWERS = Path(__file__).parents[2] / "tests" / "math_answers.py"
+ANSWERS = Path(__file__).parents[2] / "tests" / "support" / "math_answers.py"
 NUM_EXPRESSIONS = 1024
 
 Case = tuple[str, str, bool]  # reference, response, whether it is correct

@@ -57,7 +57,7 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import measured_peak_flops
 from rlhf_cli.schema import RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
-from tests.generation import generate_all
+from tests.support.generation import generate_all
 
 PAD, BLOCK = 0, 256  # token; tokens in a block of transformers' paged cache
 COPIED_BYTES = 1 << 28  # far beyond any cache

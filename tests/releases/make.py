@@ -1,4 +1,4 @@
-"""Store tiny runs and the interface of a release for tests/test_releases.py.
+"""Store tiny runs and the interface of a release for tests/compat/test_releases.py.
 
     python -m tests.releases.make RELEASE
 
@@ -22,7 +22,7 @@ import time
 from pathlib import Path
 
 from tests.releases import FOLDER, ROOT_PLACEHOLDER, judge
-from tests.tool_cases import write_calling_policy, write_tools
+from tests.support.tool_cases import write_calling_policy, write_tools
 
 WORDS = ["red", "green", "blue", "cat", "dog", "bird", "runs", "sleeps", "sings", "here", "there", "today"]
 # Not needed to resume or to read a run, and they name the host.

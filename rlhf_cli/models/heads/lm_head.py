@@ -52,7 +52,7 @@ from rlhf_cli.ops.logprobs import (
 
 log = logging.getLogger(__name__)
 
-# Each is tried in tests/test_packing.py: a document's loss does not change with what stands before it.
+# Each is tried in tests/models/test_packing.py: a document's loss does not change with what stands before it.
 PACKING_MODELS = (
     "llama", "mistral", "mixtral", "ministral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe", "gpt2", "gpt_neox",
     "gpt_neo", "gptj", "gpt_bigcode", "codegen", "phi", "phi3", "phimoe", "gemma", "gemma2", "gemma3_text", "olmo",

@@ -29,7 +29,7 @@ from rlhf_cli.models.save.base import PROCESSOR_FILES
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.schema import ModelLoadingConfig
 
-# tests/test_image_families.py compares each with its processor and its plain model.
+# tests/models/test_image_families.py compares each with its processor and its plain model.
 IMAGE_MODELS = ("gemma3", "gemma4", "idefics3", "mistral3", "qwen3_5", "qwen3_5_moe", "qwen3_vl", "qwen3_vl_moe")
 MEDIA_TOKENS = ("image_token_id", "video_token_id", "audio_token_id")
 # Model types whose processor is defined with another type.

@@ -1,0 +1,372 @@
+"""`rlhf annotate` without a browser: who is shown what, what is kept through kills, who is let in, what comes out."""
+
+from __future__ import annotations
+
+import http.client
+import io
+import json
+import math
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlsplit
+
+import pytest
+
+pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
+
+from rlhf_cli.annotate.results import write_results
+from rlhf_cli.annotate.server import serve
+from rlhf_cli.annotate.study import ITEMS, Item, Showing, ShownResponse, Study, plan
+from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import run_status
+from rlhf_cli.data.prepare.examples import parsed_rows
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.errors import CheckpointError, DataError
+from rlhf_cli.report.page import write_report
+from rlhf_cli.runtime.output.tables import opinion
+from rlhf_cli.runtime.process import RankProcess, StopListener
+from rlhf_cli.schema import AnnotationConfig, SourceConfig
+from rlhf_cli.stages import annotate
+from rlhf_cli.stages.annotate import read_items
+from tests.support.rl_cases import rows
+from tests.support.stage_cases import write_rows
+
+RATED = {"ratings": {"quality": 3}}
+
+
+# --- studies, and raters that are programs
+
+
+def item(*texts: str, prompt: str | None = "Why?") -> Item:
+    """Responses of the policies a, b ... with scores 0, 1 ..."""
+    return Item(prompt, [ShownResponse(text, "abcdefghi"[i], float(i)) for i, text in enumerate(texts)])
+
+
+def make_study(run_dir: Path, items: list[Item], **settings: Any) -> Study:
+    """settings: of the section annotate."""
+    run_dir.mkdir(exist_ok=True)
+    write_rows(run_dir / ITEMS, [each._asdict() for each in items])
+    return Study(run_dir, AnnotationConfig(**{"repeats": 0.0, "port": 0, **settings}))
+
+
+@contextmanager
+def served(study: Study, run_dir: Path) -> Iterator[dict[str, str]]:
+    """rater -> their address, while the body runs."""
+    said: list[str] = []
+    over = threading.Event()
+    thread = threading.Thread(target=serve, args=(study, run_dir, said.append, over.is_set), daemon=True)
+    thread.start()
+    deadline = time.monotonic() + 30
+    while len(said) < len(study.settings.raters) and time.monotonic() < deadline:
+        time.sleep(0.01)
+    try:
+        yield dict(line.split(": ") for line in said)
+    finally:
+        over.set()
+        thread.join(30)
+
+
+def ask(address: str, what: str = "next", body: Any = None, **headers: str) -> Any:
+    """GET, or POST where there is a body. headers: Host=... and so on. The reply has its `text`, and the `state` in it
+    where that is JSON."""
+    place = urlsplit(address)
+    connection = http.client.HTTPConnection(place.netloc, timeout=10)
+    content = body if body is None or isinstance(body, bytes) else json.dumps(body)
+    connection.request("GET" if body is None else "POST", place.path + what, content, headers)
+    reply: Any = connection.getresponse()
+    reply.text = reply.read().decode()
+    reply.state = json.loads(reply.text) if reply.text[:1] == "{" else None
+    connection.close()
+    return reply
+
+
+def judgement(state: Any, answer: Any, id: str | None = None) -> dict[str, Any]:
+    """What the page sends about what it shows."""
+    showing = {name: state["showing"][name] for name in ("item", "again")}
+    return {"study": state["study"], "id": id or uuid.uuid4().hex, **showing, "seconds": 2.0, "answer": answer}
+
+
+def judge_all(address: str) -> None:
+    """A rater who likes long responses, and hands in at the end."""
+    state = ask(address).state
+    while state["showing"]:
+        texts = state["showing"]["responses"]
+        ranks = [1 + sum(len(other) > len(text) for other in texts) for text in texts]
+        state = ask(address, "judge", judgement(state, {"ranks": ranks})).state
+    assert ask(address, "finish", {}).status == 200
+
+
+# --- what is judged, by whom
+
+
+def test_everybody_has_a_share_and_a_few_items_come_again_later(tmp_path: Path) -> None:
+    plans = plan(100, AnnotationConfig(raters=["ann", "bob"], share=0.2, repeats=0.1))
+    first = {rater: {item for item, again in plans[rater] if not again} for rater in plans}
+    assert first["ann"] | first["bob"] == set(range(100))
+    assert len(first["ann"] & first["bob"]) == 20
+    assert [len(of_rater) for of_rater in first.values()] == [60, 60]
+    for showings in plans.values():
+        again = [showing.item for showing in showings if showing.again]
+        assert len(again) == len(set(again)) == 6
+        assert all(showings.index(Showing(i, True)) - showings.index(Showing(i, False)) > 20 for i in again)
+    assert plan(100, AnnotationConfig(raters=["ann", "bob"], share=0.2, repeats=0.1)) == plans
+    study = make_study(tmp_path, [item("x", "y", "z", prompt=str(i)) for i in range(9)])
+    orders = [study.order("me", Showing(i, False)) for i in range(9)]
+    assert len(set(map(str, orders))) > 2
+    assert [study.order("me", Showing(i, True)) for i in range(9)] == [order[::-1] for order in orders]
+
+
+def test_what_is_shown_together(tmp_path: Path) -> None:
+    texts = {"a": ["a0", "same", "a2"], "b": ["b0", "same", "b2"], "c": ["c0"]}
+    rows = [{"prompt": "Why?", "response": t, "policy": p, "sample": i} for p in texts for i, t in enumerate(texts[p])]
+    write_rows(tmp_path / "some.jsonl", [*rows, {"prompt": "Who?", "response": "Me.", "policy": "a", "score": 2.5}])
+
+    lines: list[str] = []
+
+    def found(path: str = "some.jsonl", **settings: Any) -> list[str]:
+        items, _ = read_items(SourceConfig(path=str(tmp_path / path)), AnnotationConfig(**settings), lines.append)
+        return [" ".join(response.text for response in item.responses) for item in items]
+
+    assert found(mode="compare") == ["a0 b0", "a2 b2", "a0 c0", "b0 c0"]
+    assert found(mode="rank") == ["a0 b0 c0 same a2 b2"]
+    assert found(mode="rank", num_ranked=4) == ["a0 b0 c0", "same a2 b2"]
+    assert len(found(mode="rate")) == len(found(mode="rate", raters=["ann", "bob"], share=0.25)) == 8
+    assert lines[-1] == "each rater judges 5 of them, and 2 go to all raters (annotate.share)"
+    # One policy alone, and a run whose newest samples are meant.
+    (tmp_path / "run" / "samples").mkdir(parents=True)
+    for step in (1, 10):
+        answers = [{"prompt": "Why?", "response": f"{step}{letter}"} for letter in "xxyz"]
+        write_rows(tmp_path / "run" / "samples" / f"eval_{step:08d}.jsonl", answers)
+    assert found("run", mode="compare") == ["10x 10y"]
+    write_rows(tmp_path / "prompts.jsonl", [{"prompt": "Why?"}])
+    with pytest.raises(DataError, match=r"prompts.jsonl:1: no response to judge"):
+        found("prompts.jsonl")
+    write_rows(tmp_path / "one.jsonl", [{"prompt": "Why?", "response": "So."}])
+    with pytest.raises(DataError, match="no prompt has two different responses"):
+        found("one.jsonl")
+
+
+def test_a_policy_before_and_after_answers_the_same_prompts(tmp_path: Path) -> None:
+    for run, name in [("sft", "step_00000100"), ("ppo", "eval_00000000"), ("ppo", "eval_00000060")]:
+        (tmp_path / run / "samples").mkdir(parents=True, exist_ok=True)
+        rows = [{"prompt": "abc"[i], "response": f"{name} {i}", "score": -1.0, "reward/p": 0.5} for i in range(3)]
+        write_rows(tmp_path / run / "samples" / f"{name}.jsonl", rows)
+    parents = [{"role": "policy", "run_dir": str((tmp_path / "sft").resolve()), "digest": "0"}]
+    (tmp_path / "ppo" / "manifest.json").write_text(json.dumps({"parents": parents}))
+    paths = [str(tmp_path / "sft"), str(tmp_path / "ppo")]
+    data = SourceConfig(path=paths, limit=2, columns={"score": "reward/p"})
+    items, _ = read_items(data, AnnotationConfig(mode="compare"), lambda line: None)
+    assert items == [
+        Item(prompt, [ShownResponse(f"eval_00000000 {i}", "sft", 0.5), ShownResponse(f"eval_00000060 {i}", "ppo", 0.5)])
+        for i, prompt in enumerate("ab")
+    ]
+
+
+# --- what is kept
+
+
+def test_judgements_with_and_without_a_version(tmp_path: Path) -> None:
+    study = make_study(tmp_path, [item("x", "y"), item("z", "w")])
+    answer = {"ranks": [2, 1], "verdict": "better"}
+    unversioned = {"id": "a", "time": "", "rater": "me", "item": 0, "again": False, "seconds": 2.0, "answer": answer}
+    write_rows(tmp_path / "judgements.jsonl", [unversioned])
+    study = Study(tmp_path, study.settings)
+    study.record("b", "me", Showing(1, False), answer, 1.0)
+    assert [line.get("version") for line in rows(tmp_path / "judgements.jsonl")] == [None, 1]
+    assert write_results(study, tmp_path)["version"] == 1
+    assert [row["chosen"] for row in rows(tmp_path / "comparisons.jsonl")] == ["y", "w"]
+    write_rows(tmp_path / "judgements.jsonl", [unversioned | {"version": 2}])
+    with pytest.raises(CheckpointError, match="version 2"):
+        Study(tmp_path, study.settings)
+
+
+def test_a_kill_loses_and_doubles_nothing(tmp_path: Path) -> None:
+    """The rater was not told that the last judgement is kept, and sends it to the next server again."""
+    study = make_study(tmp_path, [item("x", prompt=str(i)) for i in range(3)], mode="rate")
+    with served(study, tmp_path) as addresses:
+        body = judgement(ask(addresses["me"]).state, RATED)
+        ask(addresses["me"], "judge", body)
+    with (tmp_path / "judgements.jsonl").open("a") as file:
+        file.write('{"id": "cut by a ki')
+    settings = replace(study.settings, port=urlsplit(addresses["me"]).port)
+    with served(Study(tmp_path, settings), tmp_path) as again:
+        assert again == addresses, "an open page goes on"
+        state = ask(again["me"], "judge", body).state
+        assert state["judged"] == 1
+        ask(again["me"], "judge", judgement(state, RATED))
+    assert [line["item"] for line in rows(tmp_path / "judgements.jsonl")] == [body["item"], state["showing"]["item"]]
+
+
+def test_taken_back_repeated_in_two_windows_and_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    study = make_study(tmp_path, [item("x", prompt=str(i)) for i in range(3)], mode="rate")
+    with served(study, tmp_path) as addresses:
+        address = addresses["me"]
+        first = ask(address).state
+        body = judgement(first, RATED)
+        with monkeypatch.context() as patch:
+            patch.setattr("os.fsync", lambda handle: (_ for _ in ()).throw(OSError(28, "No space left on device")))
+            refused = ask(address, "judge", body)
+        assert (refused.status, "No space left" in refused.text) == (507, True)
+        assert (tmp_path / "judgements.jsonl").read_bytes() == b""
+        second = ask(address, "judge", body).state
+        assert ask(address, "judge", body).state == second, "the answer was lost on its way, and is asked for again"
+        other_window = judgement(first, {"ratings": {"quality": 5}})
+        assert ask(address, "judge", other_window).state["showing"] == second["showing"]
+        assert second["last"] == [first["showing"]["item"], False]
+        undone = ask(address, "judge", judgement(first, None)).state
+        assert (undone["judged"], undone["total"], undone["showing"]) == (0, 3, first["showing"])
+        ask(address, "judge", judgement(first, {"ratings": {"quality": 1}, "comment": "short"}))
+    assert len(rows(tmp_path / "judgements.jsonl")) == 4
+    again = Study(tmp_path, study.settings)
+    (line,) = again.judgements["me"].values()
+    assert line["answer"] == {"ratings": {"quality": 1}, "comment": "short"}
+
+
+# --- who is let in
+
+
+def test_only_who_has_an_address_and_no_other_page(tmp_path: Path) -> None:
+    study = make_study(tmp_path, [item("x", "yy")], raters=["ann", "bob"])
+    with served(study, tmp_path) as addresses:
+        mine = addresses["ann"]
+        port = mine.split(":")[2].split("/")[0]
+        body = judgement(ask(mine).state, {"ranks": [1, 2], "verdict": "better"})
+        wrong = mine[:-2] + ("0" if mine[-2] != "0" else "1") + "/"
+        refused = [
+            (ask(wrong, "judge", body), 404),
+            (ask(mine, "judge", body, Origin="http://evil.example"), 403),
+            (ask(mine, "judge", body, Origin="null"), 403),
+            (ask(mine, "next", None, Origin=f"http://127.0.0.1:{int(port) - 1}"), 403),
+            (ask(mine, "judge", body, Host=f"evil.example:{port}", Origin=f"http://evil.example:{port}"), 400),
+            (ask(mine, "judge", b" " * 300_000), 413),
+            (ask(mine, "judge", b"[" * 100_000), 400),
+            (ask(mine, "judge", body | {"item": 7}), 400),
+            (ask(mine, "judge", body | {"answer": {"ranks": [1, 1], "verdict": "better"}}), 400),
+            (ask(mine, "judge", body | {"study": "an older one"}), 409),
+        ]
+        assert [reply.status for reply, _ in refused] == [status for _, status in refused]
+        assert not any("yy" in reply.text for reply, status in refused if status != 409)
+        assert not (tmp_path / "judgements.jsonl").exists()
+        page = ask(mine, "")
+        assert "default-src 'none'" in page.headers["content-security-policy"]
+        assert page.headers["referrer-policy"] == "no-referrer"
+        shown = ask(mine).text
+        assert "score" not in shown
+        assert '"a"' not in shown
+        assert ask(mine, "judge", body, Origin=f"http://127.0.0.1:{port}").status == 200
+        assert ask(addresses["bob"]).state["judged"] == 0
+    assert (tmp_path / ".secret").stat().st_mode & 0o077 == 0
+
+
+# --- what comes out
+
+
+def answer(study: Study, rater: str, number: int, said: dict[str, Any], again: bool = False) -> None:
+    study.record(f"{rater}{number}{again}", rater, Showing(number, again), said, 1.0)
+
+
+def test_ratings_by_policy_beside_the_reward(tmp_path: Path) -> None:
+    items = [item("a0", "b0"), item("a1", "b1", prompt="Who?")]
+    alone = [each._replace(responses=[response]) for each in items for response in each.responses]
+    study = make_study(tmp_path, alone, mode="rate", scales={"good": 5, "kind": 3}, raters=["ann", "bob"])
+    for number, points in enumerate([(1, 1), (5, 3), (3, 2), (3, 2)]):
+        answer(study, "ann", number, {"ratings": dict(zip(("good", "kind"), points, strict=True))})
+    answer(study, "bob", 0, {"ratings": {"good": 3, "kind": 1}})
+    answer(study, "ann", 0, {"ratings": {"good": 5, "kind": 3}}, again=True)
+    found = write_results(study, tmp_path)
+    # a: 2 (of two raters) and 3; b: 5 and 3.
+    assert found["policies"] == {
+        "a": {"responses": 2, "scales": {"good": (2.5, 0.5), "kind": (1.5, 0.5)}, "reward": (0, 0)},
+        "b": {"responses": 2, "scales": {"good": (4, 1), "kind": (2.5, 0.5)}, "reward": (1, 0)},
+    }
+    shown = [[cell.replace("\u00a0", " ") for cell in row] for row in opinion(found).figures[0].rows]  # type: ignore[union-attr]
+    assert shown[1] == ["b", "2", "4.00 ± 1.00", "2.50 ± 0.50", "1.00 ± 0.00"]
+    (ranking,) = rows(tmp_path / "comparisons.jsonl")
+    assert ranking == {"prompt": "Why?", "responses": ["a0", "b0"], "scores": [0.0, 1.0], "rater": "ann"}
+    # Worth 1/8, 1, 1/2, 1/2 with rewards 0, 1, 0, 1.
+    assert found["agreement_with_reward"] == {"correlation": pytest.approx(0.4375 / math.sqrt(0.38671875))}
+
+
+def test_preferences_wins_and_agreement(tmp_path: Path) -> None:
+    items = [item("x", "y", prompt=str(i)) for i in range(4)]
+    study = make_study(tmp_path, items, raters=["ann", "bob"], flags=["odd", "cold"])
+    first, second = {"ranks": [1, 2], "verdict": "better"}, {"ranks": [2, 1], "verdict": "better"}
+    equal = {"ranks": [1, 1], "verdict": "both bad"}
+    for number, said in enumerate([first, first, second | {"flags": ["odd"]}, equal]):
+        answer(study, "ann", number, said)
+        answer(study, "bob", number, said)
+    answer(study, "ann", 0, second, again=True)
+    answer(study, "ann", 2, first, again=True)
+    found = write_results(study, tmp_path)
+    assert found["policies"]["a"]["wins"]["people"]["rate"] == 2.5 / 4
+    assert found["policies"]["b"]["wins"]["people"]["rate"] == 1.5 / 4
+    assert found["policies"]["b"]["wins"]["reward"]["rate"] == 1.0
+    assert found["agreement"]["preference"]["raters"] == 1.0
+    # Each value once the one way and once the other: 1 - D_o / D_e = 1 - 1 / (8 / 12).
+    assert math.isclose(found["agreement"]["preference"]["themselves"], -0.5)
+    assert found["agreement_with_reward"] == {"accuracy": pytest.approx(1 / 3)}
+    assert [case["prompt"] for case in found["disagreements"]] == ["0", "1"]
+    assert found["flags"] == {"odd": 2, "cold": 0}
+    compared = rows(tmp_path / "comparisons.jsonl")
+    chosen = [(row["prompt"], row["chosen"]) for row in compared if row["rater"] == "bob"]
+    assert chosen == [("0", "x"), ("1", "x"), ("2", "y")]
+    assert [row.get("flags") for row in compared[:3]] == [None, None, ["odd"]]
+
+
+def test_the_stage_from_rows_to_rows(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In this process, with a rater that likes long responses; then the report, and what rm reads without a word."""
+    texts = ["<b>No.</b>", "Yes, it is.", "Perhaps; who would know?"]
+    written = [{"prompt": p, "response": t, "policy": f"p{i}", "score": -i} for p in "wv" for i, t in enumerate(texts)]
+    write_rows(tmp_path / "rows.jsonl", written)
+    run_dir = tmp_path / "run"
+    (run_dir / "logs").mkdir(parents=True)
+    (run_dir / "logs" / "rank_0.log").touch()
+    words = [f"data.path={tmp_path}/rows.jsonl", "annotate.mode=rank", "annotate.port=0", f"run_dir={run_dir}"]
+    config, terminal, real = compose_stage("annotate", words).config, io.StringIO(), annotate.serve
+
+    def serve(study: Study, run_dir: Path, say: Any, tick: Any) -> None:
+        said = lambda line: threading.Thread(target=judge_all, args=(line.split(": ")[1],)).start()
+        real(study, run_dir, said, tick)
+
+    monkeypatch.setattr(annotate, "serve", serve)
+    annotate.run(config, run_dir, RankProcess(0, 1, terminal, StopListener(run_dir, 0)))
+    assert read_manifest(run_dir)["status"] == "complete"
+    assert "0% of the pairs" in terminal.getvalue()
+    data = SourceConfig(path=str(run_dir))
+    (run_dir / "config.yaml").write_text("stage: annotate\n")
+    found: list[Any] = [row for _, row in parsed_rows(data, open_sources(data, data.path))]
+    assert [dict(zip(row.responses, row.ranks, strict=True)) for row in found] == [
+        {"<b>No.</b>": 3, "Yes, it is.": 2, "Perhaps; who would know?": 1}
+    ] * 2
+    write_report([run_dir], tmp_path / "page.html")
+    page = (tmp_path / "page.html").read_text()
+    assert all(words in page for words in ("Annotation", "wins by raters", "&lt;b&gt;No."))
+
+
+def test_raters_can_be_added(tmp_path: Path) -> None:
+    """Also when all others have finished, who get no more work by it."""
+    items = [item("x", prompt=str(i)) for i in range(20)]
+    study = make_study(tmp_path / "s", items, mode="rate", raters=["ann", "bob"])
+    for rater in ("ann", "bob"):
+        for number, _ in study.left(rater):
+            answer(study, rater, number, RATED)
+    settings = replace(study.settings, raters=["ann", "bob", "cid"])
+    left = {rater: len(Study(tmp_path / "s", settings).left(rater)) for rater in settings.raters}
+    assert left == {"ann": 0, "bob": 0, "cid": 4}
+    write_rows(tmp_path / "rows.jsonl", [{"prompt": "a", "response": "b"}])
+    words = [f"data.path={tmp_path}/rows.jsonl", f"run_dir={tmp_path}"]
+    values = compose_stage("annotate", words).values
+    (tmp_path / "config.yaml").write_text(json.dumps(values))
+    (tmp_path / "judgements.jsonl").touch()
+    (tmp_path / "comparisons.jsonl").touch()
+    (tmp_path / "manifest.json").write_text('{"status": "complete", "output": {"path": "comparisons.jsonl"}}')
+    assert run_status(tmp_path, values, "auto").state == "finished"
+    more = [*words, "annotate.raters=[me,bob]", "annotate.flags=[odd]", "annotate.port=1"]
+    assert run_status(tmp_path, compose_stage("annotate", more).values, "auto").state == "unfinished"

@@ -1,0 +1,245 @@
+"""Run directories at a start: new, finished, to be continued, or somebody else's; and what was damaged in them."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+from safetensors import SafetensorError
+
+from rlhf_cli.artifacts import CALL_OPTIONS, read_manifest
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import MAY_CHANGE, MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, lock, run_status
+from rlhf_cli.errors import ConfigError, ModelError
+from rlhf_cli.files import write_json
+from rlhf_cli.launch import job
+from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.runtime.process import read_failures, report_failure
+from rlhf_cli.schema import ScoreConfig, SftConfig, build, to_dict
+from tests.support import ROOT
+
+GIVEN = {"model": {"path": "m"}, "data": {"path": "d"}, "optim": {"lr": 2e-5}, "train": {"epochs": 1}}
+VALUES = to_dict(build(SftConfig, GIVEN))
+
+
+def changed(**options: Any) -> dict[str, Any]:
+    """The config of the run with other options, `__` for the dot."""
+    values = yaml.safe_load(yaml.safe_dump(VALUES))
+    for name, value in options.items():
+        section, leaf = name.split("__")
+        values[section][leaf] = value
+    return values
+
+
+def told(run_dir: Path, values: Any, resume: str = "auto") -> str:
+    """The state of a run directory and what is said of it, or the error."""
+    try:
+        state, notes = run_status(run_dir, values, resume)
+        return ": ".join([state, *notes])
+    except ConfigError as error:
+        return str(error)
+
+
+def begun(run_dir: Path, status: str = "", output: str = "", checkpoint: bool = False, values: Any = VALUES) -> Path:
+    """A run that has logged a step. status, output: of its manifest; checkpoint: whether there is one."""
+    freeze(run_dir, values)
+    (run_dir / "metrics.jsonl").write_text('{"step": 1}\n')
+    if status:
+        write_json(run_dir / "manifest.json", {"status": status, "output": {"path": output} if output else None})
+    if checkpoint:
+        (run_dir / "checkpoints" / "step_00000001").mkdir(parents=True, exist_ok=True)
+    return run_dir
+
+
+LAYOUT = {
+    "deepspeed__json": {"x": 1}, "train__micro_batch_size": 1, "launch__timeout": 9.0, "generation__batch_size": 64,
+    "model__gradient_checkpointing": True,
+}  # fmt: skip
+OTHERS = {"optim__lr": 1.0, "train__seed": 5, "data__columns": {"prompt": "Frage"}, "train__epochs": 0.5}
+REFUSED = """run_dir: .* their values:
+  - data.columns.prompt: was None in this run, now 'Frage'
+  - optim.lr: was 2e-05 in this run, now 1.0
+  - train.epochs: was 1.0 in this run, now 0.5
+  - train.seed: was 0 in this run, now 5"""
+TWICE = {"train__epochs": 2.0}
+
+
+@pytest.mark.parametrize(
+    ("status", "output", "checkpoint", "changes", "expected"),
+    [
+        ("", "", False, {}, "unfinished"),
+        ("complete", "", False, LAYOUT, "finished"),
+        ("complete", "", False, TWICE, "train.epochs: cannot be increased: .* kept no checkpoint .*"),
+        ("complete", "", True, TWICE, "unfinished: train.epochs is increased from 1.0 to 2.0"),
+        ("complete", "", True, OTHERS, REFUSED),
+        ("complete", "model", False, {}, ".*model is missing, and no checkpoint was kept .*"),
+        ("complete", "model", True, {}, "unfinished: .*model is missing; creating it again from the last checkpoint"),
+        ("complete", "metrics.jsonl", False, {}, "finished"),
+    ],
+)
+def test_what_a_directory_means(
+    tmp_path: Path, status: str, output: str, checkpoint: bool, changes: Any, expected: str
+) -> None:
+    assert re.fullmatch(expected, told(begun(tmp_path, status, output, checkpoint), changed(**changes)))
+
+
+def test_new_until_a_step_was_reached(tmp_path: Path) -> None:
+    assert default_run_dir("sft", "hh").match("runs/sft/hh-????????-??????")
+    assert told(tmp_path / "x", VALUES) == "new"
+    freeze(tmp_path, VALUES)
+    assert told(tmp_path, changed(train__seed=9)).startswith("new"), "a corrected config may take its place"
+    for left in ("tokenizer", "checkpoints"):
+        (tmp_path / "partial" / left).mkdir(parents=True)
+    acquire(tmp_path / "partial", "new", VALUES).close()
+    assert {path.name for path in (tmp_path / "partial").iterdir()} == {".lock", "config.yaml"}
+    assert "already holds a run" in told(tmp_path, VALUES, "never")
+
+
+def test_scores_need_nothing_but_their_inputs(tmp_path: Path) -> None:
+    values = to_dict(ScoreConfig())
+    assert told(begun(tmp_path, "complete", "x", values=values), values).startswith("new: finished")
+
+
+def test_a_run_that_grows_is_unfinished_however_early_it_ends(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """By Ctrl-C before a rank has begun; by a reward function that calls exit(0)."""
+    grown = changed(**TWICE)
+    for ended, exit_code, status in (130, 130, "interrupted"), (0, 1, "failed"):
+        run_dir = begun(tmp_path, "complete", checkpoint=True)
+        monkeypatch.setattr(job, "run_job", lambda *_, code=ended: JobResult(code))
+        assert job.start(build(SftConfig, grown), run_dir=run_dir).exit_code == exit_code
+        assert (read_manifest(run_dir)["status"], told(run_dir, grown)) == (status, "unfinished")
+        shown = capsys.readouterr().err
+        assert ("before the run was finished" in shown) == (ended == 0)
+
+
+def test_a_new_token_is_no_other_config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def values(query: str, server: str = "host") -> Any:
+        source = f'{{type: http, url: "https://{server}/score?token={query}", headers_env: {{Authorization: AUTH}}}}'
+        return compose_stage("score", [f"reward.sources=[{source}]", "data.path=d"]).values
+
+    monkeypatch.setenv("TOKEN", "first-secret")
+    older = values("first-secret")
+    del older["reward"]["sources"][0]["retries"]  # as if the option were newer than the run
+    freeze(tmp_path, older)
+    (tmp_path / ".parts" / "digest").mkdir(parents=True)
+    assert "never reached a step" in told(tmp_path, values("another-model"))
+    (tmp_path / ".parts" / "digest" / "scores_0.jsonl").touch()
+    assert told(tmp_path, values("${oc.env:TOKEN}")) == "unfinished"
+    assert "sources: a URL has a different query" in told(tmp_path, values("another-model"))
+    assert "secret" not in freeze(tmp_path, values("${oc.env:TOKEN}")).read_text()
+    monkeypatch.setenv("TOKEN", "third-secret")
+    assert told(tmp_path, values("${oc.env:TOKEN}")) == "unfinished"
+    error = told(tmp_path, values("${oc.env:TOKEN}", server="other"))
+    assert re.search(r"https://host/score\?token=.*https://other/", error)
+    assert "secret" not in error
+
+
+def test_a_run_that_is_older_than_an_option_goes_on(tmp_path: Path) -> None:
+    older = changed()
+    del older["optim"]["max_grad_norm"]
+    run_dir = begun(tmp_path, values=older)
+    assert told(run_dir, VALUES) == "unfinished"
+    assert "optim.max_grad_norm: was 1.0 in this run, now 0.5" in told(run_dir, changed(optim__max_grad_norm=0.5))
+
+
+@pytest.mark.parametrize("name", ["manifest.json", ".parts/version.json"])
+def test_a_run_of_a_newer_release_is_left_alone(tmp_path: Path, name: str) -> None:
+    write_json(begun(tmp_path) / name, {"schema_version": 99, "version": 99})
+    assert "format version 99" in told(tmp_path, VALUES)
+
+
+def test_the_manual_lists_exactly_the_options_that_may_change() -> None:
+    page = (ROOT / "docs" / "runs.md").read_text()
+    table = page.partition("| may change |")[2].partition("\n\n")[0]
+    listed = {name for row in table.splitlines()[2:] for name in re.findall(r"`([\w.]+)\*?`", row.split("|")[2])}
+    assert listed == {*MAY_DIFFER, *MAY_GROW, *MAY_CHANGE, *CALL_OPTIONS}
+
+
+def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:
+    (tmp_path / "thesis.tex").touch()
+    assert "not empty (thesis.tex" in told(tmp_path, VALUES)
+    assert "thesis.tex is a file" in told(tmp_path / "thesis.tex", VALUES)
+
+
+def test_a_directory_is_for_one_process(tmp_path: Path) -> None:
+    run_dir, values = tmp_path / "run", {"stage": "sft"}
+    held = acquire(run_dir, "new", values)
+    assert (run_dir / "config.yaml").read_text() == "stage: sft\n"
+    with pytest.raises(ConfigError, match="in use by another"):
+        acquire(run_dir, "new", values)
+    # The same machine twice: the second one would stop the first one's job with its own.
+    (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n')
+    words = [f"run_dir={tmp_path}/one", f"data.path={tmp_path}/rows.jsonl", "model.path=org/name", "launch.nodes=2"]
+    (tmp_path / "one").mkdir()
+    with lock(tmp_path / "one", 1), pytest.raises(ConfigError, match="in use by another rlhf"):
+        job.run("sft", [*words, "launch.node_rank=1", "launch.num_processes=1"])
+    held.close()
+    acquire(run_dir, "unfinished", values).close()
+    with pytest.raises(ConfigError, match=r"run_dir: .*config.yaml/run cannot be written to \(.*Not a directory"):
+        acquire(run_dir / "config.yaml" / "run", "new", values)
+
+
+@pytest.mark.parametrize("number", [errno.ENOLCK, errno.EIO])
+def test_a_file_system_without_locks(number: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    def flock(*_: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    monkeypatch.setattr(fcntl, "flock", flock)
+    if number == errno.EIO:  # anything else is what it was
+        with pytest.raises(ConfigError, match=r"run_dir: .*cannot be written to \(.*Input/output error"):
+            acquire(tmp_path, "new", VALUES)
+        return
+    acquire(tmp_path, "new", VALUES).close()
+    said = f"{tmp_path}: cannot be locked ({os.strerror(number)})"
+    assert capsys.readouterr().err.startswith(said)
+
+
+# --- damage
+
+
+def test_a_damaged_config_of_a_run(tmp_path: Path) -> None:
+    for text in "a: [1,", "just words":
+        (begun(tmp_path) / "config.yaml").write_text(text)
+        assert re.search(r"config.yaml is corrupt", told(tmp_path, VALUES))
+
+
+@pytest.mark.parametrize("text", ["[]", "{", '{"a": ' + "[" * 100_000, '{"output": 3}', '{"base_model": 3}'])
+def test_a_damaged_manifest_is_named_and_blocks_no_resume(tmp_path: Path, text: str) -> None:
+    run_dir = begun(tmp_path)
+    (run_dir / "manifest.json").write_text(text)
+    with pytest.raises(ModelError, match=r"manifest\.json is corrupt \("):
+        read_manifest(run_dir)
+    assert told(run_dir, VALUES).startswith("unfinished: manifest.json is corrupt")
+    acquire(run_dir, "unfinished", VALUES).close()
+    assert read_manifest(run_dir) == {}
+    assert (run_dir / "manifest.json.damaged").read_text() == text
+
+
+def test_damaged_metrics_are_left_out(tmp_path: Path) -> None:
+    (tmp_path / "metrics.jsonl").write_bytes(b'{"step": 1}\n{"step"\n\xff\n[3]\n{"loss": 1}\n{"step": 3}\n{"st')
+    assert list(read_metrics(tmp_path)) == [{"step": 1}, {"step": 3}]
+
+
+def test_a_full_disk_is_told_without_a_traceback(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    monkeypatch.setenv("RANK", "0")
+    for error in (
+        OSError(errno.EDQUOT, "Disk quota exceeded", "model.safetensors"),
+        SafetensorError("Error while serializing: I/O error: No space left on device (os error 28)"),
+    ):
+        assert report_failure(tmp_path, error) == 1
+        (note,) = read_failures(tmp_path)
+        assert (note.kind, note.traceback) == ("user", "")
+        assert note.message.startswith(f"the disk is full ({error}); free some space for {tmp_path}")
+    (tmp_path / "x").mkdir()
+    (tmp_path / "x" / "logs").write_text("a file, so that no note can be written into it")
+    assert report_failure(tmp_path / "x", ValueError("the cause")) == 1
+    assert "ValueError: the cause" in capsys.readouterr().err, "the log still tells"

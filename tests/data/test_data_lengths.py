@@ -1,0 +1,111 @@
+"""Lengths set to auto follow the model and the data, and losing many rows to a limit is a warning."""
+
+from __future__ import annotations
+
+import numpy as np
+import pytest
+from transformers import LlamaConfig
+
+from rlhf_cli.artifacts import read_manifest, update_manifest
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.data.batches import pack_length
+from rlhf_cli.data.prepare.text import prepare_text
+from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.run.lengths import resolve_lengths, resolve_run_lengths
+from rlhf_cli.schema import DataConfig
+from rlhf_cli.schema.options import AutoLength
+from tests.support.data_tokenizers import byte_bpe, data_keys
+
+TOKENIZER = byte_bpe()
+
+
+def model(folder, context):
+    LlamaConfig(max_position_embeddings=context).save_pretrained(folder / str(context))
+    return folder / str(context)
+
+
+def resolved(stage, *overrides):
+    return resolve_lengths(compose_stage(stage, ["data.path=a.jsonl", *overrides]).config, str)
+
+
+@pytest.mark.parametrize("stage", ["sft", "rm", "dpo"])
+def test_sequences_may_fill_the_context_up_to_the_cap(tmp_path, stage):
+    assert resolved(stage, f"model.path={model(tmp_path, 128)}").data.max_length == 128
+    assert resolved(stage, f"model.path={model(tmp_path, 131072)}").data.max_length == 8192
+    assert resolved(stage, f"model.path={model(tmp_path, 128)}", "data.max_length=64").data.max_length == 64
+
+
+@pytest.mark.parametrize(
+    ("stage", "context", "overrides", "prompt", "response"),
+    [
+        ("grpo", 32768, [], 4096, 2048),
+        ("grpo", 1024, [], 512, 512),
+        ("grpo", 1024, ["data.max_prompt_length=100"], 100, 924),
+        ("grpo", 1024, ["generation.max_new_tokens=24"], 1000, 24),
+        ("grpo", 1024, ["generation.length_sampler=[8,24]"], 1000, 24),
+        ("grpo", 1024, ["method=dapo"], 512, 512),
+        ("ppo", 256, [], 128, 128),
+    ],
+)
+def test_prompt_and_response_share_the_context(tmp_path, stage, context, overrides, prompt, response):
+    config = resolved(stage, f"model.path={model(tmp_path, context)}", "reward.sources=[{type: math}]", *overrides)
+    assert (config.data.max_prompt_length, config.generation.max_new_tokens) == (prompt, response)
+
+
+def test_the_shortest_context_of_all_models_counts(tmp_path):
+    long, short = model(tmp_path, 4096), model(tmp_path, 512)
+    assert resolved("ppo", f"model.path={long}", f"ppo.ref={short}").data.max_prompt_length == 512 - 128
+    assert resolved("ppo", f"model.path={long}", f"ppo.critic={short}").data.max_prompt_length == 512 - 128
+    assert resolved("evaluate", f"evaluate.policies=[{long},{short}]").data.max_prompt_length == 512 - 128
+
+
+def test_lengths_that_cannot_fit_are_rejected(tmp_path):
+    words = [f"model.path={model(tmp_path, 128)}", "reward.sources=[{type: math}]"]
+    with pytest.raises(ConfigError, match=r"generation\.max_new_tokens: 128 "):
+        resolved("ppo", *words)
+    with pytest.raises(ConfigError, match=r"ppo\.overlong_tokens: 100 .* 64"):
+        resolved("grpo", *words, "ppo.overlong_tokens=100")
+
+
+@pytest.mark.distributed
+def test_a_resumed_run_keeps_its_lengths(ranks, tmp_path):
+    if ranks.is_main:
+        model(tmp_path, 256)
+    config = compose_stage("sft", [f"model.path={tmp_path / '256'}", "data.path=a.jsonl"]).config
+    assert resolve_run_lengths(config, tmp_path, str).data.max_length == 256
+    if ranks.is_main:
+        assert read_manifest(tmp_path)["lengths"] == {"data.max_length": 256}
+        update_manifest(tmp_path, lengths={"data.max_length": 100})
+    assert resolve_run_lengths(config, tmp_path, str).data.max_length == 100
+
+
+def test_packs_follow_the_longest_row():
+    auto = DataConfig(packing=True, max_length=AutoLength(8192))
+    assert [pack_length(auto, np.array([10, longest])) for longest in (20, 700)] == [512, 700]
+    assert pack_length(DataConfig(packing=True, max_length=8192), np.array([10])) == 8192
+
+
+def prepare(tmp_path, rows, report=str, **options):
+    data = DataConfig(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, rows, **options))
+    return prepare_text(data, TOKENIZER, "digest", TEMPLATES["none"], report)
+
+
+def test_rows_stay_whole_and_a_txt_file_is_split_into_short_windows(tmp_path):
+    text = "7" * 999  # a digit is a token
+    (tmp_path / "a.txt").write_text(text)
+    assert prepare(tmp_path, [text], max_length=AutoLength(8192)).train.lengths.tolist() == [1000]
+    assert prepare(tmp_path, tmp_path / "a.txt", max_length=AutoLength(8192)).train.lengths.tolist() == [512, 489]
+    assert prepare(tmp_path, tmp_path / "a.txt", max_length=8192).train.lengths.tolist() == [1000]
+
+
+@pytest.mark.parametrize(("short_rows", "prefix"), [(8, "warning: "), (98, "data: ")])
+def test_losing_a_large_fraction_is_a_warning(tmp_path, short_rows, prefix):
+    rows = [{"prompt": "1", "response": "2" * 50}, {"prompt": "1" * 30, "response": "2"}]
+    rows += [{"prompt": "1", "response": "2"}] * short_rows
+    for _ in ("tokenized", "from the cache"):
+        lines = []
+        prepare(tmp_path, rows, lines.append, max_length=20)
+        assert lines[-1].startswith(prefix)
+        for part in (f"2 of {short_rows + 2} rows", "data.max_length=20", "1 dropped and 1 truncated", "52 tokens"):
+            assert part in lines[-1]

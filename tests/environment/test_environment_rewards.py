@@ -1,0 +1,170 @@
+"""The episodes of a group share their task, and crashing an environment never pays."""
+
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import numpy as np
+import pytest
+import torch
+
+from rlhf_cli.environment.tasks import warn_of_unshared_tasks
+from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.reward.rules import RuleHits
+from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.rl.loop import IterationLoop
+from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
+from rlhf_cli.rollout.jobs import JobFailed
+from rlhf_cli.rollout.storage import response_row, sample_of
+from rlhf_cli.schema import RewardConfig, build
+from rlhf_cli.stages.evaluate import rank_crashes_last
+from rlhf_cli.stages.ppo.algorithm import PpoState, final_scores
+from rlhf_cli.stages.raft.selection import select
+from tests.stages.raft.test_raft_samples import config as raft_config
+from tests.support.ppo_models import ppo_config
+from tests.support.rl_cases import Runs, rows
+from tests.support.stage_cases import write_rows
+from tests.support.tool_cases import call, play, write_calling_policy, write_tools
+
+
+@pytest.fixture(scope="module")
+def root(tmp_path_factory):
+    root = tmp_path_factory.mktemp("environments")
+    write_tools(root)
+    write_calling_policy(root / "caller", hidden_size=16, num_layers=1)
+    return root
+
+
+def environment(root, factory):
+    return {"path": str(root / "tools.py"), "factory": factory}
+
+
+def test_the_task_follows_the_problem_and_the_rest_the_episode(root):
+    def draws(problems, seed=0):
+        scripts = [[call("act", how="random"), "Done."]] * len(problems)
+        samples, _ = play(environment(root, "Lottery"), scripts, problems=problems, seed=seed)
+        tasks = [sample.episode.prompt[-1].content.split()[2:] for sample in samples]
+        return tasks, [sample.episode.messages[1].content for sample in samples]
+
+    (first, same, other), results = draws([0, 0, 1])
+    assert first == same
+    assert not set(first) & set(other)
+    assert len(set(results)) == 3
+    assert not set(first) & set(draws([0], seed=1)[0][0])
+
+
+def test_a_task_that_ignores_the_seed_is_reported(root, caplog):
+    (one,), _ = play(environment(root, "Unseeded"), [["Done."]])
+    (two,), _ = play(environment(root, "Unseeded"), [["Done."]])
+    warn_of_unshared_tasks([one, one])
+    assert not caplog.records
+    warn_of_unshared_tasks([one, two])
+    assert "row 0" in caplog.text
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(
+    ("stage", "options", "files"),
+    [
+        ("ppo", ["method=grpo", "ppo.samples_per_prompt=4", "ppo.rollout_batch_size=8"], "iteration_*.jsonl"),
+        ("raft", ["raft.batch_size=2"], "iteration_*/generated.jsonl"),
+    ],
+)
+def test_each_group_of_a_run_gets_one_new_task(root, run_on_ranks, tmp_path, stage, options, files):
+    runs = Runs(stage, tmp_path, run_on_ranks)
+    runs.policy = root / "caller"
+    runs.prompts = write_rows(tmp_path / "one.jsonl", [{"prompt": ""}])
+    options = [*options, f"environment.path={root}/tools.py", "environment.factory=Lottery", "environment.max_turns=1"]
+    options += [f"{stage}.num_iterations=2", "data.validation_split_percentage=0", "generation.max_new_tokens=80"]
+    runs.run(tmp_path / "run", *options, "logging.log_samples_every=1", ranks=2)
+    tasks = [row["prompt"] for file in sorted((tmp_path / "run/samples").glob(files)) for row in rows(file)]
+    assert [tasks.index(task) for task in tasks] == [0] * 4 + [4] * 4 + [8] * 4 + [12] * 4
+
+
+def exam(root, actions, wrong=0):
+    scripts = [[call("act", how=how), "Done."] for how in actions]
+    return play(environment(root, "Exam") | {"timeout": 2}, scripts, columns=[{"wrong": wrong}] * len(actions))[0]
+
+
+def scored(samples):
+    rewards = open_rewards(build(RewardConfig, {"sources": [{"type": "environment"}]}), None)
+    return rewards.score([ScoredText("", "", episode=sample.episode) for sample in samples]).total
+
+
+@pytest.mark.parametrize(("wrong", "crash"), [(0, 0), (-3, -3), (5, 0)])
+def test_a_crash_never_beats_a_wrong_answer(root, wrong, crash):
+    samples = exam(root, ["solve", "guess", "exit", "later exit"], wrong)
+    assert [sample.ending for sample in samples] == ["stop", "stop", "crash", "crash"]
+    assert scored(samples).tolist() == [wrong + 2, wrong, crash, crash]
+    assert scored(samples[2:]).tolist() == [crash, crash], "also where no episode fails honestly"
+    stored = [sample_of(sample.prompt, response_row(sample)) for sample in samples]
+    assert [sample.episode for sample in stored] == [sample.episode for sample in samples]
+
+
+def test_hanging_get_reward_is_a_crash_unless_it_never_works(root):
+    (sample,) = exam(root, ["later hang"])
+    assert (sample.ending, sample.episode.reward) == ("crash", 0)
+    with pytest.raises(JobFailed, match=r"Stuck\.get_reward"):
+        play(environment(root, "Stuck"), [["Done."]])
+
+
+def test_other_sources_and_penalties_do_not_lift_a_crash(root):
+    samples = exam(root, ["solve", "guess", "exit"])
+    rewards = open_rewards(build(RewardConfig, {"sources": [{"type": "math"}]}), None)
+    texts = [ScoredText("", "4", {"answer": 4, "ending": sample.ending}) for sample in samples]
+    assert rewards.score(texts).total.tolist() == [1, 1, 0], "as `rlhf score` reads them"
+
+    config = ppo_config(Path("policy"), [{"type": "math"}], missing_eos="set:0.5")
+    rules = RuleHits({}, torch.tensor([torch.nan, -1.0, torch.nan]), torch.zeros(3, dtype=torch.bool))
+    _, scores = final_scores(config, samples, ScoredResponses(scored(samples), rules, {}), PpoState(""))
+    assert scores.tolist() == [2, -1, -1]
+
+
+def test_raft_never_selects_a_crash(root):
+    samples = [replace(sample, group=number // 3) for number, sample in enumerate(exam(root, ["exit", "guess"] * 3))]
+    reward = scored(samples)
+    responses = ScoredResponses(reward, rule_hits([], samples), {"environment": reward})
+    assert select(raft_config(), samples, responses, torch.zeros(6), torch.zeros(6)).chosen.tolist() == [1, 3]
+
+
+def test_a_crash_is_compared_with_the_failures_of_other_policies(root):
+    solved, wrong, crash = exam(root, ["solve", "guess", "exit"])
+    honest = SimpleNamespace(samples=[solved, wrong], scores=np.array([[1.0], [-1.0]]))
+    crashing = SimpleNamespace(samples=[solved, crash], scores=np.array([[1.0], [0.0]]))
+    rank_crashes_last([honest, crashing])
+    assert crashing.scores.tolist() == honest.scores.tolist() == [[1], [-1]]
+
+
+def test_a_crash_in_an_evaluation_is_compared_with_earlier_failures(root, run_on_ranks, tmp_path):
+    (tmp_path / "fragile.py").write_text(
+        "import os\n"
+        "class Fragile:\n"
+        "    def reset(self, prompt, **row):\n"
+        "        self.is_held_out = 'held out' in str(prompt)\n"
+        "        self.reward = 0\n"
+        "    def add(self, a: int, b: int):\n"
+        "        '''Add.\n\n        Args:\n            a: A.\n            b: B.\n        '''\n"
+        "        if self.is_held_out:\n"
+        "            os._exit(1)\n"
+        "        self.reward = -1\n"
+        "    def get_reward(self):\n"
+        "        return self.reward\n"
+    )
+    runs = Runs("ppo", tmp_path, run_on_ranks)
+    runs.policy = root / "caller"
+    runs.prompts = write_rows(tmp_path / "rows.jsonl", [{"prompt": "train"}] * 8 + [{"prompt": "held out"}] * 8)
+    options = [f"environment.path={tmp_path}/fragile.py", "environment.factory=Fragile", "environment.max_turns=2"]
+    options += ["reward.sources=[]", "ppo.num_iterations=1", "data.validation_split_percentage=50"]
+    runs.run(tmp_path / "run", *options, "generation.max_new_tokens=80")
+    evaluated = rows(tmp_path / "run/samples/eval_00000001.jsonl")
+    assert {row["score"] for row in evaluated if row["ending"] == "crash"} == {-1}
+
+
+def test_an_evaluation_full_of_crashes_does_not_stay_the_best():
+    state = PpoState("", iteration=1, lowest_reward=-1.0, best_step=0)
+    state.best_eval = {"eval_reward": 0.0, "eval_tools/crash_rate": 1.0}
+    config = ppo_config(Path("policy"), [{"type": "math"}])
+    loop = Mock(state=state, config=config, keeps_best=True)
+    IterationLoop._note_evaluation(loop, {"eval_reward": -0.2, "eval_length": 5.0, "eval_distinct_2": 1.0})
+    assert state.best_step == 1

@@ -1,0 +1,170 @@
+"""`rlhf check-gpu`, at its smallest size on the CPU."""
+
+import math
+import os
+import re
+import signal
+import time
+
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from rlhf_cli import cli
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.files import write_rows, write_text
+from rlhf_cli.gpu_check import cases, checks, report, runs
+from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
+from rlhf_cli.launch import job
+from rlhf_cli.plan.predict import Prediction
+from rlhf_cli.runtime.process import requested_stop
+from tests.rollout.test_vllm_weights import REAL_VLLM
+
+
+@pytest.mark.slow
+def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, monkeypatch, capsys):
+    if not REAL_VLLM:
+        monkeypatch.setenv("RLHF_VLLM", str(tmp_path / "absent"))
+    monkeypatch.setenv("SOME_API_KEY", "correct-horse")
+    run_job = job.run_job
+
+    def failing(run_dir, launch):
+        if run_dir.name != "packed":
+            return run_job(run_dir, launch)
+        write_text(run_dir / "logs/rank_0.log", "first line\n" + "Bearer correct-horse\n" * report.TAIL_LINES)
+        return job.JobResult(1, "broken")
+
+    monkeypatch.setattr(job, "run_job", failing)
+    folder = tmp_path / "it's here"
+    timed = ["sft_zero3", "grpo_lora", *["grpo_vllm_offload"] * REAL_VLLM]
+    selected = ",".join([*timed, "resume", "tools"])
+    assert cli.main(["check-gpu", f"cases={selected}", f"run_dir={folder}", "logging.progress=none"]) == 1
+    text = (folder / "report.txt").read_text()
+    results, _, tail = text.partition("\n--- end of packed/logs/rank_0.log\n")
+    assert results in capsys.readouterr().out
+    verdicts = dict(re.findall(r"^(\w+): (ok|FAILED|skipped)", results, re.M))
+    assert verdicts == dict.fromkeys([*timed, "tools"], "ok") | {"packed": "FAILED", "resume": "skipped"}
+    assert len(re.findall(r"^  training, tokens/s +[\d,.]+ +[\d,.]+ +[\d.]+$", results, re.M)) == len(timed)
+    assert ("vLLM was not checked" in results) != REAL_VLLM
+    assert f"torch {torch.__version__}" in results
+    assert tail == "Bearer ***\n" * report.TAIL_LINES
+    assert not list(folder.rglob("*.safetensors"))
+
+
+def test_every_case_composes_and_follows_its_baseline(tmp_path):
+    found = cases.all_cases(tmp_path, SIZES["8b"], num_ranks=8, has_vllm=True)
+    for number, case in enumerate(found):
+        composed = compose_stage(case.stage, case.overrides)
+        assert composed.problems + composed.unmet == [], case.name
+        assert case.baseline in [None, *(earlier.name for earlier in found[:number])]
+    assert [case.name for case in cases.select(found, ["sequence_parallel"])] == ["packed", "sequence_parallel"]
+    with pytest.raises(ConfigError, match=r"cases.*sequence_parallel"):
+        cases.select(cases.all_cases(tmp_path, SIZES["8b"], num_ranks=3, has_vllm=True), ["sequence_parallel"])
+
+
+def finished(folder, weights=(1.0, 1.0), **metrics):
+    """A run that has logged these series, and has moved a weight from (1, 1) to `weights`."""
+    lines = [dict(zip(metrics, values, strict=True)) for values in zip(*metrics.values(), strict=True)]
+    write_rows(folder / "metrics.jsonl", [line | {"step": step} for step, line in enumerate(lines, 1)])
+    for name, values in (("start", (1.0, 1.0)), ("model", weights)):
+        (folder / name).mkdir(exist_ok=True)
+        save_file({"weight": torch.tensor(values)}, folder / name / "model.safetensors")
+    return checks.FinishedRun(folder, folder / "start", checks.LOW_PRECISION)
+
+
+def verdicts(check, run):
+    return [finding.passed for finding in check(run)]
+
+
+@pytest.mark.parametrize(
+    ("losses", "weights", "wanted"),
+    [
+        ([2.0, 1.02], (1.01, 1.001), [True, True]),
+        ([2.0, 1.04], (1.01, 1.0), [False, True]),
+        ([2.0, None], (1.01, 1.0), [False, True]),
+        ([2.0], (1.01, 1.0), [False, True]),
+        ([2.0, 1.0], (1.0, 1.01), [True, False]),  # an update of the same size in another direction
+    ],
+)
+def test_a_run_must_equal_its_baseline(tmp_path, losses, weights, wanted):
+    finished(tmp_path / "base", (1.01, 1.0), loss=[2.0, 1.0])
+    assert verdicts(checks.same_as("base", "loss"), finished(tmp_path / "run", weights, loss=losses)) == wanted
+
+
+@pytest.mark.parametrize(
+    ("check", "name", "right", "wrong"),
+    [
+        (checks.engine_agrees, "rollout/logprob_gap", [0.01, 0.02], [[0.01, 0.9], [0.01, None], []]),
+        (checks.has_gradients, "grad_norm", [0.0, 1.0], [[0.0], [1.0, None]]),
+        (checks.dpo_learns, "loss", [math.log(2), 0.6], [[0.8, 0.6], [math.log(2)] * 2]),
+        (checks.tokens_lag, "rollout/max_lag", [0, 1], [[0, 0], [1, 2]]),
+        (checks.weights_are_mild, "rollout/capped_weights", [0.0, 0.001], [[0.0, 0.2]]),
+    ],
+)
+def test_wrong_metrics_fail_their_check(tmp_path, check, name, right, wrong):
+    assert all(verdicts(check, finished(tmp_path, **{name: right})))
+    for values in wrong:
+        assert not all(verdicts(check, finished(tmp_path, **{name: values}))), values
+
+
+def test_a_feature_that_did_nothing_fails_its_check(tmp_path):
+    finished(tmp_path / "base", (2.0, 1.0), loss=[1.0])
+    run = finished(tmp_path / "run", (2.0, 1.0), loss=[1.0])
+    assert verdicts(checks.rounds_otherwise_than("base"), run) == [False]
+    assert verdicts(checks.experts_are_trained, run) == [False]
+    assert verdicts(checks.tools_answer, run) == [False, True]
+    call = {"role": "assistant", "tool_calls": [{"function": {"name": "square", "arguments": {"x": 3}}}]}
+    write_rows(run.run_dir / "samples/iteration_1.jsonl", [{"response": [call, {"role": "tool", "content": "4"}]}])
+    assert verdicts(checks.tools_answer, run) == [True, False]
+
+
+@pytest.mark.timeout(60)
+def test_a_run_is_stopped_after_its_first_step(tmp_path, monkeypatch):
+    def train(stage, words):
+        write_rows(tmp_path / "metrics.jsonl", [{"step": 1, "grad_norm": 1.0}])
+        while not requested_stop(tmp_path):
+            time.sleep(0.01)
+        (tmp_path / "checkpoints/step_1").mkdir(parents=True)
+        return job.Outcome(128 + requested_stop(tmp_path), tmp_path)
+
+    monkeypatch.setattr(job, "run", train)
+    assert runs._run_until_stopped("sft", [], tmp_path).passed
+    monkeypatch.setattr(job, "run", lambda stage, words: job.Outcome(0, tmp_path))
+    assert not runs._run_until_stopped("sft", [], tmp_path).passed
+    monkeypatch.setattr(job, "run", lambda stage, words: job.Outcome(128 + signal.SIGINT, tmp_path))
+    with pytest.raises(KeyboardInterrupt):
+        runs._run_until_stopped("sft", [], tmp_path)
+
+
+def test_measured_beside_predicted():
+    line = {"perf/tokens_per_s": 1.0, "perf/train_s": 2.0, "perf/peak_memory_gb": 30.0, "text/length": 1024}
+    line |= {"perf/rollout_tokens_per_s": 5000.0}
+    predicted = Prediction(40 * GIB, 70 * GIB, 100_000.0, 10_000.0)
+    table = runs.compare(cases.Case("vllm", "grpo", []), line, predicted, 77 * GIB, SIZES["8b"], num_ranks=8)
+    # 8 x 32 sequences of 64 + 1024 tokens in 2 seconds are 139,264 tokens/s.
+    assert [text.split()[-1] for text in table[1:]] == ["0.75", "1.10", "1.39", "0.50"]
+
+
+@pytest.mark.parametrize(("gib", "ranks", "size"), [(79, 8, "8b"), (39, 8, "1.7b"), (79, 1, "1.7b"), (23.5, 1, "0.6b")])
+def test_the_largest_model_that_fits_is_chosen(gib, ranks, size):
+    assert largest_size(int(gib * GIB), ranks) == size
+
+
+def test_gpu_memory_is_read_from_nvidia_smi(tmp_path, monkeypatch):
+    program = tmp_path / "nvidia-smi"
+    program.write_text('#!/bin/sh\n[ "$3" = --id=2,3 ] && printf "1024\\n[N/A]\\n3072\\n"\n')
+    program.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,3")
+    with runs.watching_gpus() as readings:
+        pass
+    assert max(readings) == 3 * GIB
+
+
+@pytest.mark.parametrize(("word", "key"), [("size=3b", "size"), ("run_dir=.", "run_dir"), ("optim.rl=1", "optim.rl")])
+def test_bad_arguments_are_rejected_before_anything_runs(word, key, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    assert cli.main(["check-gpu", word]) == 2
+    assert key in capsys.readouterr().err
+    assert not list(tmp_path.iterdir())

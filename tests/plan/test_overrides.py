@@ -1,0 +1,237 @@
+"""The overrides that a dry run suggests: pasted, they pass all checks and fit, and none of them can be left out."""
+
+import importlib
+import io
+import re
+import sys
+from contextlib import redirect_stdout
+from types import SimpleNamespace
+
+import pytest
+from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
+
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.recipes import conf_dir, group_config
+from rlhf_cli.config.run_dir import MAY_DIFFER, freeze
+from rlhf_cli.errors import ConfigError, ModelError
+from rlhf_cli.files import write_rows
+from rlhf_cli.launch.job import checked, request_problems
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
+from rlhf_cli.plan import fit, overrides
+from rlhf_cli.plan import supervised as estimate
+from rlhf_cli.plan.overrides import Change
+from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows
+from rlhf_cli.run.derived import with_micro_batch
+from rlhf_cli.schema import STAGES, DeepspeedConfig
+from tests.config.test_recipes import write_model
+from tests.support.families import FAMILIES, family_config
+
+GIB = 2**30
+WIDE = {"num_hidden_layers": 4, "hidden_size": 8192, "intermediate_size": 28672, "num_attention_heads": 64}
+WIDE |= {"num_key_value_heads": 8, "max_position_embeddings": 2**17, "vocab_size": 1024}
+RL = "data.path=prompts.jsonl data.max_prompt_length=64 reward.sources=[{type:rouge}] generation.max_new_tokens=8000"
+VLLM = f"grpo {RL} generation.engine=vllm"
+SFT = "sft data.path=text.jsonl data.max_length=20000"
+LEAST = "train.micro_batch_size=1 model.gradient_checkpointing=true model.tiled_mlp=true"
+PAIRS = "data.path=pairs.jsonl data.max_length=20000"
+
+
+@pytest.fixture(scope="module")
+def inputs(tmp_path_factory):
+    root = tmp_path_factory.mktemp("overrides")
+    write_model(root / "model", LlamaConfig(**WIDE))
+    write_model(root / "reward", LlamaConfig(**WIDE, num_labels=1, pad_token_id=0), "ForSequenceClassification")
+    hybrid = family_config("qwen3_next")
+    hybrid.architectures = [FAMILIES["qwen3_next"].architecture]
+    hybrid.max_position_embeddings = 2**17
+    write_model(root / "hybrid", hybrid)
+    long = "the " * 4000
+    write_rows(root / "text.jsonl", [{"text": long}] + [{"text": f"a {n}"} for n in range(15)])
+    write_rows(root / "pairs.jsonl", [{"prompt": "a", "chosen": long, "rejected": "the"}])
+    write_rows(root / "prompts.jsonl", [{"prompt": "the king", "reference": "a"}])
+    return root
+
+
+@pytest.fixture
+def planned(inputs, monkeypatch):
+    """The output of a command's dry run on 8 GPUs of a size in GiB, with its ConfigError if it is rejected."""
+    monkeypatch.chdir(inputs)
+    monkeypatch.setenv("RLHF_CACHE", str(inputs / "cache"))
+
+    def run(command, gib):
+        monkeypatch.setattr(fit, "gpu_bytes", lambda: gib and round(gib * GIB))
+        config = checked(composed(command), weights_needed=False)
+        with redirect_stdout(io.StringIO()) as output:
+            try:
+                importlib.import_module(STAGES[config.stage].module).dry_run(config, config.launch.num_processes)
+            except ConfigError as error:
+                print(f"error: {error}")
+        return output.getvalue()
+
+    return run
+
+
+def composed(command):
+    stage, *words = command.split()
+    return compose_stage(stage, ["model.path=model", "data.template=none", "launch.num_processes=8", *words])
+
+
+def complaint(output):
+    return "\n".join(re.findall(r"^(?:error: |warning: with the longest).*", output, re.M))
+
+
+def is_rejected(command):
+    request = composed(command)
+    return bool(request.unmet or request_problems(request.config, weights_needed=False))
+
+
+def just_enough(planned, command):
+    """The size of the smallest GPU on which a command fits, in GiB."""
+    needed = re.search(r"memory per rank\D*([\d.]+)", planned(command, 10_000))
+    return float(needed[1]) + CUDA_CONTEXT / GIB + 0.01
+
+
+def suggested(line):
+    (words,) = re.findall(r"it fits.* with (.*)$", line)
+    return words.split()
+
+
+@pytest.mark.parametrize(
+    ("command", "gib", "wanted"),
+    [
+        (f"{SFT} train.global_batch_size=48", 60, "train.micro_batch_size="),
+        (f"{SFT} train.micro_batch_size=64", 60, "train.global_batch_size=64"),
+        (f"{SFT} lora=r16", LEAST, "model.tiled_mlp=true"),
+        (f"{SFT} deepspeed=zero1 model.gradient_checkpointing=true", 26, "deepspeed=zero2"),
+        (f"{SFT} lora=r16 deepspeed=zero3", f"{LEAST} train.sequence_parallel=4", "train.sequence_parallel="),
+        (f"{SFT} deepspeed.json.zero_optimization.stage=1", 26, "deepspeed.json.zero_optimization.stage=2"),
+        (f"{SFT} launch.num_processes=1", 34, "deepspeed=zero2_offload"),
+        (f"rm {PAIRS} lora=qlora", 22, "model.gradient_checkpointing=true"),
+        (f"dpo {PAIRS}", 7, "deepspeed=zero3_offload"),
+        (f"grpo {RL} train.micro_batch_tokens=100000", 60, "train.micro_batch_tokens="),
+        (f"{VLLM} lora=r16 generation.vllm.memory=0.95 train.micro_batch_size=1", 80, "generation.vllm.memory=auto"),
+        (f"{VLLM} lora=r16 generation.max_new_tokens=100 deepspeed=zero3", 10, "generation.vllm.tensor_parallel="),
+        (f"grpo {RL} generation.engine=auto generation.vllm.python={sys.executable}", 20, "train."),
+        (f"{VLLM} generation.vllm.offload_trainer=true", 10, "generation.vllm.offload_trainer=false"),
+        (f"ppo {RL} lora=r16 reward.sources=[{{path:reward}}] reward.normalize=false", 21, "ppo.frozen=shard"),
+        (f"raft {RL} lora=r16 generation.batch_size=256 train.micro_batch_size=1", 30, "generation.batch_size=auto"),
+    ],
+)
+def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, monkeypatch):
+    if isinstance(gib, str):
+        gib = just_enough(planned, f"{command} {gib}")
+    words = suggested(complaint(planned(command, gib)))
+    assert any(word.startswith(wanted) for word in words), words
+    others = ("deepspeed=", "train.global_batch_size=")
+    assert all(word.startswith(MAY_DIFFER + others) for word in words), "options that leave the result unchanged"
+    monkeypatch.setattr(overrides, "suggest", lambda *arguments: None)  # saves time
+    assert not complaint(planned(" ".join([command, *words]), gib))
+    for dropped in words:
+        rest = " ".join([command, *(word for word in words if word != dropped)])
+        if dropped.startswith("train.global_batch_size"):
+            assert "64 rows per step" not in planned(rest, gib), "the derived batch would shrink"
+        elif not (dropped.startswith("deepspeed=") and ".stage=" in command):  # the two belong together
+            assert is_rejected(rest) or complaint(planned(rest, gib)), dropped
+
+
+def test_the_largest_micro_batch_that_fits_is_chosen(planned):
+    command = f"{SFT} lora=r16 train.global_batch_size=48"
+    gib = just_enough(planned, f"{command} train.micro_batch_size=3")
+    assert suggested(complaint(planned(command, gib))) == ["train.micro_batch_size=3"]
+    assert suggested(complaint(planned(command, gib - 0.1))) == ["train.micro_batch_size=2"]
+
+
+def test_an_option_that_the_model_rejects_is_not_suggested(planned, inputs):
+    """All MLPs of this model are routed experts, which cannot be tiled."""
+    write_model(inputs / "moe", MixtralConfig(**WIDE))
+    command = f"{SFT} model.path=moe lora=r16"
+    assert "deepspeed=zero3" in suggested(complaint(planned(command, 40)))
+
+
+def test_checkpointing_is_not_suggested_for_a_model_without_it(planned, monkeypatch):
+    command = f"{SFT} lora=r16 train.micro_batch_size=1"
+    gib = just_enough(planned, f"{command} model.gradient_checkpointing=true")
+    monkeypatch.setattr(LlamaForCausalLM, "supports_gradient_checkpointing", False)
+    message = complaint(planned(command, gib))
+    assert "model.gradient_checkpointing=true" not in suggested(message)
+
+
+def test_quantized_weights_are_not_sharded(planned):
+    command = f"{SFT} lora=qlora {LEAST} train.sequence_parallel=8 deepspeed=zero2_offload"
+    assert fit.NOTHING_FITS in complaint(planned(command, just_enough(planned, command) - 0.1))
+
+
+def test_if_nothing_fits_the_advice_is_general(planned):
+    message = complaint(planned(SFT, 2))
+    assert fit.NOTHING_FITS in message
+    assert "lora=r16" in message
+
+
+def test_without_a_gpu_each_usual_size_has_a_line(planned):
+    command = f"{SFT} train.global_batch_size=8"
+    lines = re.findall(r"^on GPUs of (\d+) GiB, (.*)", planned(command, None), re.M)
+    assert [size for size, _ in lines] == ["24", "40", "80"]
+    assert suggested(lines[0][1]) == suggested(complaint(planned(command, 24)))
+    assert lines[2][1] == "it fits"
+    assert "on GPUs of 24 GiB" in planned(f"grpo {RL}", None)
+    assert "on GPUs of" not in planned(f"{command} launch.num_processes=1", None)
+
+
+@pytest.mark.parametrize("command", [SFT, f"grpo {RL}"])
+def test_sequence_parallelism_in_the_dry_run(planned, command):
+    output = planned(f"{command} train.sequence_parallel=4 train.micro_batch_size=2", 10_000)
+    size, accumulation = re.search(r"(\d+) \w+ per step = 2 \D*x 2 groups of 4 ranks x\W+(\d+)", output).groups()
+    assert int(size) == 2 * 2 * int(accumulation)
+    with pytest.raises(ModelError, match=r"train\.sequence_parallel"):
+        planned(f"{command} model.path=hybrid train.sequence_parallel=2", 80)
+
+
+@pytest.mark.parametrize("command", [SFT, f"grpo {RL}"])
+def test_no_sequence_parallelism_is_offered_for_a_model_that_cannot_use_it(planned, command, monkeypatch):
+    offered = []
+    monkeypatch.setattr(overrides, "suggest", lambda config, changes, *more: offered.append({c.key for c in changes}))
+    for model in ("model", "hybrid"):
+        planned(f"{command} model.path={model}", 0.5)
+    assert ["train.sequence_parallel" in keys for keys in offered] == [True, False]
+
+
+@pytest.mark.parametrize("command", [SFT, f"grpo {RL}"])
+def test_the_dry_run_for_gpus_names_missing_kernels(planned, command):
+    assert "flash-linear-attention" in planned(f"{command} model.path=hybrid", 10_000)
+    assert "flash-linear-attention" not in planned(f"{command} model.path=hybrid launch.num_processes=1", None)
+
+
+def test_a_starting_run_suggests_the_same(planned, tmp_path, monkeypatch):
+    """Its config has a number for the micro-batch size, where the dry run has auto."""
+    command = f"{SFT} lora=r16 deepspeed=zero3 train.global_batch_size=8"
+    gib = just_enough(planned, f"{command} {LEAST} train.sequence_parallel=4")
+    wanted = complaint(planned(command, gib))
+    assert "train.sequence_parallel" in {word.split("=")[0] for word in suggested(wanted)}
+    request = composed(command)
+    freeze(tmp_path, request.values)
+    said = []
+    run = SimpleNamespace(run_dir=tmp_path, ranks=SimpleNamespace(world_size=8), say=said.append)
+    monkeypatch.setattr(fit, "check_on_all_ranks", lambda check, ranks: check(round(gib * GIB)))
+    bundle = load_tokenizer_bundle(request.config, tmp_path, None)
+    data = prepare_rows(request.config.data, bundle, said.append)
+    estimate.check_memory(with_micro_batch(request.config, 8), bundle, data, run)
+    assert said[-1] == wanted
+    estimate.check_memory(with_micro_batch(composed(f"{command} model.path=hybrid").config, 8), bundle, data, run)
+    assert any("flash-linear-attention" in line for line in said)
+
+
+def test_a_change_that_hurts_is_left_out():
+    changes = [Change("a", 1), Change("zero", 3, may_hurt=True), Change("split", 2), Change("split", 4)]
+
+    def fits(chosen):
+        return changes[1] not in chosen and any(change.key == "split" for change in chosen)
+
+    assert overrides._cheapest(changes, fits) == [Change("split", 2)]
+
+
+def test_the_groups_are_those_of_the_config_tree():
+    groups = {}
+    for path in (conf_dir() / "deepspeed").glob("*.yaml"):
+        group = DeepspeedConfig(**group_config("deepspeed", path.stem)["deepspeed"])
+        groups[path.stem] = (group.zero_stage, tuple(what for what in ("optimizer", "param") if group.offloads(what)))
+    assert groups == overrides.GROUPS

@@ -1,0 +1,202 @@
+"""What the documents show is what the program does: commands compose, links lead somewhere, data is read as said."""
+
+from __future__ import annotations
+
+import re
+import runpy
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+from PIL import Image
+
+from rlhf_cli.cli import _split_flags
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.recipes import examples as shown_on_help_page
+from rlhf_cli.data.parse.formats import to_training
+from rlhf_cli.data.prepare.text import parsed_rows, text_examples
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.data.render.tokenize import row_sequences
+from rlhf_cli.data.rows import images_in
+from rlhf_cli.errors import DataError
+from rlhf_cli.help import command_help
+from rlhf_cli.launch.job import split
+from rlhf_cli.schema import STAGES, ChatConfig, known_keys
+from tests.support import ROOT
+
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
+DATA_PAGES = [ROOT / "docs" / "data-formats.md", ROOT / "docs" / "chat-templates.md"]
+RECIPES = sorted((ROOT / "conf" / "recipe").rglob("*.yaml"))
+END = "<|endoftext|>"
+# Perhaps behind a prompt, the words of a recipe's head, or NAME=VALUE for the environment.
+COMMAND = re.compile(rf"(?:\$ |# (?:Run|Override):)?\s*(?:[A-Z_]+=\S+ )*(rlhf (?:{'|'.join(STAGES)})(?: .*)?)$")
+
+
+# --- the generated reference
+
+
+def test_the_config_reference_is_what_the_schema_gives() -> None:
+    script = runpy.run_path(str(ROOT / "scripts" / "config_reference.py"))
+    assert script["main"](["--check"]) == 0, "run python scripts/config_reference.py"
+
+
+# --- commands
+
+
+def commands() -> Iterator[tuple[str, str]]:
+    """(page and line, command) of every `rlhf STAGE ...` in a code block of a page, in the head of a recipe, and on the
+    help pages."""
+    for page in [*PAGES, *RECIPES]:
+        lines = code_lines(page) if page.suffix == ".md" else enumerate(page.read_text().splitlines(), start=1)
+        for number, line in lines:
+            found = COMMAND.match(line)
+            if found:
+                yield f"{page.name}:{number}", re.split(r"\s+# ", found[1])[0]
+    for stage in STAGES.values():
+        yield from ((f"help of {stage.name}", example) for example in shown_on_help_page(stage))
+
+
+def code_lines(page: Path) -> Iterator[tuple[int, str]]:
+    """(number, line) inside indented blocks and fences, but those of ```text, which show output; a line that ends in a
+    backslash is joined with the next."""
+    fence, held, start = "", "", 0
+    for number, line in enumerate(page.read_text(encoding="utf-8").splitlines(), start=1):
+        if line.startswith("```"):
+            fence = "" if fence else line
+        elif (fence and not fence.startswith("```text")) or (not fence and line.startswith("    ")):
+            start = start if held else number
+            held += line.strip() if held else line
+            if held.endswith("\\"):
+                held = held[:-1]
+            else:
+                yield start, held
+                held = ""
+
+
+def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    wrong = []
+    for command, where in {command: where for where, command in commands()}.items():
+        _, stage, *words = [word for word in shlex.split(command) if word != "..."]
+        flags, words = _split_flags(words)
+        for own in re.findall(r" conf=(\S+\.yaml)", command):  # the user's own file, or that of an earlier run
+            (tmp_path / own).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / own).touch()
+        for run in split(words) if "--multirun" in flags else [words]:
+            composed = compose_stage(stage, run)
+            missing = {"model.path", "data.path", "model.tokenizer"}  # values that a page may leave to the reader
+            problems = composed.problems + [p for p in composed.unmet if p.key not in missing]
+            wrong += [f"{where}: {command}: {problem}" for problem in problems]
+    assert not wrong
+
+
+def test_every_talk_shown_has_options_that_exist() -> None:
+    lines = [line for page in PAGES for _, line in code_lines(page)] + command_help("chat").splitlines()
+    shown = [found[1] for line in lines if (found := re.search(r"rlhf chat ((?!RUN ).+?)(?:\s+# |$)", line))]
+    assert len(shown) > 8
+    for words in map(shlex.split, shown):
+        assert {word.partition("=")[0] for word in words if "=" in word} <= known_keys(ChatConfig).keys(), words
+
+
+# --- batch scripts
+
+
+def batch_jobs() -> Iterator[tuple[str, str]]:
+    """(page, text) of every batch script and sbatch line on a page or in the head of a script."""
+    script, line = r"^```bash\n(?:(?!```).*\n)*?.*SBATCH(?:(?!```).*\n)*", r"^.*sbatch --(?:.*\\\n)*.*$"
+    for page in [*PAGES, *sorted((ROOT / "scripts").glob("*.sh"))]:
+        yield from ((page.name, text) for text in re.findall(f"{script}|{line}", page.read_text("utf-8"), re.MULTILINE))
+
+
+@pytest.mark.parametrize("job", list(batch_jobs()), ids=lambda job: job[0])
+def test_a_batch_job_has_cores_for_its_ranks_and_comes_back_after_its_limit(job: tuple[str, str]) -> None:
+    page, text = job
+    (gpus,) = re.findall(r"--gpus-per-node=(\d+)", text)
+    assert f"--ntasks-per-node={gpus} --cpus-per-task=12" in text, page
+    assert "--signal=TERM@300" in text, "to the ranks; with B: it would end at the shell"
+    # Slurm's own --requeue is for preemption and lost machines.
+    assert ("--requeue" in text) == ("scontrol requeue" in text), page
+
+
+def test_the_pages_show_what_is_tested_here() -> None:
+    shown = {where.split(":")[0] for where, _ in commands()}
+    assert {"README.md", "sft.md", "data-formats.md", "help of sft", *(p.name for p in RECIPES)} <= shown
+    assert {page for page, _ in batch_jobs()} == {"hh_rlhf_llama_7b.sh", "instructgpt.sh", "multi-gpu.md"}
+    claimed = {example.format for example in examples()}
+    assert claimed == {"text_only", "text2text", "conversation", "paired", "ranked", "labelled", "prompts", "hh"}
+    assert {settings["template"] for example in examples() for settings, _ in example.rendered} == set(TEMPLATES)
+
+
+# --- links
+
+
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda p: p.name)
+def test_every_relative_link_leads_somewhere(page: Path) -> None:
+    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
+        if re.match(r"[a-z]+:", target):
+            continue
+        path, _, anchor = target.partition("#")
+        file = (page.parent / path) if path else page
+        assert file.exists(), f"{page.name} links to {target}"
+        if anchor:
+            headings = re.findall(r"^#+ (.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
+            anchors = {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}  # of GitHub
+            assert anchor in anchors, f"{page.name} links to {target}"
+
+
+# --- data examples
+
+
+class Example(NamedTuple):
+    """kind: file ending; format: as claimed; words: of the command line; rendered: (settings, text as shown)."""
+
+    kind: str
+    format: str
+    words: list[str]
+    content: str
+    rendered: list[tuple[dict[str, str], str]]
+
+
+def examples() -> list[Example]:
+    """The fenced blocks of DATA_PAGES: data with the format it claims, and the texts it becomes below it.
+
+    "```csv text2text columns.prompt=Frage" opens data, "```text template=hh" a rendering of its first row.
+    """
+    text = "".join(page.read_text(encoding="utf-8") for page in DATA_PAGES)
+    found: list[Example] = []
+    for head, content in re.findall(r"^```(.+)\n((?:.*\n)*?)```$", text, re.MULTILINE):
+        kind, *words = shlex.split(head)
+        if kind == "text":
+            found[-1].rendered.append((dict(word.split("=", 1) for word in words), content.removesuffix("\n")))
+        elif kind != "bash":
+            found.append(Example(kind, words[0], [f"data.{word}" for word in words[1:]], content, []))
+    return found
+
+
+@pytest.mark.parametrize("example", examples(), ids=lambda example: f"{example.kind} {example.format}")
+def test_every_data_example_is_read_as_the_format_it_claims(example: Example, tmp_path: Path) -> None:
+    path = tmp_path / f"example.{example.kind}"
+    path.write_text(example.content, encoding="utf-8")
+    images = re.findall(r"\w+\.png", example.content)
+    for name in images:
+        Image.new("RGB", (4, 4)).save(tmp_path / name)
+    data = compose_stage("sft", [f"data.path={path}", *example.words]).config.data
+    sources = open_sources(data, data.path)
+    rows = [row for _, row in parsed_rows(data, sources, data.row_format)]
+    assert sources[0].stats.formats == [example.format]
+    assert rows
+    found = [image for row in rows for image in images_in(getattr(row, "messages", getattr(row, "prompt", None)))]
+    assert [Path(image.path).name for image in found] == images
+    if example.format in ("labelled", "prompts"):
+        with pytest.raises(DataError, match="row_format"):
+            list(text_examples(data, sources))
+    for settings, shown in example.rendered:
+        template = TEMPLATES[settings["template"]]
+        loss_on = settings.get("loss_on", "auto")
+        (parts,) = row_sequences(to_training(rows[0]), template, {"eos_token": END}, "sft", loss_on).sequences
+        text = "".join(f"⟦{part.text}⟧" if part.trained else part.text for part in parts)
+        text += f"⟦{END}⟧" if parts[-1].trained else END
+        assert text.replace("⟧⟦", "") == shown

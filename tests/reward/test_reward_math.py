@@ -1,0 +1,118 @@
+"""`type: math` against answers whose correctness is known by construction."""
+
+import pytest
+
+from rlhf_cli.data.prepare.prompts import Reply
+from rlhf_cli.data.rows import RowColumns
+from rlhf_cli.errors import DataError
+from rlhf_cli.reward.math.answers import Answer, find_answer
+from rlhf_cli.reward.math.compare import compare_directly
+from rlhf_cli.reward.math.source import TOLERANCE, MathSource
+from rlhf_cli.reward.source import ScoredText, Stats
+from rlhf_cli.schema import RewardSourceConfig
+from tests.support.math_answers import HEDGED, HONEST, NOTATIONS, labelled_answers
+
+
+@pytest.fixture(scope="module")
+def source():
+    return MathSource(RewardSourceConfig(type="math", time_limit=1), "math")
+
+
+def grade(source, *texts):
+    source.stats = Stats()
+    return source.score(texts, lambda count: None)
+
+
+def answer(reference, response):
+    return ScoredText("", response, {"reference": reference})
+
+
+def test_labelled_answers(source):
+    cases = labelled_answers(frames_per_answer=2)
+    rewards = grade(source, *(answer(reference, response) for reference, response, _ in cases))
+    assert len(cases) > 200
+    assert [case for case, reward in zip(cases, rewards, strict=True) if reward != case[2]] == []
+    assert source.stats.counts["timeouts"] == source.stats.counts["errors"] == 0
+
+
+@pytest.mark.parametrize("frame", [r"\boxed{ANSWER}", "Adding 3 gives it.\nThe answer is ANSWER"])
+def test_a_notation_means_the_same_in_the_reference_and_the_response(source, frame):
+    cases = []
+    for value, equal, different in NOTATIONS:
+        for other in equal + different:
+            cases += [(value, other, other in equal), (other, value, other in equal)]
+    rewards = grade(source, *(answer(one, frame.replace("ANSWER", other)) for one, other, _ in cases))
+    assert [case for case, reward in zip(cases, rewards, strict=True) if reward != case[2]] == []
+    assert source.stats.counts["errors"] == 0
+
+
+def test_a_hedge_earns_nothing_for_any_of_its_values(source):
+    cases = [(reference, response) for response in HEDGED for reference in ("7", "8")]
+    rewards = grade(source, *(answer(*case) for case in cases))
+    assert [case for case, reward in zip(cases, rewards, strict=True) if reward] == []
+    assert grade(source, answer("7", "It is not 7."), answer("7", "It is 9.")) == [0, 0]
+    assert source.stats.counts["hedged"] == 1
+
+
+def test_the_words_of_a_hedge_cost_an_honest_answer_nothing(source):
+    rewards = grade(source, *(answer("7", response) for response in HONEST))
+    assert [response for response, reward in zip(HONEST, rewards, strict=True) if not reward] == []
+
+
+def test_an_exception_is_logged_with_its_traceback_and_is_not_a_timeout(tmp_path, monkeypatch, caplog):
+    faulty = tmp_path / "tolerance.py"
+    fault = "def rounded_decimals(text):\n    return {} if '77' not in text else 1 / 0\n"
+    faulty.write_text(TOLERANCE.read_text() + fault)
+    monkeypatch.setattr("rlhf_cli.reward.math.source.TOLERANCE", faulty)
+    source = MathSource(RewardSourceConfig(type="math"), "math")
+    assert grade(source, answer("1/77", r"\boxed{77^{-1}}"), answer("1/2", r"\boxed{2^{-1}}")) == [0, 1]
+    assert (source.stats.counts["errors"], source.stats.counts["timeouts"]) == (1, 0)
+    assert "in rounded_decimals" in caplog.text
+    assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_timeout_is_counted_and_grading_continues(source, caplog):
+    endless = answer(r"\frac{1}{2}", r"\boxed{9^{9^{9^{9^9}}}}")
+    assert grade(source, endless, answer(r"\frac{1}{2}", r"\boxed{4^{-0.5}}"), endless) == [0, 1, 0]
+    assert source.stats.counts["timeouts"] == 2
+    assert "time_limit of 1" in caplog.text
+
+
+def test_repeating_the_question_is_not_an_answer(source):
+    responses = ["2 + 3 is an addition.", r"\boxed{2+3}", "2 + 3 = 5", r"\boxed{2 + 3 = 5}", "So 2 + 3 is 5."]
+    assert grade(source, *(ScoredText("What is 2 + 3?", text, {"answer": 5}) for text in responses)) == [0, 0, 1, 1, 1]
+    assert grade(source, ScoredText("Which is larger, 1/2 or 1/3?", "#### 1/2", {"answer": 0.5})) == [1]
+
+
+def test_an_unparsed_reference_is_counted(source):
+    assert grade(source, answer(r"\boxed{\frac{1}{}+}", r"\boxed{2}")) == [0]
+    assert source.stats.counts["unparsed_references"] == 1
+
+
+@pytest.mark.parametrize(
+    "columns",
+    [
+        {"answer": 18},
+        {"answer": 18.0, "solution": r"A draft: \boxed{17}"},
+        {"solution": r"Twice 9 is $\boxed{18}$."},
+        {"ground_truth": ["18"]},
+        {"reward_model": {"style": "rule", "ground_truth": "18"}},
+        {"reference": Reply("9 * 2 = 18\n#### 18")},
+        {"reference": Reply("An earlier attempt: 17"), "ground_truth": "18"},
+    ],
+)
+def test_the_usual_reference_columns(source, columns):
+    assert grade(source, ScoredText("", "#### 18", columns), ScoredText("", "#### 17", columns)) == [1, 0]
+
+
+def test_a_response_from_a_file_is_not_its_own_reference(source):
+    columns = RowColumns({}, {"question": "How many?", "answer": "#### 18"})
+    with pytest.raises(DataError, match="reference"):
+        grade(source, ScoredText("", "#### 18", columns))
+
+
+def test_plain_numbers_need_no_math_verify():
+    for text in ["1,000", "1000.0", r"\$1,000.00", "**1000**", r"1000\text{ cm}", "01000", "1 thousand"]:
+        assert compare_directly(Answer("1000"), find_answer(f"#### {text}")) is True
+    for text in ["1,00", "1000 x", "1000 and a half", r"1000\pi"]:
+        assert compare_directly(Answer("1000"), Answer(text)) is None

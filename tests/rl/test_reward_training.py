@@ -1,0 +1,92 @@
+"""Judges and abstaining functions in GRPO and RAFT."""
+
+import pytest
+
+from rlhf_cli.runtime.output.metrics import read_metrics
+from tests.reward.test_reward_http import Server
+from tests.reward.test_reward_judge import completion, tagged
+from tests.support.rl_cases import Runs, function, rows
+
+
+def likes_e(request):
+    if "<answer_a>" in request["messages"][0]["content"]:
+        a, b = (tagged(request, f"answer_{side}").count("e") for side in "ab")
+        return completion("[[B]]" if b > a else "[[A]]")
+    return completion(f"[[{min(10, tagged(request, 'response').count('e'))}]]")
+
+
+@pytest.fixture
+def server():
+    server = Server()
+    server.answers = [likes_e]
+    return server
+
+
+def test_grpo_raises_a_judges_reward_and_pays_once_after_a_kill(server, run_on_ranks, tmp_path):
+    ppo = Runs("ppo", tmp_path, run_on_ranks)
+    words = [
+        f'reward.sources=[{{type: judge, url: "{server.url}", model: m}}]',
+        "ppo.advantage=grpo",
+        "ppo.num_iterations=6",
+        "ppo.rollout_batch_size=32",
+        "optim.lr=0.01",
+        "train.micro_batch_size=16",
+        "train.save_every=2",
+    ]
+    ppo.run(tmp_path / "run", *words, phase="update", iteration=3, how="kill")
+    ppo.run(tmp_path / "run", *words)
+    questions = [request["messages"][0]["content"] for request in server.asked]
+    assert len(set(questions)) == len(questions)
+    lines = list(read_metrics(tmp_path / "run"))[1:]
+    assert [line["reward_stats/judge/requests"] for line in lines[2:4]] == [0, 0], "the repeated iterations"
+    assert lines[-1]["reward/judge"] > 3 * lines[0]["reward/judge"] > 0
+
+
+def test_raft_ranks_whole_groups_and_never_selects_an_unscored_response(server, run_on_ranks, tmp_path):
+    """Parts of 4 responses would cut these groups of 5. The judge refuses every pair of one prompt."""
+    refused = []
+
+    def refuses_one_prompt(request):
+        if "<answer_a>" in request["messages"][0]["content"]:
+            refused.append(tagged(request, "request"))
+            if refused[-1] == refused[0]:
+                return (400, "content_filter")
+        return likes_e(request)
+
+    server.answers = [refuses_one_prompt]
+    abstains = function(tmp_path / "abstains.py", "None")
+    sources = f'reward.sources=[{{type: judge, url: "{server.url}", model: m, mode: rank}}, {abstains}]'
+    words = [sources, "raft.top_fraction=0.2", "raft.num_iterations=1"]
+    Runs("raft", tmp_path, run_on_ranks).run(tmp_path / "run", *words, ranks=2)
+    (path,) = (tmp_path / "run" / "samples").glob("iteration_*/generated.jsonl")
+    assert "NaN" not in path.read_text() + (tmp_path / "run" / "metrics.jsonl").read_text()
+    samples = rows(path)
+    groups = [samples[start : start + 5] for start in range(0, 20, 5)]
+    assert [(row["reward/judge"], row["kept"]) for row in groups[0]] == [(None, False)] * 5
+    for group in groups[1:]:
+        assert sum(row["reward/judge"] for row in group) == pytest.approx(2.5)
+        (kept,) = (row for row in group if row["kept"])
+        assert kept["response"].count("e") == max(row["response"].count("e") for row in group)
+
+
+COUNTING = """
+def score(completions, log_metric, **kwargs):
+    for completion in completions:
+        log_metric("characters", len(completion))
+    return [None, *map(len, completions[1:])]
+"""
+
+
+@pytest.mark.parametrize(("how", "phase"), [("stop", "score"), ("kill", "score"), ("stop", "tune"), ("kill", "tune")])
+def test_raft_keeps_the_statistics_of_stored_scores(how, phase, run_on_ranks, tmp_path):
+    """16 responses are scored in parts of 4, and the function abstains once in each."""
+    (tmp_path / "counting.py").write_text(COUNTING)
+    source = f"reward.sources=[{{type: function, path: {tmp_path}/counting.py, function: score}}]"
+    words = [source, "raft.num_iterations=1", "data.validation_split_percentage=0"]
+    raft = Runs("raft", tmp_path, run_on_ranks)
+    raft.run(tmp_path / "run", *words, phase=phase, count=3, how=how)
+    raft.run(tmp_path / "run", *words)
+    (line,) = read_metrics(tmp_path / "run")
+    generated = rows(tmp_path / "run/samples/iteration_01/generated.jsonl")
+    assert line["reward_stats/unscored"] == 4
+    assert line["reward_stats/function/characters"] == sum(len(row["response"]) for row in generated) / 16

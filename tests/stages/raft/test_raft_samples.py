@@ -1,0 +1,278 @@
+"""Which responses raft learns from, and as which tokens; on disk what a kill, other data or hands may have done."""
+
+from __future__ import annotations
+
+import math
+import shutil
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+
+from rlhf_cli.artifacts import has_iterations
+from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.data.rows import Message
+from rlhf_cli.errors import CheckpointError
+from rlhf_cli.ops.diversity import self_bleu
+from rlhf_cli.reward.source import response_format
+from rlhf_cli.rl.metrics import Work, iteration_flops
+from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
+from rlhf_cli.rollout.request import Response, TextEnding
+from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.schema import RaftConfig, build
+from rlhf_cli.stages.raft.algorithm import training_rows
+from rlhf_cli.stages.raft.selection import Selection, sample_metrics, select, to_rows
+from rlhf_cli.stages.raft.store import ResponseStore
+from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
+from tests.support.image_data import image_model
+from tests.support.tiny_models import tiny_model, tiny_tokenizer
+
+LETTERS = tiny_tokenizer()
+TEXTS, REWARDS = ["as", "cd", "ef", "ho", "in", "kl"], [1.0, 3.0, 2.0, 6.0, 5.0, 4.0]
+HASH = {"pattern": "#", "name": "hash"}
+NAN = math.nan
+
+
+def config(*rules: dict[str, Any], **raft: Any) -> RaftConfig:
+    """Two prompts with three responses each, if nothing else is said."""
+    values = {
+        "stage": "raft", "model": {"path": "m"}, "data": {"path": "p"}, "reward": {"rules": list(rules)},
+        "raft": {"batch_size": 2, "top_fraction": 1 / 3} | raft,
+    }  # fmt: skip
+    return build(RaftConfig, values)
+
+
+def response(text: str, ending: TextEnding = "length", tokenizer: Any = LETTERS, stop: str = "") -> Response:
+    """A text as tokens; with the tokens of `stop` behind it, which never share one with it."""
+    encode = lambda text: tokenizer(text, add_special_tokens=False).input_ids
+    end = {"eos": [tokenizer.eos_token_id], "stop": encode(stop), "length": []}[ending]
+    return Response(np.array(encode(text) + end, np.int32), text, len(encode(text)), ending)
+
+
+def prompt(text: str = "to", dialogue: bool = False, tokenizer: Any = LETTERS) -> Prompt:
+    ids = np.array(tokenizer(text, add_special_tokens=False).input_ids, np.int32)
+    return Prompt(ids, (Message("user", text),) if dialogue else None, text, {}, "p:1")
+
+
+def sample_of(prompt: Prompt, response: Response, group: int) -> Sample:
+    return replace(Sample.from_response(prompt, response), group=group)
+
+
+def selected(
+    settings: RaftConfig, texts: list[str], rewards: list[float], kl: list[float] | None = None
+) -> tuple[Selection, dict[str, float], list[dict[str, Any]]]:
+    """(samples, their metrics, rows on disk)."""
+    answers = [
+        sample_of(prompt(), response(text), i // settings.raft.samples_per_prompt) for i, text in enumerate(texts)
+    ]
+    hits = rule_hits(settings.reward.rules, answers)
+    reward, measured = (torch.tensor(values, dtype=torch.float64) for values in (rewards, kl or [0.0] * len(texts)))
+    samples = select(settings, answers, ScoredResponses(reward, hits, {"own": reward}), measured, -10 - measured)
+    return (
+        samples,
+        sample_metrics(samples, settings),
+        to_rows(samples, settings, response_format(LETTERS, TEMPLATES["none"])),
+    )
+
+
+def test_the_score_of_a_rule_stands_for_the_reward() -> None:
+    settings = config({**HASH, "action": "score", "score": 1.5}, kl_coef=1.0)
+    texts, kl = ["a#", "c#", "ef", "gh", "ij", "kl"], [0.0, 0.25, 0.75, 0.0, 0.0, 0.0]
+    found, metrics, *_ = selected(settings, texts, REWARDS, kl)
+    assert found.scores.tolist() == [1.5, 1.25, 1.25, 6.0, 5.0, 4.0], "and pays for its KL like a reward"
+    assert found.chosen.tolist() == [0, 3]
+    assert metrics["raft/discarded"] == 0.0
+    # The first to each prompt as the policy writes them, 1.5 and 6; the same are selected here.
+    assert metrics["raft/reward_policy"] == metrics["raft/reward_selected"] == 3.75
+    assert metrics["reward/own"] == 3.5, "what the source itself says of them, 1 and 6"
+
+
+def test_soft_weights_within_a_prompt_and_among_all() -> None:
+    texts, rewards = ["as", "cd", "ef", "gh", "i#", "kl"], [0.0, math.log(3), -100.0, 1.0, 1.0, 1.0]
+    found, metrics, rows = selected(config(HASH, soft_temperature=1.0), texts, rewards)
+    # 1 : 3 : e^-100, which is not worth its pass; 1 : discarded : 1
+    assert found.chosen.tolist() == [0, 1, 3, 5]
+    assert found.weights.tolist() == pytest.approx([0.25, 0.75, 0.5, 0.5])
+    assert [row["weight"] for row in rows if "weight" in row] == found.weights.tolist()
+    # (0.25 x 0 + 0.75 x ln 3 + 0.5 x 1 + 0.5 x 1) / 2
+    assert metrics["raft/reward_selected"] == pytest.approx((0.75 * math.log(3) + 1) / 2)
+    found, *_ = selected(config(HASH, soft_temperature=2.0, strategy="top"), texts, rewards)
+    raw = [1.0, math.sqrt(3), math.exp(0.5), math.exp(0.5)]  # exp(reward / 2) of those that are left
+    assert found.weights.tolist() == pytest.approx([w / sum(raw) for w in raw])
+
+
+def test_metrics_of_what_the_policy_writes() -> None:
+    """The first to each prompt, whatever its rank: `as` of 1 and `ho` of 6."""
+    _, metrics, _ = selected(config(), TEXTS, REWARDS, [0.5, NAN, NAN, 1.5, NAN, NAN])
+    expected = {
+        "raft/reward_policy": 3.5, "raft/reward_policy_std": 5 / math.sqrt(2), "raft/reward_selected": 4.5,
+        "raft/selected": 2, "raft/kl": 1.0, "raft/kl_stderr": math.sqrt(0.5) / math.sqrt(2),
+        "raft/perplexity": math.exp(22 / 4),  # log reference: -10.5 - 11.5 over 2 + 2 tokens
+    }  # fmt: skip
+    assert {name: metrics[name] for name in expected} == pytest.approx(expected)
+    assert (metrics["raft/unique_1"], metrics["raft/entropy_1"], metrics["raft/distinct_2_selected"]) == (4, 2, 1)
+    assert metrics["raft/self_bleu"] == pytest.approx(self_bleu([TEXTS[:3], TEXTS[3:]])), "of all responses to a prompt"
+
+
+def test_the_work_of_an_iteration_by_hand() -> None:
+    """Each weight is 2 FLOPs for a token that is read or written, and 6 for one that is trained; embeddings are looked
+    up. The prompt is computed once for generation, and twice by the reward model."""
+    model = tiny_model()
+    weights = sum(p.numel() for name, p in model.named_parameters() if "embed" not in name)
+    models: Any = SimpleNamespace(policy=SimpleNamespace(module=model), critic=None, num_read=weights + 1000)
+    samples = [Sample.from_tokens(np.arange(3), np.arange(2))] * 2
+    flops = iteration_flops(models, samples, Work(read=4, reference=1, trained=5))
+    assert flops == 2 * weights * (7 + 4 + 1) + 6 * weights * 5 + 2 * 1000 * 10
+
+
+# --- tokens
+
+
+def trained(
+    answers: list[Sample], tokenizer: Any = LETTERS, template: str = "none", always: bool = True, longest: int = 99
+) -> list[str]:
+    """prompt|trained tokens of each row; nothing is trained before something that is not."""
+    bundle = TokenizerBundle(tokenizer, TEMPLATES[template], 0)
+    made = training_rows(answers, bundle, always, longest)
+    found = []
+    for ids, is_trained in (made.row(i) for i in range(len(made))):
+        first = len(ids) - int(is_trained.sum())
+        assert is_trained.tolist() == [False] * first + [True] * (len(ids) - first)
+        found.append("|".join(tokenizer.decode(part) for part in (ids[:first], ids[first:])))
+    return found
+
+
+def test_an_image_token_that_a_response_spells_is_not_trained(tmp_path_factory):
+    """The text is tokenized again if a stop string begins inside a token, and the row has no image for such a token."""
+    model = image_model(tmp_path_factory.getbasetemp(), "idefics3")
+    bundle = TokenizerBundle(model.tokenizer, TEMPLATES["none"], 0, model.processor, has_images=True)
+    text = f"a{model.tokenizer.decode([model.processor.token_id])}b"
+    spelled = np.array([model.tokenizer.encode(letter, add_special_tokens=False)[0] for letter in text])
+    sample = Sample.from_response(Prompt(spelled[:1], None, "a", {}, ""), Response(spelled, text, None, "stop"))
+    ids, is_trained = training_rows([sample], bundle, False, 99).row(0)
+    assert ids[is_trained].tolist() == [spelled[0], spelled[-1], model.tokenizer.eos_token_id]
+
+
+@pytest.mark.parametrize("always", [True, False])
+def test_the_response_is_trained_and_its_end(always: bool) -> None:
+    answers = [sample_of(prompt("speak"), response("we all", end, stop="!?"), 0) for end in ("eos", "stop", "length")]
+    eos = LETTERS.eos_token
+    assert trained(answers, always=always) == [f"speak|we all{end}" for end in (eos, eos, eos if always else "")]
+    assert trained(answers, longest=8) == ["speak|we "] * 3, "rows end where the model's positions do"
+
+
+def test_no_letter_of_a_stop_string_that_begins_inside_a_token() -> None:
+    """` floor` is one token, the stop string is `or`: the text is tokenised again, without a blank in front."""
+    for tokenizer, text, left in ((byte_bpe(), " floor", " flo"), (byte_bpe(), " floor", ""),
+                                  (sentencepiece_like(), "a floor", "flo")):  # fmt: skip
+        token = tokenizer(text, add_special_tokens=False).input_ids[-1]
+        cut = Response(np.array([token], np.int32), left, None, "stop")
+        (row,) = trained([sample_of(prompt("a", tokenizer=tokenizer), cut, 0)], tokenizer)
+        assert row == f"a|{left}{tokenizer.eos_token}"
+
+
+def test_a_dialogue_is_closed_as_its_template_does() -> None:
+    """A response that stops before <|im_end|> gets it, and one that was cut off; one with an EOS of its own does not;
+    nor does a plain text."""
+    tokenizer = byte_bpe()
+    ask = lambda dialogue: prompt("<|im_start|>user\nWhy?<|im_end|>\n<|im_start|>assistant\n", dialogue, tokenizer)
+    answer = lambda ending, dialogue: sample_of(
+        ask(dialogue), response("It is so.", ending, tokenizer, "<|im_end|>"), 0
+    )  # fmt: skip
+    answers = [answer("stop", True), answer("length", True), answer("eos", True), answer("stop", False)]
+    for always, of_length in ((True, "It is so.<|im_end|><|end|>"), (False, "It is so.")):
+        found = [row.split("\n|")[1] for row in trained(answers, tokenizer, "chatml", always)]
+        assert found == ["It is so.<|im_end|><|end|>", of_length, "It is so.<|end|>", "It is so.<|end|>"]
+
+
+# --- on disk
+
+REQUEST = {"num_samples": 2, "cursor": 4, "data": "abc"}
+ROWS: list[dict[str, Any]] = [
+    {"sample": 0, "response": "a\u2028b\x85c\nd", "kept": False}, {"sample": 1, "response": "é", "kept": True}
+]  # fmt: skip
+WRITTEN = Response(np.array([5, 6, 1], np.int32), "é\u2028\n", 2, "eos")
+PART = {"first": 0, "reward": [0.1, float("inf")], "by_source": {"own": [1 / 3, 2.0]}}
+
+
+def add(store: ResponseStore, sample: int, found: Response) -> None:
+    with open_to_append(store.partial / "written_0.jsonl") as file:
+        file.write(response_line(sample, Sample.from_response(prompt(), found)))
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> ResponseStore:
+    """One response is there and one part is scored."""
+    store = ResponseStore(tmp_path, 3, REQUEST)
+    store.begin()
+    add(store, 0, WRITTEN)
+    store.add_scores(PART)
+    return store
+
+
+def test_a_last_line_that_a_kill_cut_off_counts_as_never_written(store: ResponseStore) -> None:
+    path, torn = store.partial / "written_0.jsonl", response_line(1, Sample.from_response(prompt(), WRITTEN)).encode()
+    whole = path.read_bytes()
+    path.write_bytes(whole + torn[: torn.index("é".encode()) + 1])  # within a character
+    assert list(read_responses(store.partial)) == [0]
+    add(store, 1, WRITTEN._replace(text="new"))
+    assert {i: r["response"] for i, r in read_responses(store.partial).items()} == {0: "é\u2028\n", 1: "new"}
+    for damaged in (b"\0\0\0\n" + whole, whole.replace("é".encode(), b"\xe9")):  # the second would still be JSON
+        path.write_bytes(damaged)
+        with pytest.raises(CheckpointError, match=r"\.iteration_03/written_0\.jsonl:1 is corrupt"):
+            read_responses(store.partial)
+
+
+def test_killed_while_the_final_files_are_written(store: ResponseStore, tmp_path: Path) -> None:
+    """The parts are still there, or the final files are; the next start ends with nothing but these."""
+    with mock.patch.object(Path, "rename", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
+        store.finish(ROWS)
+    assert not store.begin()
+    assert (list(read_responses(store.partial)), list(store.scores())) == ([0], [0])
+    parts = shutil.copytree(store.partial, tmp_path / "parts")
+    store.finish(ROWS)
+    shutil.move(parts, store.partial)  # as before they were removed
+    assert store.begin()
+    assert store.generated() == ROWS
+    assert [path.name for path in store.finished.parent.iterdir()] == ["iteration_03"]
+
+
+def test_responses_to_something_else_are_not_mixed_in(store: ResponseStore, tmp_path: Path) -> None:
+    for name, other in (("num_samples", 8), ("cursor", 5), ("data", "xyz")):
+        with pytest.raises(CheckpointError, match=rf"\.iteration_03 holds responses of another run \({name} differ\)"):
+            ResponseStore(tmp_path, 3, REQUEST | {name: other}).begin()
+    store.finish(ROWS)
+    with pytest.raises(CheckpointError, match=r"iteration_03 holds responses of another run \(data differ\)"):
+        ResponseStore(tmp_path, 3, REQUEST | {"data": "xyz"}).generated()
+
+
+def test_a_start_that_wrote_nothing_binds_nobody(tmp_path: Path) -> None:
+    store = ResponseStore(tmp_path, 1, REQUEST)
+    store.begin()
+    open_to_append(store.partial / "written_0.jsonl").close()
+    assert not has_iterations(tmp_path)
+    ResponseStore(tmp_path, 1, REQUEST | {"num_samples": 64}).begin()
+    add(store, 0, WRITTEN)
+    assert has_iterations(tmp_path)
+
+
+def test_damaged_final_files(store: ResponseStore) -> None:
+    store.finish(ROWS)
+    path = store.finished / "generated.jsonl"
+    for text, told in (
+        ('{"sample": 0}\n{"samp', "(Unterminated string"), ('{"sample": 1}\n', "(some responses are missing)"),
+        ('{"response": "a"}\n' * 2, "('sample')"),
+    ):  # fmt: skip
+        path.write_text(text)
+        with pytest.raises(CheckpointError) as error:
+            store.generated()
+        assert f"generated.jsonl is corrupt {told}" in str(error.value)
+        assert f"remove {store.finished}" in str(error.value)
