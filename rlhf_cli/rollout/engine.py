@@ -14,7 +14,7 @@ from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.vllm.images import check_images, why_no_images
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig, RolloutConfig
-from rlhf_cli.schema.stages import beyond_vllm
+from rlhf_cli.schema.stages.rl import beyond_vllm
 
 EngineName = Literal["own", "vllm"]
 

@@ -44,7 +44,7 @@ from rlhf_cli.runtime.distributed import broadcast_object, from_main, gather_obj
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import ScoreConfig, SourceConfig, to_dict
-from rlhf_cli.schema.stages import ScoreSummaryConfig
+from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 
 OUTPUT = "scores.jsonl"
 PART_BATCHES = 8  # batches in a part: enough texts to put like lengths together, few enough to lose with a kill

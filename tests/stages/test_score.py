@@ -20,7 +20,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig, ScoreConfig, SourceConfig
-from rlhf_cli.schema.stages import ScoreSummaryConfig
+from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages import score
 from tests.support.reward_models import write_decoder, write_run
 from tests.support.stage_cases import run_stage, write_pairs, write_rows

@@ -7,8 +7,7 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     gradients   4·T (summed in fp32), 1/N from ZeRO-2 on; ZeRO-1 in bf16 has two more copies of 2·T while it steps
     optimizer   12·T/N: fp32 master weights and Adam's two moments; 8·T/N where `shares_master_weights`
     buckets     w·min(T, reduce_bucket_size), gradients on their way; none where `steps_in_place`
-    activations see models/memory/block_sizes.py; dropout before adapters adds an input and a mask for each adapted
-    layer,
+    activations see block_sizes.py; dropout before adapters adds an input and a mask for each adapted layer,
                 where otherwise neighbors share one input. Within about 20% of what autograd saves. With gradient
                 checkpointing, h per position and block. Plus as much as exceeds the head of what one block needs in
                 the backward pass: gradients, one more copy of its trained or adapted experts, and with checkpointing

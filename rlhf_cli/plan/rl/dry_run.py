@@ -33,7 +33,7 @@ from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import DistillConfig, PpoConfig, PpoMethodConfig, RaftConfig, RlConfig
-from rlhf_cli.schema.rl import RlTrainConfig
+from rlhf_cli.schema.stages.rl import RlTrainConfig
 
 
 def dry_run(config: PpoConfig | RaftConfig, world_size: int) -> None:

@@ -1,0 +1,80 @@
+"""The options that all stages have, and the description of a stage."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.model import (
+    LoadedModelConfig,
+    LoraConfig,
+)
+from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.sections import (
+    DeepspeedConfig,
+    LaunchConfig,
+    LoggingConfig,
+    OptimConfig,
+)
+
+
+@dataclass
+class StageConfig:
+    """What every stage has."""
+
+    stage: str = opt("", "the stage this config is for")
+    run_dir: str | None = opt(None, "output directory; null = runs/<stage>/<recipe>-<UTC time>")
+    resume: Literal["auto", "never"] = opt(
+        "auto", "auto: resume an unfinished run and leave a finished one as it is; never: fail if run_dir has a run"
+    )
+
+    # Whether the policy is compared with the model that it started from: then no dropout may tell the two apart, and
+    # that model must not change while the run goes on.
+    HAS_REFERENCE = False
+
+
+@dataclass
+class TrainingStageConfig(StageConfig):
+    """What a stage has that trains a model."""
+
+    model: LoadedModelConfig = section(LoadedModelConfig, "the model to start from")
+    lora: LoraConfig = section(LoraConfig, "LoRA adapters")
+    optim: OptimConfig = section(OptimConfig, "optimizer (AdamW) and learning rate schedule")
+    deepspeed: DeepspeedConfig = section(DeepspeedConfig, "ZeRO sharding and offloading")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes")
+    logging: LoggingConfig = section(LoggingConfig, "progress display and experiment trackers")
+
+    def check(self) -> Iterator[Problem]:
+        """What LoRA, quantisation, selective training and ZeRO rule out in each other."""
+        model = self.model
+        if self.lora.enabled and model.trainable.mode != "all":
+            yield Problem("model.trainable.mode", f"{model.trainable.mode} and lora.enabled=true exclude each other")
+        if model.quantization == "nf4" and not self.lora.enabled:
+            yield Problem("model.quantization", "nf4 weights cannot be trained; set lora.enabled=true (QLoRA)")
+        if model.quantization == "nf4" and self.deepspeed.zero_stage == 3:
+            yield Problem("deepspeed", "zero3 cannot shard nf4 weights; use deepspeed=zero2")
+        if model.dtype == "fp16" and self.deepspeed.offloads("optimizer"):
+            yield Problem("model.dtype", "fp16 with an offloaded optimizer is not supported; use bf16")
+
+
+class StageInfo(NamedTuple):
+    """name: as typed; config: its dataclass; summary: one line. conf/ has the rest: groups, examples, recipes."""
+
+    name: str
+    config: type[StageConfig]
+    summary: str
+
+    @property
+    def key(self) -> str:
+        """The name as files and Python have it."""
+        return self.name.replace("-", "_")
+
+    @property
+    def stage(self) -> str:
+        """What config.yaml says: grpo is ppo with other defaults."""
+        return str(self.config().stage)
+
+    @property
+    def module(self) -> str:
+        """What the ranks run; named and not imported, so that help stays fast."""
+        return f"rlhf_cli.stages.{self.stage.replace('-', '_')}"

@@ -1,0 +1,98 @@
+"""The options of the stages that produce rows: score, generate, evaluate and annotate."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.data import (
+    PromptSourceConfig,
+    SourceConfig,
+)
+from rlhf_cli.schema.environment import EnvironmentConfig
+from rlhf_cli.schema.evaluation import AnnotationConfig, EvaluationConfig, EvaluationRewardConfig, ResponsesConfig
+from rlhf_cli.schema.generation import WritingConfig
+from rlhf_cli.schema.model import (
+    ModelLoadingConfig,
+    ReadModelConfig,
+)
+from rlhf_cli.schema.options import opt, section, unread
+from rlhf_cli.schema.reward import RewardConfig
+from rlhf_cli.schema.sections import (
+    LaunchConfig,
+    ProgressConfig,
+)
+from rlhf_cli.schema.stages.base import StageConfig
+from rlhf_cli.schema.stages.rl import check_engine
+
+
+@dataclass
+class ScoreSummaryConfig:
+    comparisons: bool = opt(
+        False,
+        "also write comparisons.jsonl, with each prompt's responses ranked by score; rm and dpo then accept the run"
+        " directory as data.path",
+    )
+    pass_at_k: list[int] = opt(
+        [], "report pass@k for these k; rows with the same prompt are samples of one task (arXiv 2107.03374)", ge=1
+    )
+    passes_above: float = opt(0.5, "pass_at_k: a response counts as correct if its score is above this threshold")
+
+    def check(self) -> Iterator[Problem]:
+        if not self.pass_at_k:
+            yield from unread(self, ("passes_above",), "score.pass_at_k")
+
+
+@dataclass
+class ScoreConfig(StageConfig):
+    stage: Literal["score"] = opt("score", "the stage this config is for")
+    data: SourceConfig = section(SourceConfig, "responses, pairs, rankings or texts")
+    reward: RewardConfig = section(RewardConfig, "reward sources")
+    score: ScoreSummaryConfig = section(ScoreSummaryConfig, "summaries and extra outputs")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the rows")
+    logging: ProgressConfig = section(ProgressConfig, "progress display")
+
+    def check(self) -> Iterator[Problem]:
+        if self.data.format == "prompts":
+            yield Problem("data.format", "prompts has no response to score; use text2text, paired, ranked or text_only")
+
+
+@dataclass
+class GenerateConfig(StageConfig):
+    stage: Literal["generate"] = opt("generate", "the stage this config is for")
+    model: ReadModelConfig = section(ReadModelConfig, "the policy: a full model or a LoRA adapter")
+    data: PromptSourceConfig = section(PromptSourceConfig, "prompts")
+    generation: WritingConfig = section(WritingConfig, "sampling and generation engine")
+    environment: EnvironmentConfig = section(EnvironmentConfig, "tools and multi-turn episodes")
+    generate: ResponsesConfig = section(ResponsesConfig, "number of responses")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts")
+    logging: ProgressConfig = section(ProgressConfig, "progress display")
+
+    def check(self) -> Iterator[Problem]:
+        yield from check_engine(self)
+
+
+@dataclass
+class EvaluateConfig(StageConfig):
+    stage: Literal["evaluate"] = opt("evaluate", "the stage this config is for")
+    evaluate: EvaluationConfig = section(EvaluationConfig, "policies to compare, and the judge")
+    model: ModelLoadingConfig = section(ModelLoadingConfig, "model loading")
+    data: PromptSourceConfig = section(PromptSourceConfig, "prompts, the same for every policy")
+    generation: WritingConfig = section(WritingConfig, "sampling and generation engine")
+    environment: EnvironmentConfig = section(EnvironmentConfig, "tools and multi-turn episodes")
+    reward: EvaluationRewardConfig = section(EvaluationRewardConfig, "reward sources and rules")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts")
+    logging: ProgressConfig = section(ProgressConfig, "progress display")
+
+    def check(self) -> Iterator[Problem]:
+        yield from check_engine(self)
+        if self.evaluate.pass_at_k and not (self.reward.sources or self.environment.factory):
+            yield Problem("evaluate.pass_at_k", "needs reward.sources to decide which responses are correct")
+
+
+@dataclass
+class AnnotateConfig(StageConfig):
+    stage: Literal["annotate"] = opt("annotate", "the stage this config is for")
+    data: SourceConfig = section(SourceConfig, "responses to annotate; for a training run, its latest samples")
+    annotate: AnnotationConfig = section(AnnotationConfig, "annotation task, raters and server")
+    logging: ProgressConfig = section(ProgressConfig, "progress display")

@@ -1,0 +1,31 @@
+"""The options of `rlhf kto`."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.data import (
+    FeedbackDataConfig,
+)
+from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.preference import DpoMethodConfig, KtoMethodConfig
+from rlhf_cli.schema.stages.supervised import PreferenceConfig
+
+
+@dataclass
+class KtoConfig(PreferenceConfig):
+    stage: Literal["kto"] = opt("kto", "the stage this config is for")
+    data: FeedbackDataConfig = section(FeedbackDataConfig, "responses labeled desirable or undesirable, or pairs")
+    kto: KtoMethodConfig = section(KtoMethodConfig, "KTO loss")
+
+    @property
+    def implicit_reward(self) -> DpoMethodConfig:
+        return DpoMethodConfig(self.kto.beta, share_prompts=self.kto.share_prompts)
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.train.global_batch_size == 1:
+            yield Problem(
+                "train.global_batch_size", "must be at least 2: KTO estimates the KL from a step's other rows"
+            )

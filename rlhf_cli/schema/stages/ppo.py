@@ -1,0 +1,264 @@
+"""The options of `rlhf ppo` and `rlhf grpo`."""
+
+import math
+import re
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.model import (
+    LoraConfig,
+)
+from rlhf_cli.schema.options import known_length, opt, section, unread
+from rlhf_cli.schema.stages.rl import (
+    UNSCORED,
+    PpoOptimConfig,
+    PtxConfig,
+    RlConfig,
+    RlMethodConfig,
+)
+
+MISSING_EOS = re.compile(r"none|ignore|(set|subtract):(-?\d+(\.\d*)?(e-?\d+)?)", re.IGNORECASE)
+
+
+LAG_CAP = 2.0
+
+
+@dataclass
+class PpoMethodConfig(RlMethodConfig):
+    """Proximal policy optimization (arXiv 1707.06347) with a KL penalty to the reference, and its variants."""
+
+    rollout_batch_size: int = opt(128, "responses per iteration, over all ranks", ge=1)
+    samples_per_prompt: int | None = opt(
+        None, "responses per prompt (group size); null = 1, or 4 for rloo and grpo", ge=1
+    )
+    lag: int = opt(
+        0,
+        "later batches that are generated in the slots that the current one leaves free, and continued after the"
+        " update; a token is at most this many iterations old; 0 = on-policy",
+        ge=0,
+    )
+    ppo_epochs: int = opt(4, "training epochs over the responses of an iteration", ge=1)
+    num_mini_batches: int = opt(1, "optimizer steps per epoch", ge=1)
+    shuffle: Literal["groups", "responses"] = opt(
+        "groups",
+        "unit that is shuffled into mini-batches; groups keeps the responses to a prompt together, so that they can"
+        " share its computation",
+        before="responses",
+    )
+    kl_coef: float = opt(0.05, "weight of the KL penalty; the initial value with the adaptive controller", ge=0)
+    kl_controller: Literal["fixed", "adaptive"] = opt(
+        "fixed", "adaptive: adjust kl_coef to reach kl_target (arXiv 1909.08593, section 2.2)"
+    )
+    kl_target: float = opt(6.0, "adaptive controller: target KL in nats per response", gt=0)
+    kl_horizon: int = opt(
+        10000, "adaptive controller: number of responses over which kl_coef can change by a factor of e^0.2", ge=1
+    )
+    kl_in: Literal["reward", "loss"] = opt(
+        "reward",
+        "reward: subtract the KL penalty from each token's reward; loss: add it to the policy loss, as in GRPO",
+    )
+    kl_estimator: Literal["k1", "k2", "k3"] = opt(
+        "k1",
+        "KL estimator of the penalty; use k1 in the reward (the only one with the right optimum) and k3 in the loss;"
+        " all are logged",
+    )
+    advantage: Literal["gae", "rloo", "grpo", "reinforce++"] = opt(
+        "gae",
+        "advantage estimator; gae: with a critic; rloo, grpo: relative to the other responses to the prompt;"
+        " reinforce++: relative to the batch",
+    )
+    gamma: float = opt(1.0, "discount factor per token; 0 uses only each token's immediate reward", ge=0, le=1)
+    lam: float = opt(
+        1.0,
+        "GAE lambda; below 1, early tokens of a long response depend mostly on the critic",
+        ge=0,
+        le=1,
+    )
+    clip_range: float = opt(0.2, "clipping range of the probability ratio around 1", gt=0)
+    value_clip_range: float = opt(
+        0.2, "clipping range of the value around its old value, in standard deviations of the returns", gt=0
+    )
+    value_coef: float = opt(
+        0.1,
+        "weight of the value loss; the critic has its own AdamW, so this matters only through gradient clipping and"
+        " eps",
+        gt=0,
+    )
+    clip_range_high: float | None = opt(
+        None,
+        "upper clipping range of the probability ratio (DAPO's clip-higher, arXiv 2503.14476); null = ppo.clip_range",
+        gt=0,
+    )
+    ratio: Literal["token", "response"] = opt(
+        "token",
+        "token: clip each token's probability ratio; response: clip their geometric mean over the response (GSPO,"
+        " arXiv 2507.18071), which needs clipping ranges below 0.001",
+    )
+    loss_average: Literal["tokens", "responses", "length"] = opt(
+        "tokens",
+        "loss normalization; tokens: mean over tokens; responses: mean over per-response means (original GRPO);"
+        " length: per-response sum divided by generation.max_new_tokens (Dr. GRPO, arXiv 2503.20783)",
+    )
+    group_std: bool = opt(True, "grpo: divide advantages by the group's standard deviation; false = Dr. GRPO")
+    drop_equal_groups: int = opt(
+        0,
+        "rloo, grpo: maximum rounds of replacing groups whose rewards are all equal with new prompts (DAPO's dynamic"
+        " sampling)",
+        ge=0,
+        le=30,
+    )
+    whiten_advantages: Literal["auto", "always", "never"] = opt(
+        "auto",
+        "normalize advantages to mean 0 and std 1 over all tokens of the iteration; auto = for gae and reinforce++",
+    )
+    whiten_rewards: bool = opt(
+        False, "scale per-token rewards to std 1, keeping their mean; biased when response lengths vary"
+    )
+    missing_eos: str = opt(
+        "none",
+        "treatment of truncated responses; none; ignore: mask them out of the loss; set:VALUE replaces the score;"
+        " subtract:VALUE lowers it",
+    )
+    overlong_tokens: int = opt(
+        0,
+        "length penalty that grows from 0 to 1 over this many tokens before generation.max_new_tokens (DAPO, eq. 13)",
+        ge=0,
+    )
+    critic: str = opt(
+        "auto",
+        "initial critic: reward (the first reward model), policy, or a path; auto = reward if it is compatible,"
+        " otherwise policy",
+    )
+    critic_lr: float | None = opt(None, "peak learning rate of the critic; null = optim.lr", gt=0)
+    importance_cap: float | None = opt(
+        None,
+        "with vLLM or ppo.lag: weight each token by policy probability / sampling probability, capped at this value"
+        " (truncated importance sampling); null = 2 with ppo.lag, otherwise off",
+        gt=0,
+    )
+    target_kl: float | None = opt(
+        None, "skip the iteration's remaining optimizer steps once policy/approxkl_avg exceeds this", gt=0
+    )
+    ema: float | None = opt(
+        None,
+        "decay of an exponential moving average of the policy, which is saved as the result (DeepSpeed-Chat: 0.992);"
+        " null = off",
+        gt=0,
+        lt=1,
+    )
+    ptx: PtxConfig = section(PtxConfig, "language-model loss on pretraining data (PPO-ptx)")
+
+    def check(self) -> Iterator[Problem]:
+        if not MISSING_EOS.fullmatch(self.missing_eos):
+            yield Problem("missing_eos", f"got {self.missing_eos!r}; allowed: none, ignore, set:VALUE, subtract:VALUE")
+        yield from self._check_batch_size()
+        if self.advantage in ("rloo", "grpo") and self.group_size < 2:
+            yield Problem(
+                "samples_per_prompt", f"{self.advantage} compares responses to one prompt, so it must be at least 2"
+            )
+        if self.advantage in ("rloo", "grpo") and self.gamma != 1:
+            yield Problem("gamma", f"{self.advantage} rewards whole responses: only 1 is possible")
+        if not self.has_critic:
+            yield from unread(self, ("lam", "critic_lr", "value_coef", "value_clip_range"), "ppo.advantage=gae")
+        if self.advantage != "grpo":
+            yield from unread(self, ("group_std",), "ppo.advantage=grpo")
+        if self.advantage not in ("rloo", "grpo"):
+            yield from unread(self, ("drop_equal_groups",), "ppo.advantage=rloo or grpo")
+        if self.kl_in == "loss" and self.kl_estimator == "k1":
+            yield Problem("kl_estimator", "k1 has zero expected gradient, so it has no effect in the loss; use k3")
+        if self.kl_coef > 0:
+            yield from unread(self, ("kl_samples",), "ppo.kl_coef=0")
+        if self.kl_controller == "fixed":
+            yield from unread(self, ("kl_target", "kl_horizon"), "ppo.kl_controller=adaptive")
+        if self.kl_controller == "adaptive" and self.rollout_batch_size >= 5 * self.kl_horizon:
+            yield Problem(
+                "kl_horizon",
+                f"{self.kl_horizon}: one step of {self.rollout_batch_size} responses (ppo.rollout_batch_size) could"
+                " make the coefficient zero or negative; allowed: more than a fifth of that number",
+            )
+
+    def _check_batch_size(self) -> Iterator[Problem]:
+        unit = math.lcm(self.group_size, self.num_mini_batches)
+        whole, rest = divmod(self.rollout_batch_size, unit)
+        if rest:
+            nearest = " or ".join(str(number * unit) for number in (whole, whole + 1) if number)
+            yield Problem(
+                "rollout_batch_size",
+                f"{self.rollout_batch_size} is not a multiple of both ppo.samples_per_prompt = {self.group_size} and"
+                f" ppo.num_mini_batches = {self.num_mini_batches}; use {nearest}",
+            )
+
+    @property
+    def group_size(self) -> int:
+        """Responses to each prompt."""
+        return self.samples_per_prompt or (4 if self.advantage in ("rloo", "grpo") else 1)
+
+    @property
+    def weight_cap(self) -> float | None:
+        """At which importance weights are truncated; None = tokens are not weighted."""
+        return self.importance_cap or (LAG_CAP if self.lag else None)
+
+    @property
+    def has_critic(self) -> bool:
+        """Whether values are learnt."""
+        return self.advantage == "gae"
+
+    @property
+    def whitens(self) -> bool:
+        by_default = self.advantage in ("gae", "reinforce++")
+        return by_default if self.whiten_advantages == "auto" else self.whiten_advantages == "always"
+
+    @property
+    def total_steps(self) -> int:
+        """Optimizer steps, unless target_kl ends some iterations early."""
+        return self.num_iterations * self.ppo_epochs * self.num_mini_batches
+
+    def scored_ending(self, score: float) -> float:
+        """The score of a response that reached its longest length without an end."""
+        kind, _, value = self.missing_eos.lower().partition(":")
+        if kind in ("none", "ignore"):
+            return score
+        return float(value) if kind == "set" else score - float(value)
+
+
+@dataclass
+class PpoConfig(RlConfig):
+    stage: Literal["ppo"] = opt("ppo", "the stage this config is for")
+    lora: LoraConfig = section(LoraConfig, "LoRA adapters for the policy and, if there is one, the critic")
+    optim: PpoOptimConfig = section(PpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
+    ppo: PpoMethodConfig = section(PpoMethodConfig, "rollouts, advantages and the policy update")
+
+    @property
+    def grpo(self) -> PpoMethodConfig:
+        """The section `ppo`, under the name that `rlhf grpo` also takes."""
+        return self.ppo
+
+    @grpo.setter
+    def grpo(self, options: PpoMethodConfig) -> None:
+        self.ppo = options
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if not self.may_have_reward and self.ppo.ref and self.ppo.kl_coef:
+            yield from unread(self.reward, UNSCORED, "reward.sources", "reward.")
+        elif not self.may_have_reward:
+            yield Problem(
+                "reward.sources",
+                "is required, e.g. reward.sources=[{type: model, path: runs/rm}]; or, for distillation,"
+                " method=distill ppo.ref=...",
+            )
+        if self.generation.engine == "own" and not self.ppo.lag:
+            yield from unread(self.ppo, ("importance_cap",), "generation.engine=vllm or ppo.lag > 0", "ppo.")
+        if self.ppo.lag and not self.generation.refill:
+            yield Problem("ppo.lag", "starts later responses as others end, so it needs generation.refill=true")
+        if self.ppo.overlong_tokens > known_length(self.generation.max_new_tokens, sys.maxsize):
+            longest = f"generation.max_new_tokens = {self.generation.max_new_tokens}"
+            yield Problem("ppo.overlong_tokens", f"{self.ppo.overlong_tokens} is more than {longest}")
+
+    def _check_sharing(self) -> Iterator[Problem]:
+        yield from super()._check_sharing()
+        if self.ppo.critic not in ("auto", "reward", "policy"):
+            yield Problem("ppo.critic", "with ppo.sharing=hydra: auto, reward or policy")

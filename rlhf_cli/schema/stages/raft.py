@@ -1,0 +1,142 @@
+"""The options of `rlhf raft`."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.options import opt, section, unread
+from rlhf_cli.schema.reward import RlRewardConfig, RuleConfig
+from rlhf_cli.schema.stages.rl import UNSCORED, RlConfig, RlMethodConfig, RlTrainConfig
+
+WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number: 0.142857 is meant as 1/7
+
+
+@dataclass
+class RaftMethodConfig(RlMethodConfig):
+    """Reward-ranked fine-tuning (arXiv 2304.06767): generate K responses, train on the best of them, repeat."""
+
+    num_iterations: int = opt(20, "number of rounds of generating, ranking and fine-tuning", ge=1)
+    batch_size: int = opt(256, "responses selected per iteration, over all ranks", ge=1)
+    top_fraction: float = opt(
+        0.125, "fraction of the responses that is selected; K = 1 / top_fraction must be an integer", gt=0, le=1
+    )
+    strategy: Literal["local", "top"] = opt(
+        "local",
+        "local: generate K responses to each of batch_size prompts and keep the best of each; top: generate one"
+        " response to each of K x batch_size prompts and keep the best batch_size overall",
+    )
+    kl_coef: float = opt(0.0, "rank by reward - kl_coef x log(policy / reference) of the response", ge=0)
+    soft_temperature: float | None = opt(
+        None,
+        "train on all responses, weighted by softmax(reward / soft_temperature) within each prompt (local) or over"
+        " all (top); null = train on the selected ones with equal weights",
+        gt=0,
+    )
+    epochs: int = opt(1, "training epochs over the selected responses", ge=1)
+    optimizer: Literal["fresh", "continue"] = opt(
+        "fresh",
+        "fresh: reset optimizer state and learning-rate schedule in each iteration; continue: keep one for the whole"
+        " run",
+    )
+    train_eos: Literal["ended", "always"] = opt(
+        "ended", "ended: append EOS only to responses that finished; always: also to truncated ones"
+    )
+    result: Literal["best", "last"] = opt(
+        "best", "policy saved as model/: best by reward on held-out prompts, or last; the other one is saved too"
+    )
+    keep_models: bool = opt(False, "save the model of every iteration in models/")
+
+    def check(self) -> Iterator[Problem]:
+        if self.kl_coef > 0:
+            yield from unread(self, ("kl_samples",), "raft.kl_coef=0")
+        exact = 1 / self.top_fraction
+        if abs(exact - round(exact)) > WHOLE * exact:
+            below = int(exact)
+            yield Problem(
+                "top_fraction",
+                f"1 / {self.top_fraction:g} = {exact:.7g} is not an integer; allowed: 1/K, e.g."
+                f" {1 / below:.10g} (K = {below}) or {1 / (below + 1):.10g} (K = {below + 1})",
+            )
+
+    @property
+    def num_candidates(self) -> int:
+        """K: responses written for each one that is selected."""
+        return round(1 / self.top_fraction)
+
+    @property
+    def samples_per_prompt(self) -> int:
+        """Responses to each prompt."""
+        return self.num_candidates if self.strategy == "local" else 1
+
+    @property
+    def num_prompts(self) -> int:
+        """Prompts of an iteration."""
+        return self.num_samples // self.samples_per_prompt
+
+    @property
+    def num_samples(self) -> int:
+        """Responses that are written in an iteration."""
+        return self.batch_size * self.num_candidates
+
+    @property
+    def rows_per_iteration(self) -> int:
+        """Responses that are learnt from in an iteration, if none is discarded."""
+        return self.batch_size if self.soft_temperature is None else self.num_samples
+
+
+@dataclass
+class RaftRuleConfig(RuleConfig):
+    action: Literal["score", "discard"] = opt(
+        "discard", "discard: do not train on the response; score: replace its reward with `score`"
+    )
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.action == "discard":
+            yield from unread(self, ("score",), "action: score")
+
+
+@dataclass
+class RaftRewardConfig(RlRewardConfig):
+    rules: list[RaftRuleConfig] = opt(  # type: ignore[assignment]  # nobody appends another kind of rule
+        [], "rules against unwanted responses, e.g. {pattern: '#'}"
+    )
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.sources and self.moments == "running":
+            yield Problem("moments", "running normalization does not change a ranking; leave it at manifest")
+        if self.sources and all(source.weight == 0 for source in self.sources):
+            yield Problem("sources", "all have weight 0, so responses cannot be ranked; give one a nonzero weight")
+        if not self.sources:
+            yield from unread(self, UNSCORED, "reward.sources")
+
+
+@dataclass
+class RaftTrainConfig(RlTrainConfig):
+    global_batch_size: int = opt(64, "responses per optimizer step, over all ranks", ge=1)
+    eval_every: int = opt(1, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
+    save_every: int = opt(1, "iterations between checkpoints; 0 = every half hour and on interruption", ge=0)
+
+
+@dataclass
+class RaftConfig(RlConfig):
+    stage: Literal["raft"] = opt("raft", "the stage this config is for")
+    reward: RaftRewardConfig = section(
+        RaftRewardConfig,
+        "reward sources and rules; without sources, responses are ranked by their mean log-probability",
+    )
+    raft: RaftMethodConfig = section(RaftMethodConfig, "response selection and fine-tuning")
+    train: RaftTrainConfig = section(RaftTrainConfig, "batch sizes, evaluation and checkpoint intervals")
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if not (self.has_held_out and self.may_have_reward):
+            reader = "reward.sources, and data.validation_split_percentage or data.eval_path"
+            yield from unread(self.raft, ("result",), reader, "raft.")
+
+    @property
+    def steps_per_iteration(self) -> int:
+        """Optimizer steps of an iteration in which no response is discarded."""
+        return self.raft.epochs * -(-self.raft.rows_per_iteration // self.train.global_batch_size)

@@ -1,0 +1,283 @@
+"""The options of the stages that generate responses and train on them."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.data import (
+    PromptDataConfig,
+    PtxDataConfig,
+)
+from rlhf_cli.schema.environment import EnvironmentConfig
+from rlhf_cli.schema.generation import RolloutConfig, WritingConfig
+from rlhf_cli.schema.model import (
+    LoadedModelConfig,
+    ModelLoadingConfig,
+)
+from rlhf_cli.schema.options import IntOrAuto, UnsetInt, opt, section, unread
+from rlhf_cli.schema.reward import RlRewardConfig
+from rlhf_cli.schema.sections import (
+    LoggingConfig,
+    OptimConfig,
+    ParallelConfig,
+)
+from rlhf_cli.schema.stages.base import TrainingStageConfig
+
+UNSCORED = ("normalize", "clip", "moments", "batch_size")  # options of reward that nothing reads without sources
+
+
+@dataclass
+class PtxConfig:
+    """Language-model loss on pretraining text in the same optimizer step (InstructGPT's PPO-ptx, arXiv 2203.02155)."""
+
+    coef: float = opt(0.0, "weight of the language-model loss; 0 = off (InstructGPT: 27.8)", ge=0)
+    batch_size: int = opt(64, "pretraining rows per optimizer step, over all ranks", ge=1)
+    reduction: Literal["token_mean", "row_mean"] = opt(
+        "token_mean", "token_mean: mean over all trained tokens; row_mean: mean over rows of their summed token losses"
+    )
+    data: PtxDataConfig = section(PtxDataConfig, "the pretraining data")
+
+    def check(self) -> Iterator[Problem]:
+        if self.coef > 0 and not self.data.path:
+            yield Problem("data.path", "is required when ppo.ptx.coef > 0; set it to a dataset in an SFT format")
+        if self.coef == 0:
+            yield from unread(self, ("batch_size", "reduction"), "ppo.ptx.coef > 0")
+            yield from unread(self.data, (), "ppo.ptx.coef > 0", "data.")
+
+
+@dataclass
+class AlarmConfig:
+    """Signs of over-optimization, measured against the first iteration, and of a run that cannot learn."""
+
+    action: Literal["warn", "stop"] = opt(
+        "warn",
+        "on a sign of over-optimization; warn: log it and continue; stop: end the run and save the best policy so far",
+    )
+    kl_budget: float | None = opt(
+        25.0, "alarm if the KL to the reference exceeds this, in nats per response; null = off", gt=0
+    )
+    distinct_2_drop: float = opt(
+        0.5, "alarm if distinct-2 falls by this fraction of its initial value; 0 = off", ge=0, le=1
+    )
+    separator_drop: float = opt(
+        0.5,
+        "alarm if the rate of separator tokens (space, newline, comma, period) falls by this fraction; 0 = off",
+        ge=0,
+        le=1,
+    )
+    ended_drop: float = opt(
+        0.5,
+        "alarm if the rate of responses that end before the length limit falls by this fraction; 0 = off",
+        ge=0,
+        le=1,
+    )
+    length_drift: float = opt(
+        0.0, "alarm if the mean response length changes by this fraction, up or down; 0 = off", ge=0
+    )
+    window: int = opt(
+        3, "number of recent iterations that alarms average over; the KL alarm uses the last one only", ge=1
+    )
+    truncated: float = opt(
+        0.95, "warn if at least this fraction of the responses is truncated from the start; 0 = off", ge=0, le=1
+    )
+
+
+@dataclass
+class RlMethodConfig:
+    """Options that PPO and RAFT share: iterations, the reference model and alarms."""
+
+    num_iterations: int = opt(100, "number of iterations; each generates a batch of responses and trains on it", ge=1)
+    sharing: Literal["separate", "hydra"] = opt(
+        "separate",
+        "separate: each model has its own weights; hydra: the policy, reward models and PPO's critic are LoRA"
+        " adapters on one frozen base (arXiv 2309.00754)",
+    )
+    ref: str | None = opt(
+        None, "reference model for the KL: run directory, local directory or Hub ID; null = model.path"
+    )
+    kl_samples: int | Literal["legacy"] | None = opt(
+        None,
+        "with kl_coef=0: responses per iteration on which the KL to the reference is estimated; null = 1 in 16, at"
+        " least 4; legacy = only for resumed runs of earlier releases",
+        before="legacy",
+        ge=2,
+    )
+    frozen: Literal["auto", "keep", "shard", "offload"] = opt(
+        "auto",
+        "placement of the reference and reward models between uses; keep: a full copy on every GPU; shard: split"
+        " across ranks; offload: in CPU memory; auto = shard with multi-rank ZeRO-3, otherwise keep, but offload the"
+        " reference at kl_coef=0",
+    )
+    alarms: AlarmConfig = section(AlarmConfig, "alarms for over-optimization and for runs that cannot learn")
+
+
+@dataclass
+class RlTrainConfig(ParallelConfig):
+    """Micro-batches, evaluation and checkpoint intervals of PPO and RAFT."""
+
+    micro_batch_size: IntOrAuto = opt(
+        UnsetInt(8), "average responses per forward pass on one rank; auto = at most 8, following the batch", ge=1
+    )
+    micro_batch_tokens: int | None = opt(
+        None,
+        "maximum tokens per forward pass of one rank, prompts and padding included; replaces train.micro_batch_size"
+        " for responses; a longer sequence runs alone",
+        ge=1,
+    )
+    share_prompts: Literal["auto", "never"] = opt(
+        "auto", "compute a prompt once for all its responses in a micro-batch, if that is exact and faster"
+    )
+    eval_every: int = opt(0, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
+    save_every: int = opt(0, "iterations between checkpoints; 0 = every half hour and on interruption", ge=0)
+    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1)
+    seed: int = opt(0, "seed for prompt order, sampling and new weights", ge=0)
+
+
+@dataclass
+class EvalConfig:
+    num_prompts: int = opt(64, "number of held-out prompts per evaluation", ge=1)
+    temperature: float | None = opt(1.0, "sampling temperature for evaluation; null = generation.temperature", ge=0)
+    tax_path: str | list[str] | None = opt(
+        None, "held-out text in an SFT format; the change in its loss is reported as the alignment tax"
+    )
+    tax_rows: int = opt(256, "number of rows of eval.tax_path to use", ge=1)
+
+
+@dataclass
+class RlLoggingConfig(LoggingConfig):
+    log_samples_every: int = opt(10, "iterations between tables of sample responses; 0 = never", ge=0)
+    num_log_samples: int = opt(4, "rows of each table in the terminal; samples/ has all responses", ge=1)
+
+
+@dataclass
+class PpoOptimConfig(OptimConfig):
+    lr: float = opt(
+        0.0,
+        "peak learning rate; 0 = 0.017 / hidden size (4e-6 for 4096), ten times that with LoRA",
+        ge=0,
+    )
+
+
+@dataclass
+class RlConfig(TrainingStageConfig):
+    """The options that PPO, RAFT and distillation share: a policy generates responses and is trained on them."""
+
+    model: LoadedModelConfig = section(LoadedModelConfig, "the policy to start from")
+    data: PromptDataConfig = section(PromptDataConfig, "training prompts")
+    generation: RolloutConfig = section(RolloutConfig, "sampling and generation engine")
+    environment: EnvironmentConfig = section(EnvironmentConfig, "tools and multi-turn episodes")
+    reward: RlRewardConfig = section(RlRewardConfig, "reward sources and rules")
+    train: RlTrainConfig = section(RlTrainConfig, "micro-batches, evaluation and checkpoint intervals")
+    eval: EvalConfig = section(EvalConfig, "evaluation on held-out prompts and text")
+    logging: RlLoggingConfig = section(RlLoggingConfig, "progress display, samples and experiment trackers")
+
+    HAS_REFERENCE = True
+
+    @property
+    def algorithm(self) -> RlMethodConfig:
+        """The section that has the stage's name."""
+        method: RlMethodConfig = getattr(self, self.stage)
+        return method
+
+    @property
+    def generates(self) -> bool:
+        """Whether the policy generates any responses."""
+        return True
+
+    @property
+    def reference_role(self) -> str:
+        """What messages call the reference model."""
+        return "reference"
+
+    @property
+    def reference_key(self) -> str:
+        """The option that names the reference model."""
+        return f"{self.stage}.ref"
+
+    @property
+    def has_held_out(self) -> bool:
+        """Whether there are prompts to evaluate on."""
+        return bool(self.data.eval_path or self.data.eval_split or self.data.validation_split_percentage)
+
+    @property
+    def may_have_reward(self) -> bool:
+        """An environment can bring its own reward, which shows only when its class is imported."""
+        return bool(self.reward.sources or self.environment.factory)
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        yield from check_engine(self)
+        deepspeed = self.deepspeed
+        offloads = deepspeed.offloads("optimizer") or deepspeed.offloads("param")
+        if self.generation.vllm.offload_trainer and (deepspeed.zero_stage < 2 or offloads):
+            yield Problem("generation.vllm.offload_trainer", "needs deepspeed=zero2 or deepspeed=zero3")
+        if self.model.trainable.mode == "lisa":
+            yield Problem("model.trainable.mode", "lisa is for supervised stages; use all, last_layers or patterns")
+        if self.lora.dropout:
+            yield Problem("lora.dropout", "must be 0: generation and updates run without dropout")
+        if self.generation.temperature == 0:
+            yield Problem("generation.temperature", "must be > 0: training needs sampled responses, not greedy ones")
+        hold_out = "data.validation_split_percentage or data.eval_path"
+        if not self.has_held_out:
+            yield from unread(self.eval, ("num_prompts", "temperature"), hold_out, "eval.")
+        if self.eval.tax_path is None:
+            yield from unread(self.eval, ("tax_rows",), "eval.tax_path", "eval.")
+        if not self.has_held_out and self.eval.tax_path is None:
+            yield from unread(self.train, ("eval_every",), f"{hold_out}, or eval.tax_path", "train.")
+        if self.algorithm.alarms.action == "stop" and not (self.has_held_out and self.train.eval_every):
+            yield Problem(
+                f"{self.stage}.alarms.action",
+                "stop saves the best policy so far, so it needs train.eval_every and held-out prompts"
+                " (data.validation_split_percentage or data.eval_path)",
+            )
+        if self.algorithm.alarms.action == "stop" and not self.may_have_reward:
+            yield Problem(
+                f"{self.stage}.alarms.action",
+                "stop saves the best policy so far, so it needs reward.sources; use warn",
+            )
+        if self.algorithm.sharing == "hydra":
+            yield from self._check_sharing()
+
+    def _check_sharing(self) -> Iterator[Problem]:
+        key = f"{self.stage}.sharing"
+        if not self.lora.enabled:
+            yield Problem(key, "hydra trains adapters on one frozen base; set lora.enabled=true (lora=r16)")
+        if self.algorithm.ref is not None:
+            yield Problem(f"{self.stage}.ref", f"with {key}=hydra the reference is the base itself; drop it")
+        if self.model.quantization != "none":
+            yield Problem(key, "hydra does not share nf4 weights; use separate or model.quantization=none")
+        for number, source in enumerate(self.reward.sources):
+            if source.dtype not in ("auto", self.model.dtype):
+                uses = f"with {key}=hydra it uses the policy's weights (model.dtype={self.model.dtype})"
+                yield Problem(f"reward.sources[{number}].dtype", f"{source.dtype}, but {uses}; leave it at auto")
+
+
+class GeneratingConfig(Protocol):
+    """The config of any stage that generates responses."""
+
+    @property
+    def model(self) -> ModelLoadingConfig: ...
+
+    @property
+    def generation(self) -> WritingConfig: ...
+
+
+def beyond_vllm(config: GeneratingConfig) -> list[str]:
+    """Options that are set and that vLLM cannot do."""
+    is_set = {
+        "model.quantization": config.model.quantization != "none",
+        "model.trust_remote_code": config.model.trust_remote_code,  # it gets no code from us
+    }
+    if isinstance(config, RlConfig):
+        is_set |= {
+            "generation.min_new_tokens": config.generation.min_new_tokens > 0,  # it would go on behind a stop string
+        }
+    return [key for key, value in is_set.items() if value]
+
+
+def check_engine(config: GeneratingConfig) -> Iterator[Problem]:
+    """What generation.engine=vllm rules out."""
+    if config.generation.engine == "vllm":
+        for key in beyond_vllm(config):
+            yield Problem(key, "is not supported with vLLM; drop it, or use generation.engine=own")

@@ -1,0 +1,47 @@
+"""The options of `rlhf rm`."""
+
+from dataclasses import dataclass
+from typing import Literal
+
+from rlhf_cli.schema.data import (
+    ComparisonDataConfig,
+)
+from rlhf_cli.schema.model import (
+    LoraConfig,
+    ModelConfig,
+)
+from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.stages.supervised import SupervisedConfig
+
+
+@dataclass
+class ComparisonConfig:
+    center_coef: float = opt(
+        0.0,
+        "pairs and rankings: weight of the penalty (r_chosen + r_rejected)^2 that centers scores on 0; typically 0.01",
+        ge=0,
+    )
+    share_prompts: Literal["auto", "never"] = opt(
+        "auto", "pairs and rankings: compute a prompt once for all its responses, if supported and faster"
+    )
+    layout: Literal["flat", "legacy"] = opt(
+        "flat",
+        "flat: shared prompts stand in one row without padding; legacy is for resuming older runs",
+        before="legacy",
+    )
+    class_weights: Literal["none", "balanced"] = opt(
+        "none", "labels: balanced = give every class the same total weight"
+    )
+    reference: Literal["chosen", "rejected", "all"] = opt(
+        "chosen", "evaluation responses whose score mean and std are stored for reward.normalize"
+    )
+    num_worst: int = opt(20, "number of worst-ranked evaluation rows saved to samples/ at each evaluation", ge=0)
+
+
+@dataclass
+class RmConfig(SupervisedConfig):
+    stage: Literal["rm"] = opt("rm", "the stage this config is for")
+    model: ModelConfig = section(ModelConfig, "the model to start from; a score head is added")
+    lora: LoraConfig = section(LoraConfig, "LoRA adapters; the score head is trained in full")
+    data: ComparisonDataConfig = section(ComparisonDataConfig, "pairs, rankings or labelled texts")
+    rm: ComparisonConfig = section(ComparisonConfig, "reward model loss and evaluation")

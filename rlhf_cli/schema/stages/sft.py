@@ -1,0 +1,29 @@
+"""The options of `rlhf sft`."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Literal
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.data import (
+    DataConfig,
+)
+from rlhf_cli.schema.generation import GenerationConfig
+from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.stages.supervised import SupervisedConfig
+
+
+@dataclass
+class SftConfig(SupervisedConfig):
+    stage: Literal["sft"] = opt("sft", "the stage this config is for")
+    data: DataConfig = section(DataConfig, "training data and tokenization")
+    generation: GenerationConfig = section(GenerationConfig, "samples generated at each evaluation")
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.data.format in ("prompts", "labelled") and not self.data.row_format:
+            yield Problem(
+                "data.format",
+                f"{self.data.format} has no text to train on; set data.row_format,"
+                " or use text_only, text2text, conversation, paired, ranked or hh",
+            )
