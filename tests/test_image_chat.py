@@ -14,9 +14,9 @@ from rlhf_cli.data.read.attachments import user_message
 from rlhf_cli.data.rows import Message, images_in
 from rlhf_cli.errors import visible
 from rlhf_cli.reward.source import ScoredText
-from tests.reward.test_image_reward_models import Family
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.image_families import write_image
+from tests.support.image_reward_models import Family
 from tests.support.reward_models import write_decoder
 from tests.support.tiny_models import write_chat_model
 

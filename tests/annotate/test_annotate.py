@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-import http.client
 import io
 import json
 import math
 import threading
-import time
-import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -21,8 +16,7 @@ import pytest
 pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
 from rlhf_cli.annotate.results import write_results
-from rlhf_cli.annotate.server import serve
-from rlhf_cli.annotate.study import ITEMS, Item, Showing, ShownResponse, Study, plan
+from rlhf_cli.annotate.study import Item, Showing, ShownResponse, Study, plan
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
@@ -37,70 +31,12 @@ from rlhf_cli.stages import annotate
 from rlhf_cli.stages.annotate import read_items
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import write_rows
+from tests.support.studies import ask, item, judge_all, judgement, make_study, served
 
 RATED = {"ratings": {"quality": 3}}
 
 
 # --- studies, and raters that are programs
-
-
-def item(*texts: str, prompt: str | None = "Why?") -> Item:
-    """Responses of the policies a, b ... with scores 0, 1 ..."""
-    return Item(prompt, [ShownResponse(text, "abcdefghi"[i], float(i)) for i, text in enumerate(texts)])
-
-
-def make_study(run_dir: Path, items: list[Item], **settings: Any) -> Study:
-    """settings: of the section annotate."""
-    run_dir.mkdir(exist_ok=True)
-    write_rows(run_dir / ITEMS, [each._asdict() for each in items])
-    return Study(run_dir, AnnotationConfig(**{"repeats": 0.0, "port": 0, **settings}))
-
-
-@contextmanager
-def served(study: Study, run_dir: Path) -> Iterator[dict[str, str]]:
-    """rater -> their address, while the body runs."""
-    said: list[str] = []
-    over = threading.Event()
-    thread = threading.Thread(target=serve, args=(study, run_dir, said.append, over.is_set), daemon=True)
-    thread.start()
-    deadline = time.monotonic() + 30
-    while len(said) < len(study.settings.raters) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    try:
-        yield dict(line.split(": ") for line in said)
-    finally:
-        over.set()
-        thread.join(30)
-
-
-def ask(address: str, what: str = "next", body: Any = None, **headers: str) -> Any:
-    """GET, or POST where there is a body. headers: Host=... and so on. The reply has its `text`, and the `state` in it
-    where that is JSON."""
-    place = urlsplit(address)
-    connection = http.client.HTTPConnection(place.netloc, timeout=10)
-    content = body if body is None or isinstance(body, bytes) else json.dumps(body)
-    connection.request("GET" if body is None else "POST", place.path + what, content, headers)
-    reply: Any = connection.getresponse()
-    reply.text = reply.read().decode()
-    reply.state = json.loads(reply.text) if reply.text[:1] == "{" else None
-    connection.close()
-    return reply
-
-
-def judgement(state: Any, answer: Any, id: str | None = None) -> dict[str, Any]:
-    """What the page sends about what it shows."""
-    showing = {name: state["showing"][name] for name in ("item", "again")}
-    return {"study": state["study"], "id": id or uuid.uuid4().hex, **showing, "seconds": 2.0, "answer": answer}
-
-
-def judge_all(address: str) -> None:
-    """A rater who likes long responses, and hands in at the end."""
-    state = ask(address).state
-    while state["showing"]:
-        texts = state["showing"]["responses"]
-        ranks = [1 + sum(len(other) > len(text) for other in texts) for text in texts]
-        state = ask(address, "judge", judgement(state, {"ranks": ranks})).state
-    assert ask(address, "finish", {}).status == 200
 
 
 # --- what is judged, by whom

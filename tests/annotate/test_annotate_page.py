@@ -26,7 +26,7 @@ from selenium.webdriver.common.actions.pointer_input import PointerInput
 from selenium.webdriver.common.keys import Keys
 
 from rlhf_cli.annotate.study import Showing, Study
-from tests.annotate.test_annotate import item, make_study, served
+from tests.support.studies import item, make_study, served
 
 FLAGS = (
     "--headless --disable-gpu --disable-quic --no-first-run --disable-background-networking --disable-component-update"

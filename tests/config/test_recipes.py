@@ -12,15 +12,14 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from safetensors.torch import save_file
 from transformers import GPT2Config, GPTJConfig, GPTNeoConfig, LlamaConfig, PretrainedConfig, Qwen3Config
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.launch.job import checked
 from rlhf_cli.schema import STAGES
-from tests.plan.test_ppo_plan import adapter_only
 from tests.support import ROOT
+from tests.support.dry_run_inputs import adapter_only, write_model
 from tests.support.published_models import GEMMA4_E2B, QWEN3_5_4B
 from tests.support.reward_models import write_encoder
 from tests.support.simulated_runs import LLAMA3_1_8B, LLAMA3_70B, QWEN3_8B, QWEN3_30B_A3B, QWEN3_32B
@@ -165,18 +164,6 @@ def test_a_chain_holds_the_same_rows_out_of_both_its_trainings() -> None:
 
 
 # --- what the recipes read
-
-
-def write_model(folder: Path, config: PretrainedConfig, head: str = "ForCausalLM") -> Path:
-    """config.json and a tokenizer; of the weights a name without content, since a reward model is refused without them
-    even where nothing loads them."""
-    if config.get_text_config() is config:  # a multimodal model names its class itself
-        config.architectures = [f"{type(config).__name__.removesuffix('Config')}{head}"]
-    config.save_pretrained(folder)
-    tiny_tokenizer().save_pretrained(folder)
-    if head != "ForCausalLM":
-        save_file({}, folder / "model.safetensors")
-    return folder
 
 
 def write_reward(folder: Path, case: Case) -> str:

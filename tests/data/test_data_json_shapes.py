@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli.data.read.sources import open_sources, read_rows, source_warnings
 from rlhf_cli.schema import SourceConfig
-from tests.data.test_data_layouts import ASKED, CHAT, TOOLS, say
+from tests.support.conversations import ASKED, CHAT, TOOLS, say
 
 
 @pytest.fixture(params=["a.json", "a.jsonl"])

@@ -1,11 +1,8 @@
 """Rows in the layouts of other tools give the tokens of the same conversation in our plain layout."""
 
-import csv
 import json
 
 import pandas
-import pyarrow
-import pyarrow.parquet
 import pytest
 
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
@@ -17,15 +14,12 @@ from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, PromptDataConfig, SourceConfig
 from rlhf_cli.stages.score import scorable_rows
+from tests.support.conversations import ASKED, CHAT, FUNCTION, SCHEMA, TOOLS, save, say
 from tests.support.data_tokenizers import byte_bpe
 
 TOKENIZER = byte_bpe()
 TEMPLATE = TEMPLATES["chatml_tools"]
 STAGES = ("sft", "dpo", "rm", "prompts", "score")
-
-
-def say(role, content, **keys):
-    return {"role": role, "content": content, **keys}
 
 
 def blocks(role, *content):
@@ -36,12 +30,7 @@ def parts(role, *content):
     return {"role": role, "parts": blocks(role, *content)["content"]}
 
 
-SCHEMA = {"type": "object", "properties": {"port": {"type": "string"}}}
-FUNCTION = {"name": "tide", "description": "High tide", "parameters": SCHEMA}
-TOOLS = [{"type": "function", "function": FUNCTION}]
 CALL = {"type": "function", "function": {"name": "tide", "arguments": {"port": "Brest"}}}
-ASKED = [say("system", "Be brief."), say("user", "Tree?")]
-CHAT = [*ASKED, say("assistant", "Oak")]
 PAIR = {"system": "Be brief.", "prompt": "Tree?", "chosen": "Oak", "rejected": "Fern"}
 OPENAI = {
     "input": {"messages": ASKED, "tools": TOOLS, "parallel_tool_calls": True},
@@ -165,21 +154,6 @@ TRAINERS = {
     ),
     "palm": ({"input_text": "Tree?", "output_text": "Oak"}, {"prompt": "Tree?", "response": "Oak"}, NO_COMPARISONS),
 }
-
-
-def save(path, rows):
-    if path.suffix == ".parquet":
-        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), path)
-    elif path.suffix == ".csv":
-        with path.open("w", newline="") as file:
-            writer = csv.DictWriter(file, list(rows[0]))
-            writer.writeheader()
-            writer.writerows(rows)
-    elif path.suffix == ".json":
-        path.write_text(json.dumps(rows, indent=1))
-    else:
-        path.write_text("".join(json.dumps(row) + "\n" for row in rows))
-    return path
 
 
 def tokens(stage, path):

@@ -10,7 +10,7 @@ from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, SourceConfig
 from rlhf_cli.stages.score import count_scorable
-from tests.data.test_data_layouts import save, say
+from tests.support.conversations import save, say
 from tests.support.data_tokenizers import byte_bpe, data_keys
 
 TOKENIZER = byte_bpe()

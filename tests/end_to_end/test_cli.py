@@ -18,9 +18,9 @@ from rlhf_cli.help import BASH_COMPLETION, completions
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics
-from tests.stages.test_sft import assert_same
 from tests.support.command_line import start, wait_for_step
 from tests.support.ranks import RankFailed
+from tests.support.same_runs import assert_same
 from tests.support.stage_cases import run_sft, words, write_dialogues, write_rows
 
 # --- words

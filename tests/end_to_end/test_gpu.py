@@ -32,11 +32,11 @@ from rlhf_cli.runtime.output import metrics as flops
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
-from tests.end_to_end.test_image_stages import Runs as ImageRuns
-from tests.rollout.test_rollout import ids, requests
-from tests.rollout.test_rollout import run as write
 from tests.support import ROOT, simulated_gpu
+from tests.support.image_runs import Runs as ImageRuns
 from tests.support.ranks import fork_context
+from tests.support.rollout_cases import ids, requests
+from tests.support.rollout_cases import run as write
 from tests.support.stage_cases import quick
 from tests.support.tiny_models import noisy, small_config, tiny_model, tiny_tokenizer
 

@@ -16,10 +16,9 @@ from PIL import Image
 from rlhf_cli.annotate.study import Item
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.kept_images import keep_image, with_kept_images
-from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.sources import open_sources
-from rlhf_cli.data.rows import Message, PlacedImage, images_in, prompt_value
+from rlhf_cli.data.rows import Message, PlacedImage, prompt_value
 from rlhf_cli.report import images as report_images
 from rlhf_cli.report.page import compare_responses, render
 from rlhf_cli.report.runs import read_run
@@ -27,9 +26,8 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages.raft.store import ResponseStore
 from rlhf_cli.stages.score import survey_rows
-from tests.reward.test_image_rewards import sent_reds
-from tests.reward.test_reward_http import Server
-from tests.reward.test_reward_judge import completion
+from tests.support.http_server import Server, completion, sent_reds
+from tests.support.image_data import images_of
 from tests.support.image_families import write_image, write_image_model
 from tests.support.report_cases import make_run, parsed, texts
 from tests.support.rl_cases import rows
@@ -49,13 +47,6 @@ def stage(ranks, name, run_dir, overrides):
 
 def asked(*images):
     return (Message("user", "What?", images=tuple(PlacedImage(0, image) for image in images)),)
-
-
-def images_of(path):
-    """Of each row, as the next stage reads them."""
-    data = SourceConfig(path=str(path))
-    found = [row for _, row in parsed_rows(data, open_sources(data, data.path))]
-    return [images_in(getattr(row, "prompt", None) or row.messages) for row in found]
 
 
 def red_of(image):
@@ -140,7 +131,7 @@ def test_a_study_groups_by_image_and_serves_only_its_own_copies(tmp_path):
     pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
     from rlhf_cli.annotate.results import write_results
     from rlhf_cli.stages.annotate import read_items
-    from tests.annotate.test_annotate import ask, judge_all, make_study, served
+    from tests.support.studies import ask, judge_all, make_study, served
 
     a, b, unused = (write_image(tmp_path, seed) for seed in (0, 3, 6))
     copy = image_ref(shutil.copy(a.path, tmp_path / "copy.png"))

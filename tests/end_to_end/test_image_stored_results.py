@@ -15,10 +15,10 @@ from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Episode, Sample
 from rlhf_cli.rollout.storage import response_row, sample_of
-from tests.end_to_end.test_image_outputs import images_of
-from tests.reward.test_image_reward_models import Family
-from tests.reward.test_reward_http import Server
+from tests.support.http_server import Server
+from tests.support.image_data import images_of
 from tests.support.image_families import write_image, write_image_model
+from tests.support.image_reward_models import Family
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import run_stage, write_rows
 

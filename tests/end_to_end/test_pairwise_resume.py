@@ -20,11 +20,11 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.runtime.output.metrics import read_metrics
-from tests.reward.test_reward_code import why_no_sandbox
-from tests.reward.test_reward_http import Server
 from tests.support import pairwise_inputs as inputs
+from tests.support.code_rewards import why_no_sandbox
 from tests.support.covering_array import all_pairs, covering_array
 from tests.support.family_runs import ZERO3
+from tests.support.http_server import Server
 
 SUPERVISED = ("sft", "rm", "dpo", "kto")
 REWARDED = ("ppo", "grpo", "raft")

@@ -21,8 +21,8 @@ from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.stages.evaluate import rank_crashes_last
 from rlhf_cli.stages.ppo.algorithm import PpoState, final_scores
 from rlhf_cli.stages.raft.selection import select
-from tests.stages.raft.test_raft_samples import config as raft_config
 from tests.support.ppo_models import ppo_config
+from tests.support.raft_config import config as raft_config
 from tests.support.rl_cases import Runs, rows
 from tests.support.stage_cases import write_rows
 from tests.support.tool_cases import call, play, write_calling_policy, write_tools

@@ -19,7 +19,7 @@ from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
 from rlhf_cli.launch import job
 from rlhf_cli.plan.predict import Prediction
 from rlhf_cli.runtime.process import requested_stop
-from tests.rollout.test_vllm_weights import REAL_VLLM
+from tests.support.vllm_cases import REAL_VLLM
 
 
 @pytest.mark.slow

@@ -8,7 +8,7 @@ import torch
 
 from rlhf_cli.models import kernels
 from rlhf_cli.models.load import meta_model
-from tests.end_to_end.test_wheel import ROOT
+from tests.support import ROOT
 from tests.support.families import FAMILIES, family_config
 
 DELTA_NET = ["fla", "causal_conv1d"]

@@ -14,8 +14,8 @@ from rlhf_cli.rl.forward import CPU, collate_shared, predict_tokens
 from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.stages.ppo.update import mini_batches
-from tests.stages.ppo.test_updates import config_of, grouped_texts, make_critic
 from tests.support.ppo_models import as_samples
+from tests.support.ppo_updates import config_of, grouped_texts, make_critic
 from tests.support.tiny_models import noisy, small_config
 
 # Prompts that are longer and shorter than their responses, one of a single token, one with a single response.

@@ -17,25 +17,11 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.token_rows import replace_rows
 from rlhf_cli.ops import logprobs
 from rlhf_cli.ops.divergence import FORWARD_KL, REVERSE_KL, Target, linear_divergence, prefer_token
+from tests.support.dense_divergence import dense_divergence
 from tests.support.families import family_model
 from tests.support.tiny_models import noisy
 
 BETAS = (FORWARD_KL, 0.3, REVERSE_KL)
-
-
-def dense_divergence(student_logits, teacher_logits, beta):
-    """Per position, by the definitions and over the tokens that both have."""
-    size = min(student_logits.shape[-1], teacher_logits.shape[-1])
-    q = student_logits[..., :size].softmax(-1)
-    p = teacher_logits[..., :size].softmax(-1)
-
-    def kl(a, b):
-        return (a * (a / b).log()).sum(-1)
-
-    if beta in (FORWARD_KL, REVERSE_KL):
-        return kl(q, p) if beta else kl(p, q)
-    mixture = beta * p + (1 - beta) * q
-    return beta * kl(p, mixture) + (1 - beta) * kl(q, mixture)
 
 
 def of_logits(logits, probabilities, beta):

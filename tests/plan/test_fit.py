@@ -16,8 +16,7 @@ from rlhf_cli.plan.rl.memory import Estimate, choose_training_engine
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
 from rlhf_cli.schema.generation import VllmConfig
-from tests.config.test_recipes import write_model
-from tests.plan.test_ppo_plan import BUNDLE
+from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.families import FAMILIES, family_config, family_model
 from tests.support.ranks import fork_context
 from tests.support.simulated_runs import GIB, LLAMA3_70B, QWEN3_8B, QWEN3_32B, RECIPES, USABLE, VARIANTS, simulate

@@ -23,7 +23,7 @@ from rlhf_cli.plan.overrides import Change
 from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.schema import STAGES, DeepspeedConfig
-from tests.config.test_recipes import write_model
+from tests.support.dry_run_inputs import write_model
 from tests.support.families import FAMILIES, family_config
 
 GIB = 2**30

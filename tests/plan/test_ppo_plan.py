@@ -2,56 +2,28 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
-import torch
-from safetensors.torch import save_file
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.plan.rl.dry_run import describe_ppo, describe_raft, dry_run
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rollout.engine import choose_engine
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RaftConfig, build
+from tests.support.dry_run_inputs import BUNDLE, adapter_only
 from tests.support.ppo_models import ppo_config, write_policy_run, write_reward_run
-from tests.support.tiny_models import tiny_tokenizer
 
 BLOCK = 4 * 4096**2 + 3 * 4096 * 11008 + 2 * 4096
 EDGE = 32000 * 4096
 PARAMS = 32 * BLOCK + 2 * EDGE + 4096  # LLaMA-7B
 CRITIC = PARAMS - EDGE + 4096
 ADAPTER = 32 * 16 * (4 * 8192 + 3 * (4096 + 11008))  # rank 16 on the seven matrices of each block
-BUNDLE = TokenizerBundle(tiny_tokenizer(), TEMPLATES["none"], 0)
 eighth: Callable[[int], int] = lambda n: -(-n // 8)
-
-
-def adapter_only(folder: Path, base: Path) -> Path:
-    """A reward adapter of rank 16 on `base`, a LLaMA-7B; an estimate reads only its shapes."""
-    folder.mkdir()
-    settings = {
-        "task_type": "SEQ_CLS", "peft_type": "LORA", "r": 16, "lora_alpha": 32, "base_model_name_or_path": str(base),
-        "target_modules": ["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"],
-    }  # fmt: skip
-    (folder / "adapter_config.json").write_text(json.dumps(settings))
-    shapes = {"score": (1, 4096)}
-    sizes = {f"self_attn.{name}_proj": (4096, 4096) for name in "qkvo"}
-    sizes |= {"mlp.gate_proj": (4096, 11008), "mlp.up_proj": (4096, 11008), "mlp.down_proj": (11008, 4096)}
-    for layer in range(32):
-        for name, (inputs, outputs) in sizes.items():
-            shapes[f"model.layers.{layer}.{name}.lora_A"] = (16, inputs)
-            shapes[f"model.layers.{layer}.{name}.lora_B"] = (outputs, 16)
-    tensors = {
-        f"base_model.model.{name}.weight": torch.zeros(shape, dtype=torch.uint8) for name, shape in shapes.items()
-    }
-    save_file(tensors, folder / "adapter_model.safetensors")
-    return folder
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.project.test_chain_scripts import recorded, write_tool
 from tests.support import ROOT
+from tests.support.pipeline_scripts import recorded, write_tool
 from tests.support.stage_cases import compose, write_rows
 
 FOLDER = ROOT / "data" / "instructions"

@@ -1,6 +1,5 @@
 """Reward models score prompts with images as the plain model does, or reject them by name."""
 
-import shutil
 from dataclasses import replace
 from pathlib import Path
 
@@ -8,12 +7,11 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.data.images import image_ref, load_image
+from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.source import load_classifier
@@ -23,31 +21,11 @@ from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.schema import ReadModelConfig, RewardConfig, build
-from tests.support.image_families import our_processor, plain_processor, write_image, write_image_model
+from tests.support.image_families import our_processor, write_image
+from tests.support.image_reward_models import Family
 from tests.support.reward_models import write_decoder
 
 CPU = torch.device("cpu")
-
-
-class Family:
-    """A tiny policy, a reward model on it, and the plain computation of its scores."""
-
-    def __init__(self, folder, name):
-        self.policy = write_image_model(folder / "policy", name)
-        self.model = load_reward_model(ReadModelConfig(), self.policy, torch.float32, None, seed=1).eval()
-        self.path = shutil.copytree(self.policy, folder / "rm")
-        self.model.save_pretrained(self.path)
-        self.processor = plain_processor(self.path, name)
-
-    def inputs(self, text):
-        messages = [message.as_dict() for message in text.conversation.messages]
-        rendered = self.processor.tokenizer.apply_chat_template(messages, tokenize=False)
-        images = [[load_image(image) for image in text.images]] if text.images else None
-        return self.processor(text=[rendered], images=images, return_tensors="pt")
-
-    @torch.no_grad()
-    def score(self, inputs):
-        return self.model.score(self.model.base_model(**inputs).last_hidden_state[0, -1]).item()
 
 
 @pytest.fixture(scope="module")

@@ -1,7 +1,5 @@
 """Reward functions, judges and scoring servers get the images of a prompt."""
 
-import base64
-import io
 import json
 from unittest import mock
 
@@ -19,8 +17,7 @@ from rlhf_cli.reward.judge.pairs import agreement_with_raters, compare_pairs, pa
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, group_indices
 from rlhf_cli.schema import JudgeConfig, RewardConfig, build
-from tests.reward.test_reward_http import Server
-from tests.reward.test_reward_judge import completion
+from tests.support.http_server import Server, completion, decoded, sent_reds
 
 RED = 200
 BLUE = 10
@@ -55,10 +52,6 @@ def function(tmp_path, code):
     path = tmp_path / "reward.py"
     path.write_text(f"def reds(images):\n    return sum(image.getpixel((0, 0))[0] for image in images)\n{code}\n")
     return opened(type="function", path=str(path), function="f")
-
-
-def decoded(uri):
-    return Image.open(io.BytesIO(base64.b64decode(uri.partition(",")[2])))
 
 
 @pytest.mark.parametrize(
@@ -129,11 +122,6 @@ def test_a_data_uri_has_the_upright_pixels_and_no_exif(tmp_path, name, media_typ
     assert not sent.getexif()
     assert np.asarray(sent)[[0, -1], 8, 0].tolist() == pytest.approx([255, 0], abs=3)
     assert sent.size == (16, 32)
-
-
-def sent_reds(request):
-    content = request["messages"][0]["content"]
-    return [decoded(part["image_url"]["url"]).getpixel((0, 0))[0] for part in content if part["type"] == "image_url"]
 
 
 def test_a_judge_sees_the_images_and_its_verdicts_are_stored_by_their_content(tmp_path, red, blue):

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import os
-import shutil
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable
@@ -22,21 +20,13 @@ from rlhf_cli.data.rows import DialogueRow, Message, Row
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.sandbox import SANDBOXED, bubblewrap
+from rlhf_cli.sandbox import SANDBOXED
 from rlhf_cli.schema import RewardSourceConfig
+from tests.support.code_rewards import ADD, needs_bwrap, score
 from tests.support.ranks import fork_context
 
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 
-
-def why_no_sandbox() -> str:
-    if shutil.which("bwrap") is None:
-        return "bubblewrap is not installed"
-    done = subprocess.run([*bubblewrap(), "/usr/bin/true"], capture_output=True, text=True, check=False)
-    return done.stderr if done.returncode else ""
-
-
-needs_bwrap = pytest.mark.skipif(bool(why_no_sandbox()), reason=why_no_sandbox())
 
 STUB = '''import math
 
@@ -52,14 +42,6 @@ def check(candidate):
     assert half(candidate(1)) < 2
 """
 HUMAN_EVAL = {"test": CHECK, "entry_point": "area"}
-ADD = {"tests": ["assert add(2, 3) == 5", "assert add(-1, 1) == 0"]}
-
-
-def score(
-    programs: list[str], columns: dict[str, Any], prompt: Any = "", try_it: bool = False, **options: Any
-) -> list[float]:
-    source = CodeSource(RewardSourceConfig(type="code", **options), "code", "reward.sources[0]", try_it)
-    return source.score([ScoredText(prompt, program, columns) for program in programs], lambda n: None)
 
 
 # --- which code is run

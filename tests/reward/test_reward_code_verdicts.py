@@ -18,7 +18,7 @@ from rlhf_cli.reward.code.outputs import same_text
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import RewardSourceConfig
-from tests.reward.test_reward_code import ADD, needs_bwrap, score
+from tests.support.code_rewards import ADD, needs_bwrap, score
 
 pytestmark = needs_bwrap
 RIGHT = "def add(a, b):\n    return a + b\n"

@@ -17,7 +17,7 @@ from rlhf_cli.reward.judge.source import matches
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import JudgeConfig, RewardConfig, build
-from tests.reward.test_reward_http import Server
+from tests.support.http_server import Server, completion, tagged
 
 
 @pytest.fixture
@@ -25,15 +25,6 @@ def server():
     server = Server()
     server.answers = [by_length]
     return server
-
-
-def completion(content, finish_reason="stop"):
-    choice = {"message": {"content": content}, "finish_reason": finish_reason}
-    return {"choices": [choice], "usage": {"prompt_tokens": 100, "completion_tokens": 10}}
-
-
-def tagged(request, tag):
-    return re.search(rf"<{tag}>\n(.*?)\n</{tag}>", request["messages"][0]["content"], re.DOTALL)[1]
 
 
 def by_length(request):

@@ -11,8 +11,8 @@ import pytest
 
 from rlhf_cli.rl import early_rewards
 from rlhf_cli.rollout.builtin.slots import Slots
-from tests.reward.test_reward_http import Server
 from tests.support import rl_cases
+from tests.support.http_server import Server
 from tests.support.pairwise_inputs import grade
 from tests.support.rl_cases import Runs, lines, rows
 

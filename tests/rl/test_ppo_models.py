@@ -18,7 +18,6 @@ from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.rl.sources import find_critic
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.schema import LoadedModelConfig
-from tests.stages.ppo.test_updates import naive_logprobs, naive_values
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import (
     ppo_config,
@@ -27,6 +26,7 @@ from tests.support.ppo_models import (
     write_policy_run,
     write_reward_run,
 )
+from tests.support.ppo_updates import naive_logprobs, naive_values
 from tests.support.reward_models import write_encoder, write_run
 from tests.support.tiny_models import tiny_model
 

@@ -3,8 +3,7 @@
 import pytest
 
 from rlhf_cli.runtime.output.metrics import read_metrics
-from tests.reward.test_reward_http import Server
-from tests.reward.test_reward_judge import completion, tagged
+from tests.support.http_server import Server, completion, tagged
 from tests.support.rl_cases import Runs, function, rows
 
 

@@ -32,9 +32,9 @@ from rlhf_cli.rollout.vllm.weights import tied_head_name, write_weights
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
-from tests.rollout.test_image_real_vllm import check_greedy_responses
 from tests.support.generation import generate_all
 from tests.support.image_families import our_processor, plain_processor, write_image, write_image_model
+from tests.support.image_vllm import check_greedy_responses
 from tests.support.rl_cases import COMMON, function
 from tests.support.stage_cases import run_stage
 from tests.support.stand_in_vllm import ForkedServer, write_python

@@ -9,17 +9,15 @@ import pytest
 import torch
 from tokenizers import Tokenizer, decoders, models
 from torch import nn
-from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
+from transformers import AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
-from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
@@ -30,75 +28,25 @@ from rlhf_cli.rollout.stops import (
     settled_text,
     token_pieces,
 )
-from rlhf_cli.schema import LoraConfig, RolloutConfig, SamplingConfig
+from rlhf_cli.schema import LoraConfig, SamplingConfig
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
+from tests.support.rollout_cases import (
+    EOS,
+    OTHERS,
+    TOKENIZER,
+    VOCAB,
+    ids,
+    model_of,
+    one_by_one,
+    requests,
+    run,
+)
 from tests.support.tiny_models import ARCHS, noisy, small_config, tiny_model, tiny_tokenizer
-
-TOKENIZER = tiny_tokenizer()
-EOS = TOKENIZER.eos_token_id
-VOCAB = len(TOKENIZER)
-SEED = 5
-PLAIN = SamplingConfig()
-
-# What decoders derive from columns or masks: windows, of all layers or of some; alibi; layers with another state.
-OTHERS: dict[str, dict[str, Any]] = {
-    "mistral": {"sliding_window": 6},
-    "gemma2": {"sliding_window": 6, "query_pre_attn_scalar": 8},
-    "qwen2": {"use_sliding_window": True, "sliding_window": 5, "max_window_layers": 1},
-    "gpt_neo": {"num_layers": 2, "num_heads": 4, "attention_types": [[["global", "local"], 1]], "window_size": 4},
-    "bloom": {"n_layer": 2, "n_head": 4},
-    "lfm2": {"layer_types": ["conv", "full_attention"]},
-}
-
-
-def model_of(kind: str) -> PreTrainedModel:
-    if kind in ARCHS:
-        return tiny_model(kind)
-    shape = {
-        "vocab_size": VOCAB, "hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "head_dim": 8,
-        "num_attention_heads": 4, "num_key_value_heads": 2, "max_position_embeddings": 64,
-        "bos_token_id": None, "eos_token_id": EOS, "pad_token_id": TOKENIZER.pad_token_id,
-    }  # fmt: skip
-    torch.manual_seed(0)
-    return noisy(AutoModelForCausalLM.from_config(AutoConfig.for_model(kind, **shape | OTHERS[kind])))
-
-
-def requests(num: int) -> list[Request]:
-    """Ragged prompts and limits; the last one repeats the fourth prompt."""
-    rng = np.random.default_rng(1)
-    prompt = lambda: rng.integers(3, VOCAB, rng.integers(1, 13)).astype(np.int32)
-    found = [Request(prompt(), 100 + i, int(rng.integers(1, 15))) for i in range(num - 1)]
-    return [*found, Request(found[3].prompt, 7, 14)]
-
-
-def run(model: nn.Module, asked: list[Request], stops: tuple[str, ...] = (), **changes: Any) -> list[Response]:
-    calls = {name: changes.pop(name) for name in ("ended", "should_stop", "wrote") if name in changes}
-    settings = RolloutConfig(**{"max_new_tokens": 14, "batch_size": 4} | changes)
-    return generate(model, TOKENIZER, asked, settings, stops, SEED, **calls)
-
-
-def ids(responses: list[Response]) -> list[list[int]]:
-    return [response.token_ids.tolist() for response in responses]
 
 
 def assert_same(a: list[Response], b: list[Response]) -> None:
     assert ids(a) == ids(b)
     assert [response[1:] for response in a] == [response[1:] for response in b]
-
-
-@torch.no_grad()
-def one_by_one(model: nn.Module, request: Request, draw: SamplingConfig = PLAIN, min_new: int = 0) -> list[int]:
-    """Token after token from whole forward passes of one sequence without a cache; ends at EOS or the limit."""
-    tokens, hashes = request.prompt.tolist(), token_hashes(VOCAB, torch.device("cpu"))
-    for position in range(request.max_new_tokens):
-        logits = model(input_ids=torch.tensor([tokens]), use_cache=False).logits[:, -1].float()
-        if position < min_new:
-            logits[:, EOS] = float("-inf")
-        key = row_keys(SEED, np.array([request.sample], np.uint64), np.array([position]))
-        tokens.append(int(draw_tokens(logits, torch.from_numpy(key), hashes, draw)))
-        if tokens[-1] == EOS:
-            break
-    return tokens[len(request.prompt) :]
 
 
 @pytest.mark.parametrize("kind", [*ARCHS, *OTHERS])

@@ -23,7 +23,7 @@ from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.runtime import board
 from rlhf_cli.runtime.distributed import barrier
 from rlhf_cli.schema import RolloutConfig
-from tests.rollout.test_rollout import OTHERS, SEED, TOKENIZER, VOCAB, ids, model_of, one_by_one, requests, run
+from tests.support.rollout_cases import OTHERS, SEED, TOKENIZER, VOCAB, ids, model_of, one_by_one, requests, run
 from tests.support.tiny_models import ARCHS, noisy
 
 KINDS = [*ARCHS, *OTHERS]

@@ -7,7 +7,6 @@ tests/support/stand_in_vllm.py.
 from __future__ import annotations
 
 import json
-import os
 import socket
 import subprocess
 import sys
@@ -37,23 +36,17 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import ArchConfig, LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
 from rlhf_cli.stages.ppo import dry_run
-from tests.stages.test_responses import run
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import write_policy_run
+from tests.support.response_runs import run
 from tests.support.reward_models import write_run
 from tests.support.rl_cases import Runs, lines
 from tests.support.stage_cases import run_stage
 from tests.support.stand_in_vllm import write_python
 from tests.support.tiny_models import noisy, tiny_tokenizer
+from tests.support.vllm_cases import python as python
 
 pytestmark = pytest.mark.distributed
-
-
-@pytest.fixture(scope="module")
-def python(tmp_path_factory: Any) -> str:
-    if "RLHF_VLLM" in os.environ and VllmConfig().python_path.is_file():
-        return str(VllmConfig().python_path)
-    return str(write_python(tmp_path_factory.mktemp("vllm") / "python"))
 
 
 @pytest.fixture(scope="module")
@@ -152,7 +145,7 @@ def test_an_adapter_writes_the_same_file_with_either_engine_and_with_both(
 
     def written(name: str, ranks: int, overrides: list[str], **how: Any) -> list[int]:
         case = {"run_dir": str(tmp_path / name), "overrides": overrides, "stage": "generate"}
-        return [found["written"] for found in run_on_ranks(ranks, "tests.stages.test_responses:run", **case, **how)]
+        return [found["written"] for found in run_on_ranks(ranks, "tests.support.response_runs:run", **case, **how)]
 
     assert written("own", 1, own) == [10]
     before_the_stop = written("both", 2, [*vllm, "generation.batch_size=1"], stop_after=3)
@@ -167,7 +160,7 @@ def test_policies_are_compared_with_one_engine_at_a_time(
     own = [f"evaluate.policies=[{ppo.policy},{adapter}]", f"data.path={ppo.prompts}", "data.limit=3"]
     own += ["generation.top_k=1", "generation.max_new_tokens=9", "logging.progress=none"]
     vllm = [*own, "generation.engine=vllm", f"generation.vllm.python={python}"]
-    (expected,) = run_on_ranks(1, "tests.stages.test_responses:run", run_dir=str(tmp_path / "own"), overrides=own)
+    (expected,) = run_on_ranks(1, "tests.support.response_runs:run", run_dir=str(tmp_path / "own"), overrides=own)
     (found,) = run_on_ranks(1, "tests.rollout.test_vllm:count_engines", run_dir=str(tmp_path / "vllm"), overrides=vllm)
     assert found["engines"] == [0, 0, 0]
     for name, metrics in expected["policies"].items():
@@ -181,8 +174,8 @@ def test_policies_are_compared_with_one_engine_over_two_ranks(
     own = [f"evaluate.policies=[{ppo.policy},{adapter}]", f"data.path={ppo.prompts}", "data.limit=1"]
     own += ["generation.top_k=1", "generation.max_new_tokens=9", "logging.progress=none"]
     vllm = [*own, "generation.engine=vllm", f"generation.vllm.python={python}", "generation.vllm.tensor_parallel=2"]
-    (expected,) = run_on_ranks(1, "tests.stages.test_responses:run", run_dir=str(tmp_path / "own"), overrides=own)
-    found, _ = run_on_ranks(2, "tests.stages.test_responses:run", run_dir=str(tmp_path / "vllm"), overrides=vllm)
+    (expected,) = run_on_ranks(1, "tests.support.response_runs:run", run_dir=str(tmp_path / "own"), overrides=own)
+    found, _ = run_on_ranks(2, "tests.support.response_runs:run", run_dir=str(tmp_path / "vllm"), overrides=vllm)
     assert any(metrics["kl"] for metrics in expected["policies"].values())
     for name, metrics in expected["policies"].items():
         assert found["policies"][name] == pytest.approx(metrics, rel=1e-3, nan_ok=True)

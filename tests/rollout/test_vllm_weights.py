@@ -3,7 +3,6 @@
 The tests with the real vLLM run only if RLHF_VLLM names its environment (`rlhf install-vllm`).
 """
 
-import os
 from contextlib import closing
 from pathlib import Path
 
@@ -20,7 +19,7 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
-from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files, write_weights
+from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import RolloutVllmConfig, VllmConfig
@@ -28,8 +27,8 @@ from tests.support.families import write_family
 from tests.support.generation import generate_all
 from tests.support.stand_in_vllm import write_python
 from tests.support.tiny_models import noisy, tiny_tokenizer
+from tests.support.vllm_cases import REAL_VLLM, sent_weights
 
-REAL_VLLM = "RLHF_VLLM" in os.environ and VllmConfig().python_path.is_file()
 # vLLM's CPU kernels need heads of at least this width.
 SHAPE = {
     "hidden_size": 128,
@@ -64,17 +63,6 @@ def write_model(family, directory):
     model.get_input_embeddings().weight.data *= 0.1  # with a tied head it would only repeat the last token
     model.save_pretrained(directory)
     return directory
-
-
-def sent_weights(model, num_parts=1):
-    weights = {}
-    for part in range(num_parts):
-        for file in write_weights(model, part, num_parts):
-            with file:
-                block = load_file(f"/proc/self/fd/{file.fileno()}")
-                assert not weights.keys() & block.keys()
-                weights |= {name: tensor.clone() for name, tensor in block.items()}
-    return weights
 
 
 @pytest.mark.parametrize("family", FAMILIES)

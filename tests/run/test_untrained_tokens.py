@@ -22,10 +22,10 @@ from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.model import untrained_tokens
 from rlhf_cli.runtime.engine import param_groups
 from rlhf_cli.schema import LoraConfig, ReadModelConfig
-from tests.rollout.test_vllm_weights import sent_weights
 from tests.support.families import family_model
 from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, gradient_norm, logged, run_words, tensors
 from tests.support.tiny_models import noisy, small_config
+from tests.support.vllm_cases import sent_weights
 
 TWINS = [52, 53, 54]  # rows that the tokenizer does not use
 IDS = torch.arange(56)[None]

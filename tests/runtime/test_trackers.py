@@ -25,7 +25,7 @@ from rlhf_cli.runtime.output.tables import for_tensorboard
 from rlhf_cli.runtime.trackers import delivery
 from rlhf_cli.runtime.trackers.mlflow import MlflowTracker, accepted_name
 from rlhf_cli.schema import LoggingConfig
-from tests.reward.test_reward_http import Server
+from tests.support.http_server import Server
 
 
 class WandbRun:

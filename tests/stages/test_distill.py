@@ -21,7 +21,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.distill import dry_run
-from tests.ops.test_divergence import dense_divergence
+from tests.support.dense_divergence import dense_divergence
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.report_cases import texts

@@ -27,8 +27,7 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceObjective
-from tests.stages.test_rm import rankings
-from tests.support.stage_cases import rm_words, run_stage, words_from, write_rows
+from tests.support.stage_cases import rankings, rm_words, run_stage, words_from, write_rows
 from tests.support.tiny_models import comparison_rows
 
 RUN = "tests.support.stage_cases:run_dpo"

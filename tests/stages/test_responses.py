@@ -3,12 +3,10 @@ response at a time, what is done again and what is not, the judge, the page."""
 
 from __future__ import annotations
 
-import io
 import json
 import shutil
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import numpy as np
 import pytest
@@ -27,21 +25,18 @@ from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import beaten_share, pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reward import open_reward
-from rlhf_cli.rl import responses
 from rlhf_cli.rl.responses import Questions
-from rlhf_cli.runtime.board import Board
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.tables import comparison
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages import evaluate, generate
-from tests.reward.test_reward_http import Server
 from tests.support.data_tokenizers import byte_bpe
+from tests.support.http_server import Server
 from tests.support.report_cases import cells, texts
 from tests.support.reward_models import write_decoder, write_policy, write_run
 from tests.support.rl_cases import rows
-from tests.support.stage_cases import run_stage, write_rows
+from tests.support.stage_cases import write_rows
 
-RUN = "tests.stages.test_responses:run"
+RUN = "tests.support.response_runs:run"
 TALK = [{"role": "system", "content": "s"}, {"role": "user", "content": "why?"}]
 TALKS = [{"prompt": "a?", "id": 7, "sample": "x"}, {"prompt": TALK}, *({"prompt": f"what of {i}?"} for i in range(4))]
 PROMPTS = ["a?", "What of it?", "the <b>floor</b>"]
@@ -63,29 +58,6 @@ def place(tmp_path_factory: pytest.TempPathFactory) -> Path:
     write_rows(root / "talks.jsonl", TALKS)
     write_rows(root / "prompts.jsonl", [{"prompt": prompt, "id": i} for i, prompt in enumerate(PROMPTS)])
     return root
-
-
-def run(
-    ranks: Ranks, run_dir: str, overrides: list[str], stage: str = "evaluate", stop_after: int = 99
-) -> dict[str, Any]:
-    """What a rank of `rlhf STAGE *overrides run_dir=...` does. Returns evaluation.json, if there is one, with how many
-    responses were `written`, and what was `shown`. stop_after: it is asked to stop when it has written so many."""
-    written, terminal = [], io.StringIO()
-    line, advance = responses.response_line, responses.Progress.advance
-    counting = lambda sample, response: written.append(sample) or line(sample, response)
-
-    def stopping(self: Any, count: int) -> None:
-        if len(written) == stop_after:
-            self.run.watch.requested = 15
-        advance(self, count)
-
-    counted = mock.patch.object(responses, "response_line", counting)
-    on_its_own = mock.patch.object(Board, "is_cancelled", False)  # or the first rank to stop would stop the others
-    with counted, on_its_own, mock.patch.object(responses.Progress, "advance", stopping):
-        run_stage(stage, ranks, run_dir, overrides, terminal=terminal)
-    evaluation = Path(run_dir, "evaluation.json")
-    found = json.loads(evaluation.read_text()) if evaluation.exists() else {}
-    return found | {"written": len(written), "shown": terminal.getvalue()}
 
 
 # --- generate

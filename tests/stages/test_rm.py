@@ -25,7 +25,7 @@ from rlhf_cli.schema import ComparisonConfig
 from rlhf_cli.supervised.evaluation import class_weights, evaluate_comparisons, evaluate_labels
 from tests.support import ROOT
 from tests.support.data_tokenizers import chat_bpe
-from tests.support.stage_cases import NOUNS, rm_words, words_from, write_pairs, write_rows
+from tests.support.stage_cases import rankings, rm_words, words_from, write_pairs, write_rows
 from tests.support.tiny_models import comparison_rows, write_chat_model
 
 RUN = "tests.support.stage_cases:run_rm"
@@ -76,18 +76,6 @@ def test_a_planted_preference_is_learnt_and_reported(train: Any, policy: Path, p
     logged = [line for line in read_metrics(run_dir) if "eval_accuracy" in line]
     assert [line["step"] for line in logged] == [6, 12]
     assert {"loss", "accuracy", "margin", "mean_reward", "grad_norm"} <= logged[0].keys()
-
-
-def rankings() -> list[dict[str, Any]]:
-    """Two to nine answers to a prompt, the more roses the better; equal counts are ties."""
-    draw = random.Random(0)
-    found = []
-    for _ in range(96):
-        scores = [draw.randint(0, 3) for _ in range(draw.randint(2, 9))]
-        texts = [["rose"] * roses + draw.choices(NOUNS[:-1], k=4 - roses) for roses in scores]
-        answers = [" ".join(draw.sample(text, 4)) for text in texts]
-        found.append({"prompt": f"tell of {draw.choice(NOUNS)}", "responses": answers, "scores": scores})
-    return found
 
 
 @pytest.mark.distributed

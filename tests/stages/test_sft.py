@@ -32,6 +32,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised.text import LanguageModelObjective
 from tests.support.data_tokenizers import chat_bpe
+from tests.support.same_runs import assert_same, changed, metrics
 from tests.support.stage_cases import run_sft, run_stage, words, words_from, write_dialogues
 from tests.support.tiny_models import write_chat_model
 
@@ -59,29 +60,6 @@ def whole(run_on_ranks: Any, data: Path, tmp_path_factory: pytest.TempPathFactor
     for name, options in (("base", {"train__max_steps": 2}), ("evaluated", EVALUATED)):
         run_on_ranks(1, RUN, run_dir=str(folder / name), overrides=words(data, **options))
     return folder
-
-
-def timeless(metrics: dict[str, Any]) -> dict[str, Any]:
-    """Without what depends on the clock."""
-    return {k: v for k, v in metrics.items() if k != "seconds" and not k.startswith("perf/")}
-
-
-def metrics(run_dir: Path) -> list[dict[str, Any]]:
-    return list(map(timeless, read_metrics(run_dir)))
-
-
-def changed(before: Path, after: Path) -> set[str]:
-    """Names of the weights that differ between two runs."""
-    a, b = (load_file(run_dir / "model" / "model.safetensors") for run_dir in (before, after))
-    assert a.keys() == b.keys()
-    return {name for name in a if not torch.equal(a[name], b[name])}
-
-
-def assert_same(a: Path, b: Path) -> None:
-    """Bitwise, and with the same history."""
-    assert not changed(a, b)
-    assert metrics(a) == metrics(b)
-    assert timeless(read_manifest(a)["metrics"]) == timeless(read_manifest(b)["metrics"])
 
 
 # --- the same numbers on every layout

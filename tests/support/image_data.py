@@ -5,12 +5,22 @@ import json
 
 from rlhf_cli.data.images import load_image
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
+from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
+from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.data.rows import images_in
 from rlhf_cli.models.tokenizer import load_tokenizer
-from rlhf_cli.schema import ComparisonDataConfig, DataConfig, FeedbackDataConfig, PreferenceDataConfig, PromptDataConfig
+from rlhf_cli.schema import (
+    ComparisonDataConfig,
+    DataConfig,
+    FeedbackDataConfig,
+    PreferenceDataConfig,
+    PromptDataConfig,
+    SourceConfig,
+)
 from tests.support.image_families import our_processor, write_image_model
 
 STAGES = {
@@ -65,3 +75,10 @@ def reference_ids(plain, messages, images, **options):
         typed.append({"role": message["role"], "content": [part for part in parts if part.get("text") != ""]})
     found = plain.apply_chat_template(typed, tokenize=True, return_dict=True, **options)
     return [int(token) for token in found["input_ids"][0]]
+
+
+def images_of(path):
+    """Of each row, as the next stage reads them."""
+    data = SourceConfig(path=str(path))
+    found = [row for _, row in parsed_rows(data, open_sources(data, data.path))]
+    return [images_in(getattr(row, "prompt", None) or row.messages) for row in found]

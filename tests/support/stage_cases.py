@@ -158,3 +158,15 @@ def run_stage(
 
 
 run_sft, run_rm, run_dpo, run_kto = (partial(run_stage, stage) for stage in ("sft", "rm", "dpo", "kto"))
+
+
+def rankings() -> list[dict[str, Any]]:
+    """Two to nine answers to a prompt, the more roses the better; equal counts are ties."""
+    draw = random.Random(0)
+    found = []
+    for _ in range(96):
+        scores = [draw.randint(0, 3) for _ in range(draw.randint(2, 9))]
+        texts = [["rose"] * roses + draw.choices(NOUNS[:-1], k=4 - roses) for roses in scores]
+        answers = [" ".join(draw.sample(text, 4)) for text in texts]
+        found.append({"prompt": f"tell of {draw.choice(NOUNS)}", "responses": answers, "scores": scores})
+    return found

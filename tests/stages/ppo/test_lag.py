@@ -13,12 +13,12 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.plan.rl.dry_run import dry_run
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.vllm.process import VllmProcess
-from tests.rollout.test_vllm import python as python
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.support.stage_cases import write_rows
 from tests.support.stand_in_vllm import write_python
 from tests.support.tool_cases import write_calling_policy, write_tools
+from tests.support.vllm_cases import python as python
 
 pytestmark = pytest.mark.distributed
 COMMON = ["logging.log_samples_every=1", "train.save_every=1", "data.validation_split_percentage=0", "ppo.ppo_epochs=1"]

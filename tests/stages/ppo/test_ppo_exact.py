@@ -25,8 +25,8 @@ from rlhf_cli.rl.forward import measure_tokens, predict_tokens, token_values
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.update import Updater
-from tests.stages.ppo.test_updates import engine_of, whole_mask
 from tests.support.ppo_models import as_samples, ppo_config
+from tests.support.ppo_updates import engine_of, whole_mask
 
 END, PAD = 3, 0
 ANSWERS = [(END,), *(pair for pair in itertools.product(range(4), repeat=2) if pair[0] != END)]

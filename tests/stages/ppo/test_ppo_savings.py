@@ -22,10 +22,10 @@ from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, reu
 from rlhf_cli.stages.ppo.metrics import engine_gap, objective_metrics
 from rlhf_cli.stages.ppo.rollout import num_replacements
 from rlhf_cli.stages.ppo.update import Updater, mini_batches
-from tests.stages.ppo import test_updates
-from tests.stages.ppo.test_updates import PAD, adam_step, engine_of, grouped_texts, naive_logprobs, new_adam
 from tests.support.dist_cases import first_moments
 from tests.support.ppo_models import as_samples, ppo_config
+from tests.support.ppo_updates import PAD, adam_step, engine_of, grouped_texts, naive_logprobs, new_adam
+from tests.support.ppo_updates import make_policy as make_dense_policy
 from tests.support.rl_cases import Runs, assert_same_run, lines, said
 from tests.support.tiny_models import noisy, small_config
 
@@ -55,7 +55,7 @@ def config_of(stage=2, **ppo):
 
 def make_policy(kind):
     if kind != "experts":
-        return test_updates.make_policy(kind)
+        return make_dense_policy(kind)
     torch.manual_seed(0)
     model = noisy(AutoModelForCausalLM.from_config(small_config("qwen3_moe")))
     enable_loss(model)

@@ -16,74 +16,47 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional
 
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.heads.reward_head import enable_scores, new_reward_model
-from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.forward import CPU
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.runtime.engine import Engine, gathered_state_dict
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.runtime.process import StopListener
-from rlhf_cli.schema import LoraConfig, PpoConfig, RaftConfig, build
+from rlhf_cli.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.update import PtxTerm, Updater, check_finite
 from rlhf_cli.stages.raft.algorithm import tune_on_selected
 from rlhf_cli.stages.raft.state import RaftState
 from tests.support.dist_cases import first_moments
-from tests.support.ppo_models import Named, Pairs, as_samples, ppo_config, random_texts, zero
-from tests.support.tiny_models import noisy, tiny_config, tiny_model
+from tests.support.ppo_models import Named, Pairs, as_samples, random_texts, zero
+from tests.support.ppo_updates import (
+    LONGEST,
+    OPTIM,
+    PAD,
+    adam_step,
+    config_of,
+    engine_of,
+    grouped_texts,
+    make_critic,
+    make_policy,
+    naive_logprobs,
+    naive_values,
+    new_adam,
+    whole_mask,
+)
 
-PAD, LONGEST = 0, 9
-OPTIM = {"lr": 2e-3, "eps": 1e-5, "schedule": "linear", "weight_decay": 0.1, "max_grad_norm": 0.5}
 GRPO: dict[str, Any] = {"critic": False, "clip_range_high": 0.3}
 KL_IN_LOSS = {"kl_in": "loss", "kl_estimator": "k3", "kl_coef": 0.5}
 Updated = tuple[dict[str, float], list[Named]]
 """Metrics by the program's names; weights of policy and critic, then Adam's first moments of both."""
-
-
-def whole_mask(exchanges: Pairs) -> Tensor:
-    """keep_mask (R, T) of responses that are kept from their first token to their last."""
-    lengths = torch.tensor([len(response) for _, response in exchanges])
-    return torch.arange(int(lengths.max())) < lengths[:, None]
-
-
-def grouped_texts(count: int, group_size: int) -> Pairs:
-    """Ragged responses; `group_size` consecutive ones have the same prompt."""
-    texts = random_texts(count)
-    return [(np.tile(texts[i - i % group_size][0], 2), response) for i, (_, response) in enumerate(texts)]
-
-
-def make_policy(kind: str = "llama") -> nn.Module:
-    """kind: an architecture, or "lora": an adapter whose both factors are random."""
-    model: Any = tiny_model("llama" if kind == "lora" else kind, tie=kind == "gpt2")
-    if kind == "lora":
-        model = add_lora(model, LoraConfig(enabled=True, r=4, target_modules="all-linear"))
-        draw = torch.Generator().manual_seed(3)
-        for name, parameter in model.named_parameters():
-            if "lora_B" in name:
-                parameter.data = 0.1 * torch.randn(parameter.shape, generator=draw)
-    enable_loss(model)
-    return model
-
-
-def make_critic() -> nn.Module:
-    model = noisy(new_reward_model(tiny_config("llama"), None, torch.float32, seed=5), seed=5)
-    enable_scores(model)
-    return model
-
-
-def engine_of(model: nn.Module, config: Any, ranks: Ranks) -> Engine:
-    groups = param_groups(model, config.optim.weight_decay)
-    return make_engine(model, groups, config.optim, config.deepspeed, torch.float32, ranks)
 
 
 def whole_weights(engine: Engine) -> Named:
@@ -97,61 +70,7 @@ def token_rows(rows: list[np.ndarray], trained: list[np.ndarray]) -> TokenRows:
     return TokenRows(ids, np.concatenate(trained), offsets, np.arange(count, dtype=np.uint64), np.ones(count, np.int64))
 
 
-def new_adam(model: nn.Module, optim: Any) -> torch.optim.AdamW:
-    """Matrices decay."""
-    trained = [p for p in model.parameters() if p.requires_grad]
-    groups = [
-        {"params": [p for p in trained if p.ndim >= 2], "weight_decay": optim.weight_decay},
-        {"params": [p for p in trained if p.ndim < 2], "weight_decay": 0.0},
-    ]
-    return torch.optim.AdamW(groups, betas=optim.betas, eps=optim.eps)
-
-
-def adam_step(model: nn.Module, adam: torch.optim.AdamW, rate: float, longest: float) -> float:
-    """The norm of the gradient before it is clipped."""
-    norm = torch.nn.utils.clip_grad_norm_(model.parameters(), longest)
-    for group in adam.param_groups:
-        group["lr"] = rate
-    adam.step()
-    adam.zero_grad()
-    return norm.item()
-
-
-@torch.no_grad()
-def naive_logprobs(model: Any, exchanges: Pairs, temperature: float) -> Tensor:
-    """(R, T), 0 where no token is."""
-    found = torch.zeros(len(exchanges), max(len(response) for _, response in exchanges))
-    for i, (prompt, response) in enumerate(exchanges):
-        logits = model(input_ids=torch.tensor([[*prompt, *response]])).logits[0, len(prompt) - 1 : -1].float()
-        found[i, : len(response)] = torch.log_softmax(logits / temperature, -1)[range(len(response)), response]
-    return found
-
-
-@torch.no_grad()
-def naive_values(model: Any, exchanges: Pairs) -> Tensor:
-    """(R, T), likewise."""
-    found = torch.zeros(len(exchanges), max(len(response) for _, response in exchanges))
-    for i, (prompt, response) in enumerate(exchanges):
-        hidden = model.base_model(input_ids=torch.tensor([[*prompt, *response]])).last_hidden_state[0]
-        found[i, : len(response)] = hidden[len(prompt) - 1 : -1] @ model.score.weight[0]
-    return found
-
-
 # --- ppo
-
-
-def config_of(stage: int = 2, critic: bool = True, micro: int = 2, ptx: str | None = None, **ppo: Any) -> PpoConfig:
-    """Two epochs of two mini-batches, in the second of three iterations if nothing else is said."""
-    settings: dict[str, Any] = {"num_iterations": 3, "ppo_epochs": 2, "num_mini_batches": 2, "rollout_batch_size": 12}
-    settings["shuffle"] = "responses"
-    settings |= {"critic_lr": 3e-3} if critic else {"advantage": "rloo", "samples_per_prompt": 2}
-    if ptx is not None:
-        settings["ptx"] = {"coef": 0.7, "batch_size": 5, "reduction": ptx, "data": {"path": "text.txt"}}
-    return ppo_config(
-        Path("policy"), [{"path": "rm"}], stage, generation={"temperature": 0.8, "max_new_tokens": LONGEST},
-        optim=OPTIM | {"min_lr_ratio": 0.0, "warmup_ratio": 0.0}, train={"micro_batch_size": micro, "seed": 7},
-        **(settings | ppo),
-    )  # fmt: skip
 
 
 def given(config: PpoConfig, kind: str = "llama") -> RolloutBatch:

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.runtime.output.metrics import read_metrics
-from tests.stages.ppo.test_updates import naive_logprobs
+from tests.support.ppo_updates import naive_logprobs
 from tests.support.rl_cases import Runs, assert_same_run, done, equal, lines, rows, said, weights
 from tests.support.stage_cases import write_prompts
 

@@ -27,27 +27,19 @@ from rlhf_cli.rollout.request import Response, TextEnding
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import RaftConfig, build
+from rlhf_cli.schema import RaftConfig
 from rlhf_cli.stages.raft.algorithm import training_rows
 from rlhf_cli.stages.raft.selection import Selection, sample_metrics, select, to_rows
 from rlhf_cli.stages.raft.store import ResponseStore
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.image_data import image_model
+from tests.support.raft_config import config
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 
 LETTERS = tiny_tokenizer()
 TEXTS, REWARDS = ["as", "cd", "ef", "ho", "in", "kl"], [1.0, 3.0, 2.0, 6.0, 5.0, 4.0]
 HASH = {"pattern": "#", "name": "hash"}
 NAN = math.nan
-
-
-def config(*rules: dict[str, Any], **raft: Any) -> RaftConfig:
-    """Two prompts with three responses each, if nothing else is said."""
-    values = {
-        "stage": "raft", "model": {"path": "m"}, "data": {"path": "p"}, "reward": {"rules": list(rules)},
-        "raft": {"batch_size": 2, "top_fraction": 1 / 3} | raft,
-    }  # fmt: skip
-    return build(RaftConfig, values)
 
 
 def response(text: str, ending: TextEnding = "length", tokenizer: Any = LETTERS, stop: str = "") -> Response:

@@ -1,0 +1,31 @@
+"""The Python that runs vLLM or its stand-in, and the weights that are sent to it."""
+
+import os
+from typing import Any
+
+import pytest
+from safetensors.torch import load_file
+
+from rlhf_cli.rollout.vllm.weights import write_weights
+from rlhf_cli.schema.generation import VllmConfig
+from tests.support.stand_in_vllm import write_python
+
+REAL_VLLM = "RLHF_VLLM" in os.environ and VllmConfig().python_path.is_file()
+
+
+def sent_weights(model, num_parts=1):
+    weights = {}
+    for part in range(num_parts):
+        for file in write_weights(model, part, num_parts):
+            with file:
+                block = load_file(f"/proc/self/fd/{file.fileno()}")
+                assert not weights.keys() & block.keys()
+                weights |= {name: tensor.clone() for name, tensor in block.items()}
+    return weights
+
+
+@pytest.fixture(scope="module")
+def python(tmp_path_factory: Any) -> str:
+    if "RLHF_VLLM" in os.environ and VllmConfig().python_path.is_file():
+        return str(VllmConfig().python_path)
+    return str(write_python(tmp_path_factory.mktemp("vllm") / "python"))
