@@ -20,7 +20,7 @@ from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.stages.distill import algorithm as distill
-from rlhf_cli.stages.distill import dry_run
+from rlhf_cli.stages.distill import plan
 from tests.support.dense_divergence import dense_divergence
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
@@ -193,7 +193,7 @@ def test_a_teacher_with_another_vocabulary_is_rejected(run, root, tmp_path):
     _, error = run(f"distill.teacher={teacher}", refused=True)
     assert error.startswith(f"distill.teacher: {teacher}")
     with pytest.raises(ModelError, match=r"^distill\.teacher"):
-        dry_run(api.compose("distill", options(root, f"distill.teacher={teacher}")), 1)
+        plan.dry_run(api.compose("distill", options(root, f"distill.teacher={teacher}")), 1)
 
 
 def test_a_run_on_the_responses_in_the_data_resumes_exactly(run, run_on_ranks, root, tmp_path):
@@ -216,7 +216,7 @@ def test_a_changed_teacher_is_noticed_on_resume(run, tmp_path):
 
 def test_the_dry_run_plans_the_teacher_and_its_head(root, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "300")
-    dry_run(api.compose("distill", options(root, "distill.responses=data", "distill.frozen=offload")), 1)
+    plan.dry_run(api.compose("distill", options(root, "distill.responses=data", "distill.frozen=offload")), 1)
     lines = capsys.readouterr().out.splitlines()
     assert any(f"teacher {root / 'teacher'}" in line and "in CPU memory" in line for line in lines)
     assert any("train " in line and "teacher's head" in line for line in lines)
@@ -227,7 +227,7 @@ def test_the_dry_run_plans_the_teacher_and_its_head(root, capsys, monkeypatch):
 def dry_run(root, capsys, monkeypatch):
     def output(*more):
         monkeypatch.setenv("COLUMNS", "300")
-        dry_run(api.compose("distill", options(root, *more)), 2)
+        plan.dry_run(api.compose("distill", options(root, *more)), 2)
         return capsys.readouterr().out
 
     return output
