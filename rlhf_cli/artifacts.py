@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.files import digest_tree, write_json
-from rlhf_cli.schema import PpoConfig, RewardSourceConfig
+from rlhf_cli.schema import RewardSourceConfig, RlConfig
 
 MANIFEST, CONFIG, ADAPTER = "manifest.json", "config.json", "adapter_config.json"
 MANIFEST_VERSION = 2
@@ -360,12 +360,12 @@ def choose_label(source: RewardSourceConfig, labels: list[str]) -> int | None:
     raise ModelError(f"{source.path} has no label {wanted!r}; choose one of: {listed}")
 
 
-def why_no_critic(found: Artifact, config: PpoConfig) -> str | None:
+def why_no_critic(found: Artifact, config: RlConfig) -> str | None:
     """Why the critic cannot start from a reward model; None when nothing in its files speaks against it."""
     if found.is_adapter and not config.lora.enabled:
         merge = f"rlhf merge-lora merge.adapter={found.named}"
         return f"is an adapter; merge it first ({merge}), or train adapters (lora.enabled=true)"
-    if found.is_local and not found.is_adapter and config.ppo.sharing == "hydra":
+    if found.is_local and not found.is_adapter and config.models.shares_base:
         return "is a full model, which ppo.sharing=hydra cannot share"
     if found.kind == "reward" and found.labels:
         return f"has {len(found.labels)} labels ({', '.join(found.labels)}); a critic has one score"

@@ -116,23 +116,10 @@ def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.
     ranks = "number of ranks" if group_ranks == 1 else "number of sequence-parallel groups"
     if isinstance(config, schema.RlConfig) and config.train.micro_batch_tokens is not None:
         return  # any number of responses can be divided by a token budget
-    if isinstance(config, schema.PpoConfig):
-        key, size, steps = "ppo.rollout_batch_size", config.ppo.rollout_batch_size, config.ppo.num_mini_batches
-        group_size = config.ppo.group_size
-        if size % steps or size % group_size:
-            return  # reported by the schema
-        rows = f"{size} / num_mini_batches {steps} = {size // steps}"
-    elif isinstance(config, schema.DistillConfig):
-        key, size, steps = "distill.batch_size", config.distill.batch_size, config.distill.num_mini_batches
-        group_size = 1
-        if size % steps:
-            return  # reported by the schema
-        rows = f"{size} / num_mini_batches {steps} = {size // steps}" if steps > 1 else str(size)
-    else:
-        assert isinstance(config, schema.SupervisedConfig | schema.RaftConfig)
-        key, size, steps = "train.global_batch_size", config.train.global_batch_size, 1
-        group_size = 1
-        rows = str(size)
+    key, size, steps, group_size = config.batch
+    if size % steps or size % group_size:
+        return  # reported by the schema
+    rows = f"{size} / num_mini_batches {steps} = {size // steps}" if steps > 1 else str(size)
     if isinstance(size, Unset):
         return  # a derived batch is spread over any number of ranks, as the last batch of an epoch is
     follows = isinstance(config.train.micro_batch_size, Unset)
@@ -289,22 +276,25 @@ def _check_rl(problems: Problems, config: schema.RlConfig, weights_needed: bool)
     rewards = _check_rewards(problems, config.reward)
     if policy is None:
         return
-    _check_lengths(problems, config, policy)
-    key = config.reference_key
-    reference = problems.ask(key, artifacts.find_readable, config.algorithm.ref, "policy", weights=weights_needed)
+    _check_lengths(problems, config, policy, config.ptx)
+    models = config.models
+    key = models.reference_key
+    reference = problems.ask(key, artifacts.find_readable, models.reference, "policy", weights=weights_needed)
     reason = "the KL divergence is computed on the policy's tokens"
     # A teacher's tokenizer and template are compared in stages/distill/teacher.py, which allows more.
-    is_teacher = isinstance(config, schema.DistillConfig)
-    if reference and not is_teacher and (misfit := _why_no_reader(reference, policy, config, reason)):
+    if reference and not models.has_teacher and (misfit := _why_no_reader(reference, policy, config, reason)):
         problems.add(key, misfit)
-    if rewards is not None and config.algorithm.sharing == "hydra":
+    if rewards is not None and models.shares_base:
         _check_shared_base(problems, config, policy, rewards)
-    if rewards is not None and isinstance(config, schema.PpoConfig) and config.ppo.has_critic:
+    if rewards is not None and models.critic is not None:
         _check_critic(problems, config, policy, rewards, weights_needed)
 
 
 def _check_lengths(
-    problems: Problems, config: schema.RlConfig | schema.GenerateConfig | schema.EvaluateConfig, policy: Artifact
+    problems: Problems,
+    config: schema.RlConfig | schema.GenerateConfig | schema.EvaluateConfig,
+    policy: Artifact,
+    ptx: schema.PtxConfig | None = None,
 ) -> None:
     """Whether prompts and responses have a place, as far as the policy's files tell."""
     settings = policy.settings.get("text_config") or policy.settings
@@ -316,8 +306,8 @@ def _check_lengths(
         both = f"data.max_prompt_length + generation.max_new_tokens = {prompt} + {response} = {prompt + response}"
         wrong = f"{both} exceeds the context length of {policy.named} ({positions})"
         problems.add("generation.max_new_tokens", f"{wrong}; lower one of the two")
-    if isinstance(config, schema.PpoConfig) and config.ppo.ptx.coef and config.ppo.ptx.data.max_length > positions:
-        wrong = f"{config.ppo.ptx.data.max_length} exceeds the context length of {config.model.path} ({positions})"
+    if ptx is not None and ptx.data.max_length > positions:
+        wrong = f"{ptx.data.max_length} exceeds the context length of {policy.named} ({positions})"
         problems.add("ppo.ptx.data.max_length", f"{wrong}; lower it")
 
 
@@ -358,10 +348,10 @@ def _check_shared_base(problems: Problems, config: schema.RlConfig, policy: Arti
 
 
 def _check_critic(
-    problems: Problems, config: schema.PpoConfig, policy: Artifact, rewards: RewardModels, weights_needed: bool
+    problems: Problems, config: schema.RlConfig, policy: Artifact, rewards: RewardModels, weights_needed: bool
 ) -> None:
     """ppo.critic as a path, or reward: the first reward model that fits. auto and policy always work."""
-    key, critic, reason = "ppo.critic", config.ppo.critic, "a critic reads the policy's tokens"
+    key, critic, reason = "ppo.critic", config.models.critic, "a critic reads the policy's tokens"
     if critic in ("auto", "policy"):
         return
     if critic != "reward":

@@ -13,7 +13,7 @@ from transformers.utils.chat_template_utils import get_json_schema
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
-from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, PpoConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.user_code import code_of, describe_error
 
 SELECTOR = "environment"  # the column that selects from a dict of factories
@@ -103,7 +103,7 @@ def with_environment_reward(config: ConfigT) -> ConfigT:
     if has_reward and not is_listed:
         reward: Any = replace(config.reward, sources=[*sources, RewardSourceConfig(type="environment")])
         return replace(config, reward=reward)
-    if isinstance(config, PpoConfig) and not sources and not (config.ppo.ref and config.ppo.kl_coef):
+    if not sources and isinstance(config, RlConfig) and config.requires_reward:
         raise ConfigError(Problem("reward.sources", f"is required: {config.environment.factory} has no get_reward()"))
     return config
 

@@ -124,7 +124,7 @@ def _less_state(config: SupervisedConfig | RlConfig, phase: str) -> str:
         options.append("deepspeed=zero3")
     if not config.lora.enabled:
         options.append("lora=r16")
-    if isinstance(config, RlConfig) and config.algorithm.frozen != "offload" and config.model.quantization == "none":
+    if isinstance(config, RlConfig) and config.models.frozen != "offload" and config.model.quantization == "none":
         options.append(f"{config.stage}.frozen=offload")
     if not config.deepspeed.offloads("param") and config.model.quantization == "none":
         options.append("deepspeed=zero3_offload")

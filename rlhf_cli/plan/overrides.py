@@ -16,7 +16,7 @@ from typing import Any, Literal, NamedTuple, TypeVar
 from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.ops.defaults import MAX_MICRO_BATCH_SIZE
-from rlhf_cli.schema import DeepspeedConfig, DistillConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DeepspeedConfig, RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import Unset
 
 MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
@@ -172,19 +172,9 @@ def _group(current: DeepspeedConfig, name: str) -> DeepspeedConfig:
     return DeepspeedConfig(name, current.json | {"zero_optimization": zero})
 
 
-def step_batch(config: TrainingConfig) -> int:
-    """The rows or responses of one optimizer step."""
-    if isinstance(config, PpoConfig):
-        return config.ppo.rollout_batch_size // config.ppo.num_mini_batches
-    if isinstance(config, DistillConfig):
-        return config.distill.step_size
-    assert isinstance(config, SupervisedConfig | RaftConfig)
-    return config.train.global_batch_size
-
-
 def _divides_batch(config: TrainingConfig, world_size: int) -> bool:
     """Whether config/checks.py accepts the batch arithmetic."""
-    batch_size = step_batch(config)
+    batch_size = config.batch.rows_per_step
     if isinstance(batch_size, Unset) or (isinstance(config, RlConfig) and config.train.micro_batch_tokens):
         return True
     micro = config.train.micro_batch_size

@@ -19,7 +19,7 @@ from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, group_indices, scored_response
 from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.schema import DistillConfig, JudgeConfig, PpoConfig, RaftConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import JudgeConfig, RewardSourceConfig, RlConfig
 
 PLACEHOLDER = "The answer is 1."  # stands in for a response, since a dry run generates nothing
 SAMPLE_ROWS = 128
@@ -37,17 +37,8 @@ class Workload(NamedTuple):
 
 
 def training_workload(config: RlConfig) -> Workload:
-    """The rollouts of all iterations, without evaluations and resampled groups. Of distillation, its evaluations."""
-    if isinstance(config, DistillConfig):
-        iterations = config.distill.num_iterations
-        num_evaluations = 1 + math.ceil(iterations / (config.train.eval_every or iterations))
-        return Workload(num_evaluations * config.eval.num_prompts, 1, config.generation.max_new_tokens)
-    if isinstance(config, PpoConfig):
-        size, group_size = config.ppo.rollout_batch_size, config.ppo.group_size
-    else:
-        assert isinstance(config, RaftConfig)
-        size, group_size = config.raft.num_samples, config.raft.samples_per_prompt
-    return Workload(size * config.algorithm.num_iterations, group_size, config.generation.max_new_tokens)
+    """What a run scores, without resampled groups."""
+    return Workload(config.num_scored, config.iterations.group_size, config.generation.max_new_tokens)
 
 
 def try_on_prompt(

@@ -17,7 +17,7 @@ from rlhf_cli.ops.advantages import equal_groups
 from rlhf_cli.reward.rewards import source_names
 from rlhf_cli.rl.scoring import ScoredResponses
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.schema import PpoConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import RewardMaximizingConfig, RewardSourceConfig
 
 # A symptom is reported after this many iterations or responses, whichever comes first. If 5% of the responses are
 # correct, 128 independent ones are all wrong with a probability of 0.1%.
@@ -33,7 +33,7 @@ class Symptom(NamedTuple):
 
 
 def find_symptoms(
-    config: RlConfig, samples: Sequence[Sample], scored: ScoredResponses, scores: Tensor
+    config: RewardMaximizingConfig, samples: Sequence[Sample], scored: ScoredResponses, scores: Tensor
 ) -> dict[str, Symptom]:
     """What keeps one iteration from learning, by a key that identifies the symptom across iterations.
 
@@ -42,7 +42,7 @@ def find_symptoms(
     """
     found = {}
     truncated = sum(not sample.is_finished for sample in samples) / len(samples)
-    limit = config.algorithm.alarms.truncated
+    limit = config.alarms.truncated
     # With a length sampler, truncation is the intended way to end a response.
     if limit and truncated >= limit and config.generation.length_sampler is None:
         advice = f"If this is intended, set {config.stage}.alarms.truncated=0"
@@ -72,20 +72,13 @@ def due_alarms(symptoms: Mapping[str, Symptom], iteration: int, episodes: int, n
     return {alarm: "; ".join(parts) for alarm, parts in messages.items()}
 
 
-def _compared_groups(config: RlConfig, samples: Sequence[Sample]) -> Tensor:
+def _compared_groups(config: RewardMaximizingConfig, samples: Sequence[Sample]) -> Tensor:
     """(R,) the same number for responses whose scores the algorithm compares with each other."""
     groups = torch.tensor([sample.group for sample in samples])
-    return groups if _group_size_option(config) else torch.zeros_like(groups)
+    return groups if config.larger_groups else torch.zeros_like(groups)
 
 
-def _group_size_option(config: RlConfig) -> str | None:
-    """How to get larger groups; None if the algorithm compares across prompts."""
-    if isinstance(config, PpoConfig):
-        return "raise ppo.samples_per_prompt" if config.ppo.advantage in ("rloo", "grpo") else None
-    return "lower raft.top_fraction" if getattr(config.algorithm, "strategy", None) == "local" else None
-
-
-def _describe_unfinished(config: RlConfig, samples: Sequence[Sample]) -> str:
+def _describe_unfinished(config: RewardMaximizingConfig, samples: Sequence[Sample]) -> str:
     """Each reason why responses do not finish, the most frequent first, with its remedy."""
     problems = {
         "length": (
@@ -114,8 +107,10 @@ def _describe_constant(name: str, number: int, source: RewardSourceConfig, value
     )
 
 
-def _describe_equal(config: RlConfig, samples: Sequence[Sample], scored: ScoredResponses, truncated: float) -> str:
-    larger_groups = _group_size_option(config)
+def _describe_equal(
+    config: RewardMaximizingConfig, samples: Sequence[Sample], scored: ScoredResponses, truncated: float
+) -> str:
+    larger_groups = config.larger_groups
     which = "all responses to each prompt" if larger_groups else "all responses"
     num_prompts = len({sample.group for sample in samples})
     num_distinct = len({(sample.group, sample.text) for sample in samples})

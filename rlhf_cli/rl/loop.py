@@ -113,9 +113,7 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
         run.say(toolbox.describe(ToolProtocol(bundle.tokenizer, bundle.template).format.name))
     prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
     run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
-    redrawn = config.reward.discarding if config.stage == "ppo" else []
-    filters = [] if config.stage == "distill" else config.generation.filters  # its KL is exact at any position
-    for option in [*filters, *redrawn]:
+    for option in config.kl_biases:
         run.say(f"warning: with {option}, responses are not sampled from the policy itself, so KL is biased")
     return for_data(bundle, prompts, config), prompts
 
@@ -182,7 +180,7 @@ class IterationLoop(Generic[StateT]):
         with a state that a checkpoint can go on from.
         """
         run, state, save_every = self.run, self.state, self.config.train.save_every
-        total, save = self.config.algorithm.num_iterations, lambda: run.save_checkpoint(state, self.parts)
+        total, save = self.config.iterations.num_iterations, lambda: run.save_checkpoint(state, self.parts)
         run.watch.loop_started()
         if run.display is not None:
             run.display.start(state.iteration, total, "iteration")
@@ -231,17 +229,27 @@ class IterationLoop(Generic[StateT]):
             state.probe = make_probe(samples)
             state.first_probe = self._measure_probe()
 
-    def finish_iteration(
-        self, samples: Sequence[Sample], rewards: Tensor, steps: int, work: Work, watched: dict[str, float]
-    ) -> dict[str, Any]:
-        """Bring the state forward by the iteration with these responses. steps: of the optimizer;
-        watched: metrics that alarms look at. Returns the line of metrics.jsonl with how
-        far the run has come, and how fast."""
+    def note_rewards(self, rewards: Tensor, watched: dict[str, float]) -> None:
+        """Record what evaluations and alarms need from an iteration that optimizes a reward.
+
+        Args:
+            rewards: Of its responses, shape (R,).
+            watched: Its values of the metrics that alarms compare with the first iteration's.
+        """
         state = self.state
-        state.watched = keep_watched(state.watched, watched, self.config.algorithm.alarms.window)
+        assert self.config.alarms is not None
+        state.watched = keep_watched(state.watched, watched, self.config.alarms.window)
+        state.lowest_reward = min(state.lowest_reward, rewards.min().item())
+
+    def finish_iteration(self, samples: Sequence[Sample], steps: int, work: Work) -> dict[str, Any]:
+        """Advance the state by an iteration that trained on `samples` for `steps` optimizer steps.
+
+        Returns:
+            The counters and speeds for its line of metrics.jsonl.
+        """
+        state = self.state
         written = sum(sample.num_sampled for sample in samples)
         state.iteration += 1
-        state.lowest_reward = min(state.lowest_reward, rewards.min().item())
         state.steps += steps
         state.episodes += len(samples)
         state.tokens += written
@@ -250,7 +258,8 @@ class IterationLoop(Generic[StateT]):
         state.seconds += clock.total
         flops = iteration_flops(self.models, samples, work) / self.run.ranks.world_size
         return self._counters() | {
-            "optimizer_steps": state.steps, **clock.metrics(len(samples), written, flops, self.peak),
+            "optimizer_steps": state.steps,
+            **clock.metrics(len(samples), written, flops, self.peak, work.has_generated),
             "perf/peak_memory_gb": peak_memory_gb(self.run.ranks.device),
             **episode_metrics(samples),
         }  # fmt: skip
@@ -263,7 +272,8 @@ class IterationLoop(Generic[StateT]):
         line |= self.models.rewards.take_metrics()
         state.line = line
         self._note_alarms(warnings, line)
-        self._note_alarms(find_alarms(state.watched, self.config.algorithm.alarms, self.config.stage), line, True)
+        if self.config.alarms is not None:
+            self._note_alarms(find_alarms(state.watched, self.config.alarms, self.config.stage), line, may_stop=True)
         if self.run.display is not None:
             self.run.display.step(state.iteration, shown)
 
@@ -272,7 +282,7 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         lasting = {key: found for key, found in symptoms.items() if state.iteration == 1 or key in state.symptoms}
         state.symptoms = list(lasting)
-        return due_alarms(lasting, state.iteration, state.episodes, self.config.algorithm.num_iterations)
+        return due_alarms(lasting, state.iteration, state.episodes, self.config.iterations.num_iterations)
 
     @property
     def sample_log(self) -> MetricsLog | None:
@@ -283,7 +293,7 @@ class IterationLoop(Generic[StateT]):
     def _trainer_state(self) -> TrainerState:
         """How far training is, for reward functions."""
         epoch = self.state.cursor / len(self.generator.prompts)
-        return TrainerState(self.state.iteration, self.config.algorithm.num_iterations, epoch)
+        return TrainerState(self.state.iteration, self.config.iterations.num_iterations, epoch)
 
     def _add_time(self, phase: str) -> None:
         """Add the time since the last lap to the line of metrics that is still to be written, if there is one.
@@ -317,7 +327,7 @@ class IterationLoop(Generic[StateT]):
                 self.state.alarms.append(list(alarm))
                 self.run.record_alarms([alarm])
                 self.run.say(f"alarm {name}: {what}")
-        if alarms and may_stop and self.config.algorithm.alarms.action == "stop":
+        if alarms and may_stop and self.config.alarms is not None and self.config.alarms.action == "stop":
             self.state.halted = True
 
     # --- evaluations
@@ -325,7 +335,7 @@ class IterationLoop(Generic[StateT]):
     def _evaluate_if_due(self) -> None:
         """Evaluate if it is time to, then log the last iteration. Raises StopRequested; may then be called again."""
         state, every = self.state, self.config.train.eval_every
-        last = state.iteration >= self.config.algorithm.num_iterations or state.halted
+        last = state.iteration >= self.config.iterations.num_iterations or state.halted
         due = last or state.iteration == 0 or (every > 0 and state.iteration % every == 0)
         if due and (self.eval_prompts or self.tax_text is not None) and state.evaluated != state.iteration:
             self.run.announce("evaluating")
@@ -370,8 +380,6 @@ class IterationLoop(Generic[StateT]):
         if scored.by_source:
             stderr = scores.std().item() / math.sqrt(count) if count > 1 else 0.0
             metrics = {"eval_reward": scores.mean().item(), "eval_reward_stderr": stderr}
-            if config.stage == "raft":  # under the name that its other rewards have
-                metrics |= {f"raft/reward_eval{end}": metrics[f"eval_reward{end}"] for end in ("", "_stderr")}
         metrics |= self.reference_metrics(samples, sampling.temperature)
         return metrics | {
             "eval_length": sum(sample.num_sampled for sample in samples) / count,
@@ -383,11 +391,8 @@ class IterationLoop(Generic[StateT]):
         }
 
     def reference_metrics(self, samples: Sequence[Sample], temperature: float) -> dict[str, float]:
-        """How far held-out responses are from the reference, for a policy that is trained to approach it."""
-        if self.config.stage != "ppo" or self.config.reward.sources:
-            return {}
-        logprobs, ref_logprobs = self.passes.policy_and_reference(samples, temperature)
-        return {"eval_kl": (logprobs - ref_logprobs).double().sum().item() / len(samples)}
+        """Metrics that compare the policy with its reference on held-out responses, for stages that have some."""
+        return {}
 
     def _note_evaluation(self, metrics: dict[str, float]) -> None:
         """Report it, look for alarms, and keep the weights if they are the best so far."""
@@ -397,8 +402,10 @@ class IterationLoop(Generic[StateT]):
         run.say(f"evaluation after iteration {state.iteration}: {line}")
         state.evaluated, state.last_eval = state.iteration, metrics
         state.first_eval = state.first_eval or metrics
-        alarms = find_evaluation_alarms(state.first_eval, metrics, config.algorithm.alarms, config.stage)
-        self._note_alarms(alarms, metrics, True)
+        alarms = {}
+        if config.alarms is not None:
+            alarms = find_evaluation_alarms(state.first_eval, metrics, config.alarms, config.stage)
+        self._note_alarms(alarms, metrics, may_stop=True)
         # The crashes of the best evaluation would score lower today if a worse failure has been seen since.
         drop = state.best_eval.get("eval_tools/crash_rate", 0.0) * (state.best_lowest_reward - state.lowest_reward)
         better = metrics.get("eval_reward", -math.inf) > state.best_eval.get("eval_reward", -math.inf) - drop

@@ -100,15 +100,22 @@ class Clock:
     def total(self) -> float:
         return sum(self.seconds.values())
 
-    def metrics(self, samples: int, tokens: int, flops: float, peak: PeakFlops) -> dict[str, float]:
-        """perf/...; samples, tokens: those written; flops: the work of one rank. Speeds are nan when resumed."""
+    def metrics(
+        self, samples: int, tokens: int, flops: float, peak: PeakFlops, has_generated: bool
+    ) -> dict[str, float]:
+        """The perf/... metrics of an iteration. Speeds are NaN if it was resumed.
+
+        Args:
+            samples, tokens: Its responses and their tokens, over all ranks.
+            flops: The work of one rank.
+        """
         total, generating = (
             math.nan if self.resumed else max(seconds, 1e-9) for seconds in (self.total, self.seconds["generate"])
         )
         return {
             "perf/samples_per_s": samples / total,
             "perf/tokens_per_s": tokens / total,
-            "perf/rollout_tokens_per_s": tokens / generating,
+            **({"perf/rollout_tokens_per_s": tokens / generating} if has_generated else {}),
             **{f"perf/{name}_s": seconds for name, seconds in self.seconds.items()},
             "perf/mfu": peak.utilization(flops / total),
         }

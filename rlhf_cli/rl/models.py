@@ -62,7 +62,7 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.runtime.zero_state import Ema
-from rlhf_cli.schema import PpoConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import RewardSourceConfig, RlConfig
 
 # Directories in a checkpoint, and in a run beside model/.
 POLICY, CRITIC, AVERAGE = "policy", "critic", "ema"
@@ -92,7 +92,7 @@ class Models:
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
         self._start = find_start(config.model.path, config.model.revision)
         self._policy_path, reference = find_paths(config, bundle)
-        critic = find_critic(config, bundle, self._policy_path) if isinstance(config, PpoConfig) else None
+        critic = find_critic(config, bundle, self._policy_path)
         self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
         self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
         self._checkpoint = checkpoint
@@ -107,8 +107,8 @@ class Models:
         self.positions = min(num_positions(plain_model(module).config) for module in modules)
         check_lengths(config, plain_model(self.policy.module).config, self.positions)
         self.average: Ema | None = None
-        if isinstance(config, PpoConfig) and config.ppo.ema is not None:
-            self.average = Ema(self.policy, config.ppo.ema)
+        if config.models.ema_decay is not None:
+            self.average = Ema(self.policy, config.models.ema_decay)
 
     @cached_property
     def rollout_engine(self) -> RolloutEngine:
@@ -225,9 +225,8 @@ class Models:
 
     def _load_critic(self, origin: CriticSource) -> Engine:
         config, num_tokens = self.config, len(self.bundle.tokenizer)
-        assert isinstance(config, PpoConfig)
         start = Start(origin.path, origin.revision, origin.adapter)
-        if config.ppo.sharing == "hydra":
+        if config.models.shares_base:
             assert self._base is not None, "checked by the schema"
             base = reward_head.shared_classifier(self._base, None, config.train.seed)
         else:
@@ -237,7 +236,7 @@ class Models:
             reward_head.zero_score_head(model)
         else:
             reward_head.set_score_scale(plain_model(model).config, origin.scale)
-        return self._train(model, CRITIC, config.ppo.critic_lr or config.optim.lr, origin.path, origin.about)
+        return self._train(model, CRITIC, config.models.critic_lr or config.optim.lr, origin.path, origin.about)
 
     def _train(self, model: nn.Module, name: str, lr: float, path: str, about: str) -> Engine:
         """Put POLICY or CRITIC under an engine. path: what an adapter belongs to."""
@@ -270,8 +269,8 @@ class Models:
             adapter = "without the adapter" if start.adapter is None else f"with the adapter {start.adapter}"
             self.run.say(f"reference: the policy's base, {adapter}")
             return FrozenModel(self._initial_policy, "keep", ranks)
-        if self.config.algorithm.ref is not None:
-            start = find_start(self.config.algorithm.ref, None)
+        if self.config.models.reference is not None:
+            start = find_start(self.config.models.reference, None)
             settings = pinned(replace(settings, path=start.path, revision=start.revision), self.run.run_dir, ranks)
             start = start._replace(revision=settings.revision)
 
@@ -283,7 +282,7 @@ class Models:
             return model
 
         placement = reference_placement(self.config, ranks.world_size, ranks.device.type == "cuda")
-        self.run.say(f"{self.config.reference_role}: {start.adapter or path}, {AT_REST[placement]}")
+        self.run.say(f"{self.config.models.reference_role}: {start.adapter or path}, {AT_REST[placement]}")
         return load_frozen(load, placement, ranks)
 
     def _load_reward_model(self, source: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> nn.Module:
@@ -292,7 +291,7 @@ class Models:
 
         Raises ModelError for an adapter that does not fit the shared base.
         """
-        hydra = self.config.algorithm.sharing == "hydra"
+        hydra = self.config.models.shares_base
         on_base = hydra and info.found.base is not None
         if on_base:
             self._check_base(source, info.found)

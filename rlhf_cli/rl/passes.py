@@ -17,7 +17,7 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import check_splitting, choose_batching
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.images import check_image_inputs
-from rlhf_cli.schema import RaftConfig, RlConfig
+from rlhf_cli.schema import RewardMaximizingConfig
 
 RESPONSES_PER_KL_SAMPLE = 16
 MIN_KL_SAMPLES = 4
@@ -60,11 +60,11 @@ class ForwardPasses:
         return measure_tokens(measure, samples, self.models.pad_id, self.batching, self.run.ranks, rows)
 
 
-def num_kl_samples(config: RlConfig, num_responses: int) -> int:
+def num_kl_samples(config: RewardMaximizingConfig, num_responses: int) -> int:
     """How many of an iteration's responses the reference scores where KL is only monitored."""
     wanted = config.algorithm.kl_samples
     if wanted == "legacy":
-        return min(config.raft.num_prompts, config.raft.batch_size) if isinstance(config, RaftConfig) else num_responses
+        return config.legacy_kl_samples
     if wanted is None:
         # Filters and discarding rules can make the estimate negative, and the alarm for that needs more responses.
         is_filtered = config.generation.filters or config.reward.discarding

@@ -11,7 +11,6 @@ from rlhf_cli.models import router
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.models import Models
 from rlhf_cli.runtime.layout_probes import Call, require_splitting, sharing_obstacle
-from rlhf_cli.schema import PpoConfig, RaftConfig
 
 
 def check_splitting(models: Models) -> None:
@@ -26,11 +25,8 @@ def choose_batching(models: Models) -> Batching:
     train = config.train
     has_router_loss = router.has_router_loss(models.policy.module)
     unshared = Batching(train.micro_batch_size, train.micro_batch_tokens, read_last_token=has_router_loss)
-    if not isinstance(config, PpoConfig | RaftConfig):  # distillation has one response per prompt
-        return unshared
-    group_size = config.ppo.group_size if isinstance(config, PpoConfig) else config.raft.samples_per_prompt
     one_at_a_time = train.micro_batch_size == 1 and train.micro_batch_tokens is None
-    if train.share_prompts == "never" or group_size == 1 or one_at_a_time:
+    if train.share_prompts == "never" or config.iterations.group_size == 1 or one_at_a_time:
         return unshared
 
     def obstacle(model: nn.Module, call: Call, name: str) -> str | None:
@@ -50,7 +46,7 @@ def _probe_each(models: Models, probe: Callable[..., str | None]) -> str | None:
     reason = probe(models.policy.module, models.policy.forward, name="policy")
     if reason is None and models.critic is not None:
         reason = probe(models.critic.module, models.critic.forward, name="critic")
-    if reason is None and models.config.algorithm.ref is not None:  # otherwise it has the policy's architecture
+    if reason is None and models.config.models.reference is not None:  # otherwise it has the policy's architecture
         with models.reference.gathered() as call:
             reason = probe(models.reference.module, call, name="reference")
     return reason

@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
-from rlhf_cli.schema import DistillConfig, DpoConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DpoConfig, RlConfig, SupervisedConfig
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40
@@ -50,7 +50,7 @@ def few_steps(config: SupervisedConfig | RlConfig, num_rows: int, world_size: in
 
 def planned_steps(config: SupervisedConfig | RlConfig, num_rows: int) -> int:
     if isinstance(config, RlConfig):
-        return config.algorithm.num_iterations * _steps_per_iteration(config)
+        return config.iterations.num_iterations * config.iterations.num_steps
     train = config.train
     return num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
 
@@ -59,7 +59,7 @@ def longer_run(config: SupervisedConfig | RlConfig, num_rows: int, world_size: i
     """Overrides that give at least twice the optimizer steps, and at least `ADVISED_STEPS`."""
     wanted = max(ADVISED_STEPS, 2 * planned_steps(config, num_rows))
     if isinstance(config, RlConfig):
-        return [f"{config.stage}.num_iterations={math.ceil(wanted / _steps_per_iteration(config))}"]
+        return [f"{config.stage}.num_iterations={math.ceil(wanted / config.iterations.num_steps)}"]
     train = config.train
     if train.max_steps is not None:  # it overrides train.epochs
         return [f"train.max_steps={wanted}"]
@@ -105,15 +105,6 @@ def is_low_rate(lr: float, default_lr: float) -> bool:
 def lower_rate(lr: float) -> str:
     """The override for a run that went too far."""
     return f"optim.lr={_short(lr / RATE_FACTOR)}"
-
-
-def _steps_per_iteration(config: RlConfig) -> int:
-    if isinstance(config, PpoConfig):
-        return config.ppo.ppo_epochs * config.ppo.num_mini_batches
-    if isinstance(config, DistillConfig):
-        return config.distill.num_mini_batches
-    assert isinstance(config, RaftConfig)
-    return config.steps_per_iteration
 
 
 def _short(rate: float) -> str:

@@ -17,7 +17,7 @@ from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.schema import DistillConfig, DpoConfig, PpoConfig, RaftConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DpoConfig, RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import Unset
 
 BATCH = "train.global_batch_size"
@@ -123,13 +123,7 @@ def _apply(
 
 def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
     """Return the config with a train.micro_batch_size that suits its batch size and the number of ranks."""
-    if isinstance(config, PpoConfig):
-        batch_size = config.ppo.rollout_batch_size // config.ppo.num_mini_batches
-    elif isinstance(config, DistillConfig):
-        batch_size = config.distill.step_size
-    else:
-        assert isinstance(config, SupervisedConfig | RaftConfig)
-        batch_size = config.train.global_batch_size
+    batch_size = config.batch.rows_per_step
     size = config.train.micro_batch_size
     if isinstance(size, Unset):  # as without sequence parallelism, which would otherwise save no memory
         size = defaults.micro_batch_size_for(batch_size, world_size)

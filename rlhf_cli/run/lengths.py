@@ -92,17 +92,17 @@ def _shortest_context(config: Any) -> int:
     if isinstance(config, schema.SupervisedConfig) and model.init == "scratch":
         return int(model.arch.max_positions or NEW_MODEL_CONTEXT)
     contexts = [_context_of(model.path, model.revision, trusted)]
-    if isinstance(config, schema.RlConfig) and config.algorithm.ref is not None:
-        contexts.append(_context_of(config.algorithm.ref, None, trusted))
-    if isinstance(config, schema.PpoConfig) and config.ppo.has_critic:
+    if isinstance(config, schema.RlConfig):
+        if config.models.reference is not None:
+            contexts.append(_context_of(config.models.reference, None, trusted))
         contexts += _critic_contexts(config)
     return min(contexts)
 
 
-def _critic_contexts(config: schema.PpoConfig) -> list[int]:
+def _critic_contexts(config: schema.RlConfig) -> list[int]:
     """Return the context length of each model that the critic may be initialized from."""
-    critic = config.ppo.critic
-    if critic == "policy":
+    critic = config.models.critic
+    if critic is None or critic == "policy":
         return []
     if critic not in (AUTO, "reward"):
         return [_context_of(critic, None, config.model.trust_remote_code)]
@@ -113,7 +113,7 @@ def _critic_contexts(config: schema.PpoConfig) -> list[int]:
     ]
 
 
-def _shares_tokenizer(reward_model: str, config: schema.PpoConfig) -> bool:
+def _shares_tokenizer(reward_model: str, config: schema.RlConfig) -> bool:
     try:
         policy = artifacts.find(str(config.model.path), "policy")
         return not artifacts.token_mismatch(policy, artifacts.find(reward_model, "reward"))

@@ -5,16 +5,20 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.plan.rl.dry_run import describe_ppo, describe_raft, dry_run
+from rlhf_cli.plan.rl.dry_run import describe_batch
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.schema import RaftConfig, build
+from rlhf_cli.stages.ppo import dry_run
+from rlhf_cli.stages.ppo.plan import describe as describe_ppo
+from rlhf_cli.stages.raft.plan import describe as describe_raft
 from tests.support.dry_run_inputs import BUNDLE, adapter_only
 from tests.support.ppo_models import ppo_config, write_policy_run, write_reward_run
 
@@ -100,7 +104,8 @@ def test_the_raft_articles_recipe(llama: Path) -> None:
     words = ["conf=hh_rlhf_llama_7b", f"model.path={llama / 'policy'}", "data.path=pairs.jsonl", source]
     # 20 x 8192 = 163,840 responses; x 128 = 20,971,520 tokens; 20 x 1024 / 10240 = 2 epochs over the prompts.
     # 4 epochs x 1024 / 64 = 64 steps; 20 x 64 = 1280.
-    assert dict(describe_raft(compose_stage("raft", words).config, 10240, 8)) == {
+    config = compose_stage("raft", words).config
+    assert dict([*describe_raft(config, Mock(train=range(10240))), describe_batch(config, 8)]) == {
         "responses": "20 x 8,192 (1,024 prompts x 8), at most 128 tokens each; 163,840 responses, 20,971,520 tokens in"
         " all; 2.0 epochs over the prompts",
         "ranked by": "reward",
@@ -148,14 +153,15 @@ def test_what_an_iteration_of_raft_is_made_of(raft: dict[str, Any], row: str, to
         "optim": {"warmup_ratio": 0.3, "min_warmup_steps": 1}, "train": {"global_batch_size": 4, "micro_batch_size": 2},
         "raft": {"num_iterations": 3, "batch_size": 10, "top_fraction": 0.25} | raft,
     }  # fmt: skip
-    assert told in dict(describe_raft(build(RaftConfig, values), 100, 2))[row]
+    assert told in dict(describe_raft(build(RaftConfig, values), Mock(train=range(100))))[row]
 
 
 def test_the_table_of_a_dry_run(tmp_path: Path) -> None:
     policy, reward = write_policy_run(tmp_path / "sft"), write_reward_run(tmp_path / "rm")
     more = {"rollout_batch_size": 32, "num_mini_batches": 2, "num_iterations": 3, "generation": {"batch_size": 5}}
     config = ppo_config(policy, [{"path": str(reward)}, {"type": "rouge", "weight": 0.5}], **more)
-    found, rows = Estimate(config, BUNDLE, 9, 2, for_gpu=False), dict(describe_ppo(config, 2))
+    found = Estimate(config, BUNDLE, 9, 2, for_gpu=False)
+    rows = dict([*describe_ppo(config, Mock()), describe_batch(config, 2)])
     assert rows["steps"].startswith("8 per iteration, 24 in all")
     assert rows["batch"] == "16 responses per step = 2 x 2 ranks x 4 accumulation"
     assert rows["rollouts"].startswith("3 of 32 responses (32 prompts x 1)")

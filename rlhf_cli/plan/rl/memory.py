@@ -19,7 +19,7 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import torch
 from transformers import PretrainedConfig
@@ -44,7 +44,9 @@ from rlhf_cli.rollout.vllm.memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import DeepspeedConfig, DistillConfig, PpoConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import DeepspeedConfig, RlConfig
+
+ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
 PHASE_NAMES = {"generate": "generation", "score": "scoring", "train": "training"}
 
@@ -133,7 +135,7 @@ class Estimate:
         self.host = sum(m.host for m in needs) + self._offloaded
         self.host += sum(self._share(m.num_bytes) for m in self._frozen if m.placement in ("offload", "stream"))
         self.checkpoint = 12 * sum(m.trainable_params for m in needs)
-        if isinstance(config, PpoConfig) and config.ppo.ema is not None:
+        if config.models.ema_decay is not None:
             average = 4 * needs[0].trainable_params
             self.at_rest["average"] = self._share(average)
             self.checkpoint += average
@@ -142,7 +144,7 @@ class Estimate:
             self.at_rest["sleeping vLLM"] = RESIDENT
         self.phases = {"generate": self._generate()} if config.generates else {}
         self.phases |= {"score": self._score(), "train": training}
-        if isinstance(config, DistillConfig):
+        if config.models.has_teacher:
             self._add_teacher_states(config)
 
     def total(self, phase: str) -> int:
@@ -197,7 +199,7 @@ class Estimate:
         free = round((1 - memory.SPARE) * gpu_bytes) - memory.CUDA_CONTEXT
         free -= sum(self.at_rest.values()) + self._gathered_policy
         has_turns = self.config.environment.is_enabled
-        longest = self.length if has_turns or self._lag else self.length - sampling.max_new_tokens
+        longest = self.length if has_turns or self.config.iterations.lag else self.length - sampling.max_new_tokens
         reading = self.found.memo.call(_prefill_bytes, policy, self.dtype, longest)
         columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
         refill = sampling.refill and not has_turns
@@ -254,11 +256,11 @@ class Estimate:
         """One rank's part of `count`, rounded up."""
         return -(-count // self.world_size)
 
-    def _add_teacher_states(self, config: DistillConfig) -> None:
+    def _add_teacher_states(self, config: RlConfig) -> None:
         """The hidden states of an iteration wait in CPU memory, and a sharded teacher's head is copied."""
         teacher = self._frozen[0]
         row_bytes = teacher.dtype.itemsize * hidden_size(teacher.config)
-        length = config.generation.max_new_tokens if config.distill.responses == "student" else self.length
+        length = config.generation.max_new_tokens if config.iterations.is_generated else self.length
         self.host += row_bytes * self._num_responses * length
         self.phases["train"]["head"] += row_bytes * math.prod(self._micro_batch)
         if teacher.placement != "keep":
@@ -269,10 +271,10 @@ class Estimate:
         config = self.config
         sequences, length = self._micro_batch
         is_packed = False
-        if isinstance(config, PpoConfig) and config.ppo.ptx.coef:
-            ptx = (config.train.micro_batch_size, config.ppo.ptx.data.max_length)
+        if config.ptx is not None:
+            ptx = (config.train.micro_batch_size, config.ptx.data.max_length)
             sequences, length = max((sequences, length), ptx, key=math.prod)
-            is_packed = config.ppo.ptx.data.packing and (sequences, length) == ptx
+            is_packed = config.ptx.data.packing and (sequences, length) == ptx
         is_policy = model.name == "policy"
         needs = self.found.memo.call(
             memory.estimate_memory,
@@ -337,22 +339,14 @@ class Estimate:
 
     @property
     def _num_responses(self) -> int:
-        """Those of an iteration that a rank writes."""
-        config = self.config
-        if isinstance(config, DistillConfig):
-            return self._share(config.distill.batch_size)
-        assert isinstance(config, PpoConfig | RaftConfig)
-        return self._share(config.ppo.rollout_batch_size if isinstance(config, PpoConfig) else config.raft.num_samples)
+        """The responses of an iteration that one rank generates."""
+        return self._share(self.config.iterations.num_responses)
 
     @property
     def _num_in_flight(self) -> int:
-        count = self._num_responses * (1 + self._lag)
+        count = self._num_responses * (1 + self.config.iterations.lag)
         environment = self.config.environment
         return min(count, environment.max_concurrent) if environment.is_enabled else count
-
-    @property
-    def _lag(self) -> int:
-        return self.config.ppo.lag if isinstance(self.config, PpoConfig) else 0
 
     @property
     def _num_sequences(self) -> int:
@@ -398,7 +392,7 @@ def _largest_live(architecture: PretrainedConfig, deepspeed: DeepspeedConfig) ->
     return memory.largest_live(meta_model(architecture), deepspeed)
 
 
-def with_engine(config: RlConfig, engine: EngineName) -> RlConfig:
+def with_engine(config: ConfigT, engine: EngineName) -> ConfigT:
     """A copy of the config in which generation.engine is resolved."""
     return replace(config, generation=replace(config.generation, engine=engine))
 

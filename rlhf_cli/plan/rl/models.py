@@ -23,7 +23,7 @@ from rlhf_cli.reward.model.source import labels_of
 from rlhf_cli.reward.rewards import source_names
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import describe_adapter, find_start, policy_config
-from rlhf_cli.schema import LoraConfig, PpoConfig, RlConfig
+from rlhf_cli.schema import LoraConfig, RlConfig
 
 
 class PlannedTrained(NamedTuple):
@@ -69,7 +69,7 @@ class PlannedModels(NamedTuple):
 def find_models(config: RlConfig, bundle: TokenizerBundle, dtype: torch.dtype) -> PlannedModels:
     """The models of a run whose policy has this precision. Raises ModelError as loading them would."""
     # Without the tokenizers of reward models, which decide on the critic, an estimate can do with configs alone.
-    needed = [s.path for s in config.reward.sources if isinstance(config, PpoConfig) and s.type == "model"]
+    needed = [s.path for s in config.reward.sources if config.models.critic is not None and s.type == "model"]
     known = bundle if all(has_tokenizer(Path(locate(str(path), "path").path)) for path in needed) else None
     path, reference_path = find_paths(config, known)
     start = find_start(config.model.path, config.model.revision)
@@ -79,8 +79,8 @@ def find_models(config: RlConfig, bundle: TokenizerBundle, dtype: torch.dtype) -
     check_lengths(config, policy, num_positions(policy))
     trained = [PlannedTrained("policy", str(config.model.path), policy)]
     adapter = describe_adapter(policy, config, start) if config.lora.enabled else None
-    if isinstance(config, PpoConfig) and (origin := find_critic(config, known, path)) is not None:
-        if config.ppo.sharing == "hydra":
+    if (origin := find_critic(config, known, path)) is not None:
+        if config.models.shares_base:
             trained.append(PlannedTrained("critic", origin.about, reward_config(policy, None), on_base=True))
         else:
             critic = load_reward_config(origin.path, origin.revision, config.model.trust_remote_code)
@@ -98,14 +98,14 @@ def find_models(config: RlConfig, bundle: TokenizerBundle, dtype: torch.dtype) -
 
 def _reference(config: RlConfig, policy: PretrainedConfig, dtype: torch.dtype) -> PlannedFrozen:
     """A reference with weights of its own."""
-    path = config.algorithm.ref
+    path = config.models.reference
     architecture = policy if path is None else policy_config(find_start(path, None), config.model)
     shell = meta_model(architecture)
     num_bytes = dtype.itemsize * count_parameters(shell).total
     if config.model.quantization == "nf4":
         num_bytes -= nf4_saving(shell, dtype)
     return PlannedFrozen(
-        "reference" if path is None else f"{config.reference_role} {path}", architecture, dtype, num_bytes
+        "reference" if path is None else f"{config.models.reference_role} {path}", architecture, dtype, num_bytes
     )
 
 
@@ -122,7 +122,7 @@ def _reward_model(config: RlConfig, number: int, policy: PretrainedConfig, dtype
     adapter = 0
     if found.base is not None:
         adapter = adapter_size(meta_model(architecture), LoraConfig(), found.path)
-        if config.algorithm.sharing == "hydra":
+        if config.models.shares_base:
             return PlannedFrozen(name, reward_config(policy, None), dtype, dtype.itemsize * adapter, on_base=True)
     if source.dtype != "auto":
         dtype = resolve_dtype(source.dtype, torch.device("cpu"))

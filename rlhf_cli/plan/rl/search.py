@@ -14,7 +14,7 @@ from rlhf_cli.plan.supervised import why_unsplittable
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.derived import with_micro_batch
-from rlhf_cli.schema import PpoConfig, RlConfig
+from rlhf_cli.schema import RlConfig
 
 
 def override_search(
@@ -48,7 +48,7 @@ def _changes(config: RlConfig, length: int, world_size: int, models: PlannedMode
 
     changes = _batch_changes(config, length, has_vllm, bool(models.rewards))
     changes += overrides.recomputation(config)
-    if is_movable and world_size > 1 and config.algorithm.frozen in ("auto", "keep"):
+    if is_movable and world_size > 1 and config.models.frozen in ("auto", "keep"):
         changes.append(Change(frozen, "shard", may_hurt=True))  # auto may keep the reference in CPU memory
     changes += overrides.deepspeed_groups(config, "zero2", "zero3")
     if has_vllm:
@@ -57,7 +57,7 @@ def _changes(config: RlConfig, length: int, world_size: int, models: PlannedMode
     changes += overrides.sequence_splits(config, world_size if can_split and not has_images else 1)
     if has_vllm and not generation.vllm.offload_trainer:
         changes.append(Change(overrides.OFFLOAD_TRAINER, True))
-    if is_movable and config.algorithm.frozen != "offload":
+    if is_movable and config.models.frozen != "offload":
         changes.append(Change(frozen, "offload"))
     return changes + overrides.deepspeed_groups(config, "zero2_offload", "zero3_offload")
 
@@ -73,8 +73,8 @@ def _batch_changes(config: RlConfig, length: int, has_vllm: bool, has_reward_mod
     tokens = config.train.micro_batch_tokens
     if tokens is not None:
         changes += overrides.halved("train.micro_batch_tokens", tokens, length)
-    if tokens is None or (isinstance(config, PpoConfig) and config.ppo.ptx.coef):
-        changes += overrides.smaller_micro_batches(config, overrides.step_batch(config), {})
+    if tokens is None or config.ptx is not None:
+        changes += overrides.smaller_micro_batches(config, config.batch.rows_per_step, {})
     return changes
 
 

@@ -21,7 +21,7 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.build import check_rows
 from rlhf_cli.run.model.start import find_start
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import DistillConfig, PpoConfig, RaftConfig, RlConfig
+from rlhf_cli.schema import RlConfig
 
 AT_REST = {
     "keep": "unsharded on every device",
@@ -33,19 +33,16 @@ AT_REST = {
 
 def frozen_placement(config: RlConfig, world_size: int) -> Placement:
     """ppo.frozen or raft.frozen, with auto resolved for a reward model."""
-    if config.algorithm.frozen == "auto":
+    if config.models.frozen == "auto":
         return "shard" if config.deepspeed.zero_stage == 3 and world_size > 1 else "keep"
-    return config.algorithm.frozen
+    return config.models.frozen
 
 
 def reference_placement(config: RlConfig, world_size: int, on_gpu: bool) -> Placement:
     """As frozen_placement, for a reference that has its own weights."""
     if config.model.quantization == "nf4":
         return "keep"  # quantized weights cannot be sharded
-    if not isinstance(config, PpoConfig | RaftConfig):  # a teacher reads every response
-        return frozen_placement(config, world_size)
-    method = config.ppo if isinstance(config, PpoConfig) else config.raft
-    if on_gpu and method.kl_coef == 0 and method.frozen in ("auto", "offload"):
+    if on_gpu and config.models.only_monitors_kl and config.models.frozen in ("auto", "offload"):
         return "stream"  # it only reads a few responses, for the KL metrics
     return frozen_placement(config, world_size)
 
@@ -60,8 +57,8 @@ def check_lengths(config: RlConfig, policy: PretrainedConfig, positions: int) ->
             f" {config.generation.max_new_tokens} = {longest} exceeds the context length, {positions};"
             " lower one of them"
         )
-    if isinstance(config, PpoConfig) and config.ppo.ptx.coef:
-        check_rows(policy, config.ppo.ptx.data, config.model.attn_implementation, "ppo.ptx.data")
+    if config.ptx is not None:
+        check_rows(policy, config.ptx.data, config.model.attn_implementation, "ppo.ptx.data")
 
 
 def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, str | None]:
@@ -71,15 +68,15 @@ def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, s
     Raises ModelError for a model that is missing, of another kind, or whose tokenizer or template is another one.
     """
     policy = find_start(config.model.path, None).path
-    wanted = config.algorithm.ref
+    wanted = config.models.reference
     if wanted is None:
         return policy, None if config.lora.enabled else policy
     reference = find_start(wanted, None)
-    if isinstance(config, DistillConfig):  # see stages/distill/teacher.py
+    if config.models.has_teacher:  # see stages/distill/teacher.py
         return policy, reference.path
     differs = token_mismatch(bundle, reference.adapter or reference.path, None, config.model.trust_remote_code)
     if differs:
-        raise ModelError(f"{config.stage}.ref: {wanted} {differs}; KL compares the two token by token")
+        raise ModelError(f"{config.models.reference_key}: {wanted} {differs}; KL compares the two token by token")
     return policy, reference.path
 
 
@@ -108,8 +105,14 @@ def token_mismatch(
 
 
 class CriticSource(NamedTuple):
-    """path: a classifier, or a causal LM that gets a new head; adapter: one on it to continue, or None; about: for
-    the user; scale: that its head speaks on, None for an untrained head."""
+    """The model that the critic starts from.
+
+    Attributes:
+        path: A classifier, or a causal LM that gets a new head.
+        adapter: An adapter on that model whose training continues, if any.
+        about: A description for the user.
+        scale: Turns the head's output into a value; None for an untrained head.
+    """
 
     path: str
     revision: str | None
@@ -118,13 +121,14 @@ class CriticSource(NamedTuple):
     scale: ScoreScale | None = None
 
 
-def find_critic(config: PpoConfig, bundle: TokenizerBundle | None, policy: str) -> CriticSource | None:
+def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -> CriticSource | None:
     """policy: directory or hub id; bundle: as for find_paths. None without a critic.
 
     Raises ModelError for a model that cannot be one.
     """
-    wanted, trust = config.ppo.critic, config.model.trust_remote_code
-    if not config.ppo.has_critic:
+    wanted = config.models.critic
+    trust = config.model.trust_remote_code
+    if wanted is None:
         return None
     start = find_start(config.model.path, config.model.revision)
     from_policy = CriticSource(policy, start.revision, start.adapter, "the policy's weights with a new head")
@@ -162,7 +166,7 @@ def find_critic(config: PpoConfig, bundle: TokenizerBundle | None, policy: str) 
 
 
 def _why_unfit(
-    found: Artifact, revision: str | None, trust_remote_code: bool, config: PpoConfig, bundle: TokenizerBundle | None
+    found: Artifact, revision: str | None, trust_remote_code: bool, config: RlConfig, bundle: TokenizerBundle | None
 ) -> str | None:
     """Why a critic cannot start from this model; None when it can."""
     unfit = why_no_critic(found, config)

@@ -24,7 +24,7 @@ from rlhf_cli.run.data.record import Role
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.runtime.layout_probes import Call, decoder_output
-from rlhf_cli.schema import DataConfig, DistillConfig, LoadedModelConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import DataConfig, LoadedModelConfig, RlConfig, SupervisedConfig
 
 UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
 NUM_LONGEST = 1000
@@ -81,8 +81,10 @@ def for_data(
 
 
 def _problems_with_images(config: SupervisedConfig | RlConfig) -> Iterator[Problem]:
-    if isinstance(config, DistillConfig):
-        yield Problem("data.path", "has images, which rlhf distill does not support; use rlhf grpo method=distill")
+    if config.INSTEAD_WITH_IMAGES is not None:
+        yield Problem(
+            "data.path", f"has images, which rlhf {config.stage} does not support; {config.INSTEAD_WITH_IMAGES}"
+        )
     if config.train.sequence_parallel > 1:
         yield Problem("train.sequence_parallel", "does not support images; set it to 1")
 

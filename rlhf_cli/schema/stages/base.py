@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal, NamedTuple
+from typing import ClassVar, Literal, NamedTuple
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.model import (
@@ -16,6 +16,26 @@ from rlhf_cli.schema.sections import (
     LoggingConfig,
     OptimConfig,
 )
+
+
+class BatchPlan(NamedTuple):
+    """The batch that a training stage divides among its ranks.
+
+    Attributes:
+        key: The option that sets `size`.
+        size: Rows of the batch, over all ranks. An `Unset` number is still to be derived from the data.
+        num_mini_batches: Optimizer steps into which the batch is cut.
+        group_size: Rows that belong together, of which `size` must be a multiple.
+    """
+
+    key: str
+    size: int
+    num_mini_batches: int = 1
+    group_size: int = 1
+
+    @property
+    def rows_per_step(self) -> int:
+        return self.size if self.num_mini_batches == 1 else self.size // self.num_mini_batches  # keeps `Unset`
 
 
 @dataclass
@@ -43,6 +63,13 @@ class TrainingStageConfig(StageConfig):
     deepspeed: DeepspeedConfig = section(DeepspeedConfig, "ZeRO sharding and offloading")
     launch: LaunchConfig = section(LaunchConfig, "processes and nodes")
     logging: LoggingConfig = section(LoggingConfig, "progress display and experiment trackers")
+
+    # If the stage cannot train on images: what to do instead.
+    INSTEAD_WITH_IMAGES: ClassVar[str | None] = None
+
+    @property
+    def batch(self) -> BatchPlan:
+        raise NotImplementedError
 
     def check(self) -> Iterator[Problem]:
         """What LoRA, quantisation, selective training and ZeRO rule out in each other."""

@@ -1,5 +1,6 @@
 """The options of `rlhf distill`."""
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
@@ -13,7 +14,14 @@ from rlhf_cli.schema.model import (
 )
 from rlhf_cli.schema.options import opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig
-from rlhf_cli.schema.stages.rl import UNSCORED, AlarmConfig, PpoOptimConfig, RlConfig, RlMethodConfig
+from rlhf_cli.schema.stages.base import BatchPlan
+from rlhf_cli.schema.stages.rl import (
+    UNSCORED,
+    IterationPlan,
+    ModelPlan,
+    PpoOptimConfig,
+    RlConfig,
+)
 
 
 @dataclass
@@ -79,24 +87,30 @@ class DistillConfig(RlConfig):
     reward: RlRewardConfig = section(RlRewardConfig, "rewards of held-out responses, which are only reported")
     distill: DistillMethodConfig = section(DistillMethodConfig, "the teacher, the loss and the length of the run")
 
-    @property
-    def algorithm(self) -> RlMethodConfig:
-        """The options as the RL loop reads them. The teacher is the reference, and no reward can be over-optimized."""
-        alarms = AlarmConfig(kl_budget=None, distinct_2_drop=0.0, separator_drop=0.0, ended_drop=0.0, truncated=0.0)
-        settings = self.distill
-        return RlMethodConfig(settings.num_iterations, ref=settings.teacher, frozen=settings.frozen, alarms=alarms)
+    INSTEAD_WITH_IMAGES = "use rlhf grpo method=distill"
 
     @property
-    def generates(self) -> bool:
-        return self.distill.responses == "student" or self.has_held_out
+    def batch(self) -> BatchPlan:
+        return BatchPlan("distill.batch_size", self.distill.batch_size, self.distill.num_mini_batches)
 
     @property
-    def reference_role(self) -> str:
-        return "teacher"
+    def iterations(self) -> IterationPlan:
+        distill = self.distill
+        is_generated = distill.responses == "student"
+        return IterationPlan(
+            distill.num_iterations, distill.batch_size, distill.num_mini_batches, is_generated=is_generated
+        )
 
     @property
-    def reference_key(self) -> str:
-        return "distill.teacher"
+    def models(self) -> ModelPlan:
+        return ModelPlan(self.distill.teacher, "distill.teacher", self.distill.frozen, has_teacher=True)
+
+    @property
+    def num_scored(self) -> int:
+        """Only evaluations are scored."""
+        num_iterations = self.distill.num_iterations
+        num_evaluations = 1 + math.ceil(num_iterations / (self.train.eval_every or num_iterations))
+        return num_evaluations * self.eval.num_prompts
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

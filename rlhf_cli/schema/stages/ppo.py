@@ -12,11 +12,14 @@ from rlhf_cli.schema.model import (
     LoraConfig,
 )
 from rlhf_cli.schema.options import known_length, opt, section, unread
+from rlhf_cli.schema.stages.base import BatchPlan
 from rlhf_cli.schema.stages.rl import (
     UNSCORED,
+    IterationPlan,
+    ModelPlan,
     PpoOptimConfig,
     PtxConfig,
-    RlConfig,
+    RewardMaximizingConfig,
     RlMethodConfig,
 )
 
@@ -155,17 +158,17 @@ class PpoMethodConfig(RlMethodConfig):
         if not MISSING_EOS.fullmatch(self.missing_eos):
             yield Problem("missing_eos", f"got {self.missing_eos!r}; allowed: none, ignore, set:VALUE, subtract:VALUE")
         yield from self._check_batch_size()
-        if self.advantage in ("rloo", "grpo") and self.group_size < 2:
+        if self.compares_groups and self.group_size < 2:
             yield Problem(
                 "samples_per_prompt", f"{self.advantage} compares responses to one prompt, so it must be at least 2"
             )
-        if self.advantage in ("rloo", "grpo") and self.gamma != 1:
+        if self.compares_groups and self.gamma != 1:
             yield Problem("gamma", f"{self.advantage} rewards whole responses: only 1 is possible")
         if not self.has_critic:
             yield from unread(self, ("lam", "critic_lr", "value_coef", "value_clip_range"), "ppo.advantage=gae")
         if self.advantage != "grpo":
             yield from unread(self, ("group_std",), "ppo.advantage=grpo")
-        if self.advantage not in ("rloo", "grpo"):
+        if not self.compares_groups:
             yield from unread(self, ("drop_equal_groups",), "ppo.advantage=rloo or grpo")
         if self.kl_in == "loss" and self.kl_estimator == "k1":
             yield Problem("kl_estimator", "k1 has zero expected gradient, so it has no effect in the loss; use k3")
@@ -194,7 +197,12 @@ class PpoMethodConfig(RlMethodConfig):
     @property
     def group_size(self) -> int:
         """Responses to each prompt."""
-        return self.samples_per_prompt or (4 if self.advantage in ("rloo", "grpo") else 1)
+        return self.samples_per_prompt or (4 if self.compares_groups else 1)
+
+    @property
+    def compares_groups(self) -> bool:
+        """Whether advantages compare the responses to one prompt with each other."""
+        return self.advantage in ("rloo", "grpo")
 
     @property
     def weight_cap(self) -> float | None:
@@ -225,7 +233,7 @@ class PpoMethodConfig(RlMethodConfig):
 
 
 @dataclass
-class PpoConfig(RlConfig):
+class PpoConfig(RewardMaximizingConfig):
     stage: Literal["ppo"] = opt("ppo", "the stage this config is for")
     lora: LoraConfig = section(LoraConfig, "LoRA adapters for the policy and, if there is one, the critic")
     optim: PpoOptimConfig = section(PpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
@@ -240,9 +248,47 @@ class PpoConfig(RlConfig):
     def grpo(self, options: PpoMethodConfig) -> None:
         self.ppo = options
 
+    @property
+    def batch(self) -> BatchPlan:
+        ppo = self.ppo
+        return BatchPlan("ppo.rollout_batch_size", ppo.rollout_batch_size, ppo.num_mini_batches, ppo.group_size)
+
+    @property
+    def iterations(self) -> IterationPlan:
+        ppo = self.ppo
+        num_steps = ppo.ppo_epochs * ppo.num_mini_batches
+        return IterationPlan(ppo.num_iterations, ppo.rollout_batch_size, num_steps, ppo.group_size, ppo.lag)
+
+    @property
+    def models(self) -> ModelPlan:
+        ppo = self.ppo
+        shared = super().models
+        return shared._replace(
+            only_monitors_kl=ppo.kl_coef == 0,
+            critic=ppo.critic if ppo.has_critic else None,
+            critic_lr=ppo.critic_lr,
+            ema_decay=ppo.ema,
+        )
+
+    @property
+    def ptx(self) -> PtxConfig | None:
+        return self.ppo.ptx if self.ppo.ptx.coef else None
+
+    @property
+    def requires_reward(self) -> bool:
+        return not (self.ppo.ref and self.ppo.kl_coef)  # the KL to another model is a reward too
+
+    @property
+    def kl_biases(self) -> list[str]:
+        return [*super().kl_biases, *self.reward.discarding]  # a discarded response is sampled again
+
+    @property
+    def larger_groups(self) -> str | None:
+        return "raise ppo.samples_per_prompt" if self.ppo.compares_groups else None
+
     def check(self) -> Iterator[Problem]:
         yield from super().check()
-        if not self.may_have_reward and self.ppo.ref and self.ppo.kl_coef:
+        if not self.may_have_reward and not self.requires_reward:
             yield from unread(self.reward, UNSCORED, "reward.sources", "reward.")
         elif not self.may_have_reward:
             yield Problem(

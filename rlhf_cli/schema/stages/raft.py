@@ -7,7 +7,15 @@ from typing import Literal
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.options import opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig, RuleConfig
-from rlhf_cli.schema.stages.rl import UNSCORED, RlConfig, RlMethodConfig, RlTrainConfig
+from rlhf_cli.schema.stages.base import BatchPlan
+from rlhf_cli.schema.stages.rl import (
+    UNSCORED,
+    IterationPlan,
+    ModelPlan,
+    RewardMaximizingConfig,
+    RlMethodConfig,
+    RlTrainConfig,
+)
 
 WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number: 0.142857 is meant as 1/7
 
@@ -121,7 +129,7 @@ class RaftTrainConfig(RlTrainConfig):
 
 
 @dataclass
-class RaftConfig(RlConfig):
+class RaftConfig(RewardMaximizingConfig):
     stage: Literal["raft"] = opt("raft", "the stage this config is for")
     reward: RaftRewardConfig = section(
         RaftRewardConfig,
@@ -137,6 +145,27 @@ class RaftConfig(RlConfig):
             yield from unread(self.raft, ("result",), reader, "raft.")
 
     @property
+    def batch(self) -> BatchPlan:
+        return BatchPlan("train.global_batch_size", self.train.global_batch_size)
+
+    @property
+    def iterations(self) -> IterationPlan:
+        raft = self.raft
+        return IterationPlan(raft.num_iterations, raft.num_samples, self.steps_per_iteration, raft.samples_per_prompt)
+
+    @property
     def steps_per_iteration(self) -> int:
         """Optimizer steps of an iteration in which no response is discarded."""
         return self.raft.epochs * -(-self.raft.rows_per_iteration // self.train.global_batch_size)
+
+    @property
+    def models(self) -> ModelPlan:
+        return super().models._replace(only_monitors_kl=self.raft.kl_coef == 0)
+
+    @property
+    def legacy_kl_samples(self) -> int:
+        return min(self.raft.num_prompts, self.raft.batch_size)
+
+    @property
+    def larger_groups(self) -> str | None:
+        return "lower raft.top_fraction" if self.raft.strategy == "local" else None

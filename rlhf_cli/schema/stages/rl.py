@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import Literal, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import (
@@ -159,6 +159,57 @@ class PpoOptimConfig(OptimConfig):
     )
 
 
+class IterationPlan(NamedTuple):
+    """The iterations of a run.
+
+    Attributes:
+        num_iterations: In the whole run.
+        num_responses: Per iteration, over all ranks.
+        num_steps: Optimizer steps per iteration, if none is skipped.
+        group_size: Responses to each prompt.
+        lag: Later iterations whose responses are generated alongside.
+        is_generated: False if the responses come from the data.
+    """
+
+    num_iterations: int
+    num_responses: int
+    num_steps: int
+    group_size: int = 1
+    lag: int = 0
+    is_generated: bool = True
+
+
+class ModelPlan(NamedTuple):
+    """The models that a run needs beside the policy and the reward models.
+
+    Attributes:
+        reference: The frozen model that the policy is compared with; None for the initial policy.
+        reference_key: The option that names it.
+        frozen: The placement of the frozen models between uses.
+        has_teacher: The reference is a teacher, whose whole next-token distribution is read.
+        only_monitors_kl: No penalty depends on the reference.
+        shares_base: All models are adapters on one frozen base.
+        critic: What the critic starts from, as `ppo.critic` gives it; None without a critic.
+        critic_lr: The critic's peak learning rate; None for the policy's.
+        ema_decay: Of a moving average of the policy's weights; None without one.
+    """
+
+    reference: str | None
+    reference_key: str
+    frozen: Literal["auto", "keep", "shard", "offload"]
+    has_teacher: bool = False
+    only_monitors_kl: bool = False
+    shares_base: bool = False
+    critic: str | None = None
+    critic_lr: float | None = None
+    ema_decay: float | None = None
+
+    @property
+    def reference_role(self) -> str:
+        """The name of the reference in messages."""
+        return "teacher" if self.has_teacher else "reference"
+
+
 @dataclass
 class RlConfig(TrainingStageConfig):
     """The options that PPO, RAFT and distillation share: a policy generates responses and is trained on them."""
@@ -175,25 +226,42 @@ class RlConfig(TrainingStageConfig):
     HAS_REFERENCE = True
 
     @property
-    def algorithm(self) -> RlMethodConfig:
-        """The section that has the stage's name."""
-        method: RlMethodConfig = getattr(self, self.stage)
-        return method
+    def iterations(self) -> IterationPlan:
+        raise NotImplementedError
+
+    @property
+    def models(self) -> ModelPlan:
+        raise NotImplementedError
+
+    @property
+    def alarms(self) -> AlarmConfig | None:
+        """The limits for over-optimization; None if no reward is optimized."""
+        return None
+
+    @property
+    def ptx(self) -> PtxConfig | None:
+        """The language-model loss that is added to each step, if there is one."""
+        return None
+
+    @property
+    def requires_reward(self) -> bool:
+        """Whether training is impossible without a reward source."""
+        return False
+
+    @property
+    def num_scored(self) -> int:
+        """How many responses the reward sources score in the whole run, for estimates of their cost."""
+        return self.iterations.num_iterations * self.iterations.num_responses
+
+    @property
+    def kl_biases(self) -> list[str]:
+        """The settings that bias the logged KL, because responses are not sampled from the policy itself."""
+        return []
 
     @property
     def generates(self) -> bool:
         """Whether the policy generates any responses."""
-        return True
-
-    @property
-    def reference_role(self) -> str:
-        """What messages call the reference model."""
-        return "reference"
-
-    @property
-    def reference_key(self) -> str:
-        """The option that names the reference model."""
-        return f"{self.stage}.ref"
+        return self.iterations.is_generated or self.has_held_out
 
     @property
     def has_held_out(self) -> bool:
@@ -225,13 +293,50 @@ class RlConfig(TrainingStageConfig):
             yield from unread(self.eval, ("tax_rows",), "eval.tax_path", "eval.")
         if not self.has_held_out and self.eval.tax_path is None:
             yield from unread(self.train, ("eval_every",), f"{hold_out}, or eval.tax_path", "train.")
-        if self.algorithm.alarms.action == "stop" and not (self.has_held_out and self.train.eval_every):
+
+
+@dataclass
+class RewardMaximizingConfig(RlConfig):
+    """The options that PPO and RAFT share: a reward is maximized, and the KL to a reference is estimated."""
+
+    @property
+    def algorithm(self) -> RlMethodConfig:
+        """The section that has the stage's name."""
+        method: RlMethodConfig = getattr(self, self.stage)
+        return method
+
+    @property
+    def models(self) -> ModelPlan:
+        method = self.algorithm
+        return ModelPlan(method.ref, f"{self.stage}.ref", method.frozen, shares_base=method.sharing == "hydra")
+
+    @property
+    def alarms(self) -> AlarmConfig:
+        return self.algorithm.alarms
+
+    @property
+    def kl_biases(self) -> list[str]:
+        return self.generation.filters
+
+    @property
+    def legacy_kl_samples(self) -> int:
+        """The number of responses that `kl_samples=legacy` stands for."""
+        return self.iterations.num_responses
+
+    @property
+    def larger_groups(self) -> str | None:
+        """Advice on how to get more responses to each prompt; None if responses are compared across prompts."""
+        return None
+
+    def check(self) -> Iterator[Problem]:
+        yield from super().check()
+        if self.alarms.action == "stop" and not (self.has_held_out and self.train.eval_every):
             yield Problem(
                 f"{self.stage}.alarms.action",
                 "stop saves the best policy so far, so it needs train.eval_every and held-out prompts"
                 " (data.validation_split_percentage or data.eval_path)",
             )
-        if self.algorithm.alarms.action == "stop" and not self.may_have_reward:
+        if self.alarms.action == "stop" and not self.may_have_reward:
             yield Problem(
                 f"{self.stage}.alarms.action",
                 "stop saves the best policy so far, so it needs reward.sources; use warn",

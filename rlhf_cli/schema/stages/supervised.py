@@ -19,7 +19,7 @@ from rlhf_cli.schema.sections import (
     SupervisedOptimConfig,
     TrainConfig,
 )
-from rlhf_cli.schema.stages.base import TrainingStageConfig
+from rlhf_cli.schema.stages.base import BatchPlan, TrainingStageConfig
 
 
 @dataclass
@@ -30,6 +30,10 @@ class SupervisedConfig(TrainingStageConfig):
     optim: SupervisedOptimConfig = section(SupervisedOptimConfig, "optimizer (AdamW) and learning rate schedule")
     data: TrainingSourceConfig = section(TrainingSourceConfig, "training data and tokenization")
     train: TrainConfig = section(TrainConfig, "batch sizes, training length, evaluation and checkpoint intervals")
+
+    @property
+    def batch(self) -> BatchPlan:
+        return BatchPlan("train.global_batch_size", self.train.global_batch_size)
 
     @property
     def loads_reference(self) -> bool:

@@ -126,14 +126,13 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
     state.cursor += len(samples)
     num_read = count_tokens(samples, rows, share_prompts=False)
     work = Work(0, num_read, num_read, has_generated=loop.text is None)
-    line = loop.finish_iteration(samples, torch.zeros(1), len(steps), work, {})
+    line = loop.finish_iteration(samples, len(steps), work)
     names = dict.fromkeys(name for step in steps for name in step)
     line |= {name: fmean(step[name] for step in steps if name in step) for name in names} | {"learning_rate": lr}
     if loop.text is None:
         line |= text_metrics(samples, loop.models.bundle.tokenizer, loop.models.vocab_size)
     else:
         line["text/length"] = fmean(sample.num_sampled for sample in samples)
-        del line["perf/rollout_tokens_per_s"]
     shown = {
         "loss": f"{line['loss']:.4f}",
         "length": f"{line['text/length']:.0f}",

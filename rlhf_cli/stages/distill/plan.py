@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from rlhf_cli.environment.toolbox import with_environment_reward
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
+from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.run.lengths import resolve_lengths
@@ -14,11 +16,28 @@ from rlhf_cli.stages.distill.teacher import check_teacher
 
 def dry_run(config: DistillConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
-    config = with_environment_reward(resolve_lengths(config))
+    config = resolve_lengths(config)
     bundle = pretrained_tokenizer_bundle(config.model, config.data)
     check_teacher(config, bundle, print)
     prompts = None
     if config.distill.responses == "data":
         text = prepare_rows(text_settings(config), bundle, print)
         prompts = prompts_of(text, config, for_data(bundle, text, config))
-    show_plan(config, bundle, world_size, prompts)
+    show_plan(config, world_size, describe, bundle, prompts)
+
+
+def describe(config: DistillConfig, prompts: PreparedPrompts) -> Rows:
+    """The lines about responses, the loss and steps."""
+    settings = config.distill
+    origin = f"from the student, at most {config.generation.max_new_tokens} tokens each"
+    if settings.responses == "data":
+        origin = f"from the data, whose longest row has {prompts.longest_row} tokens"
+    epochs = settings.num_iterations * settings.batch_size / len(prompts.train)
+    loss = f"jsd with beta {settings.jsd_beta:g}" if settings.divergence == "jsd" else settings.divergence
+    total = settings.total_steps
+    warm_up = warmup_steps(config.optim, total)
+    return [
+        ("responses", f"{settings.num_iterations} x {settings.batch_size:,} {origin}; {epochs:,.1f} epochs"),
+        ("loss", f"{loss} over the whole vocabulary, at temperature {settings.temperature:g}"),
+        ("steps", f"{settings.num_mini_batches} per iteration, {total} in all, {warm_up} of them warm-up"),
+    ]

@@ -5,6 +5,7 @@ Shapes: R responses of an iteration, T tokens of the longest.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import closing, nullcontext
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -60,6 +61,15 @@ class PpoState(RlState):
     critic_lr: float | None = None
 
 
+class PpoLoop(IterationLoop[PpoState]):
+    def reference_metrics(self, samples: Sequence[Sample], temperature: float) -> dict[str, float]:
+        """The KL on held-out responses, where it is the only objective."""
+        if self.config.reward.sources:
+            return {}
+        logprobs, ref_logprobs = self.passes.policy_and_reference(samples, temperature)
+        return {"eval_kl": (logprobs - ref_logprobs).double().sum().item() / len(samples)}
+
+
 def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted."""
     bundle, prompts = open_prompts(config, run)
@@ -71,7 +81,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         flatten = settings.data.packing and config.model.attn_implementation.startswith("flash")
         digest, ptx = digest + text.digest, PtxTerm(text.train, settings, config.train.seed, flatten)
     new = PpoState(digest, kl_coef=config.ppo.kl_coef)
-    loop = IterationLoop(config, bundle, prompts, new, run, keeps_best=config.ppo.alarms.action == "stop")
+    loop = PpoLoop(config, bundle, prompts, new, run, keeps_best=config.ppo.alarms.action == "stop")
     models, state = loop.models, loop.state
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)
@@ -150,7 +160,8 @@ def train_on_rollout(config: PpoConfig, loop: IterationLoop[PpoState], updater: 
     state.cursor = rollout.cursor
     state.moments = moments
     state.kl_coef = next_kl_coef(state.kl_coef, kl, len(samples), settings)
-    line = loop.finish_iteration(samples, scored.reward, steps, work, watched) | metrics
+    loop.note_rewards(scored.reward, watched)
+    line = loop.finish_iteration(samples, steps, work) | metrics
     shown = {
         **({"reward": f"{line['objective/scores']:.3f}"} if config.reward.sources else {}),
         "KL": f"{kl:.2f}",

@@ -54,7 +54,7 @@ def produce_rollout(loop: IterationLoop, config: PpoConfig, flight: Flight | Non
             stack.enter_context(_awake(loop))
         samples, scored, cursor, redrawn = scored_batch(loop, config, flight, loop.state.cursor)
         metrics: dict[str, float] = {}
-        if config.ppo.advantage in ("rloo", "grpo"):
+        if config.ppo.compares_groups:
             scored, cursor, metrics = replace_equal_groups(loop, config, flight, samples, scored, cursor)
     metrics |= {f"rules/{name}_redrawn": float(count) for name, count in redrawn.items()}
     metrics |= engine_metrics(loop.generator.counts, models.engine_name)

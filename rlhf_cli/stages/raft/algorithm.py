@@ -67,12 +67,21 @@ ITERATION_SEED = 1_000_003  # iterations have other orders than their neighbours
 RENAMED = {"text/length": "raft/length", "text/distinct_1": "raft/distinct_1", "text/distinct_2": "raft/distinct_2"}
 
 
+class RaftLoop(IterationLoop[RaftState]):
+    def evaluate(self) -> dict[str, float]:
+        """Also log the held-out reward beside RAFT's other rewards."""
+        metrics = super().evaluate()
+        if "eval_reward" in metrics:
+            metrics |= {f"raft/reward_eval{end}": metrics[f"eval_reward{end}"] for end in ("", "_stderr")}
+        return metrics
+
+
 def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted."""
     bundle, prompts = open_prompts(config, run)
     if not config.reward.sources:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
-    loop = IterationLoop(config, bundle, prompts, RaftState(prompts.digest), run, keeps_best=prompts.eval is not None)
+    loop = RaftLoop(config, bundle, prompts, RaftState(prompts.digest), run, keeps_best=prompts.eval is not None)
     state = loop.state
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {state.iteration}")
@@ -125,7 +134,8 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
     measured = (~selection.kl.isnan()).nonzero()[:, 0].tolist()
     num_read = count_tokens(selection.samples, measured, loop.passes.batching.share_prompts)
     work = Work(num_read, num_read, num_trained)
-    line = loop.finish_iteration(selection.samples, selection.scored.reward, steps, work, watched)
+    loop.note_rewards(selection.scored.reward, watched)
+    line = loop.finish_iteration(selection.samples, steps, work)
     line |= metrics | tuned
     line |= {RENAMED.get(name, name): value for name, value in text.items()}
     shown = {

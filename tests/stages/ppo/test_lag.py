@@ -10,9 +10,9 @@ import pytest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.plan.rl.dry_run import dry_run
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.vllm.process import VllmProcess
+from rlhf_cli.stages.ppo import dry_run
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.support.stage_cases import write_rows

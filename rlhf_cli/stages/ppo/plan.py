@@ -1,0 +1,34 @@
+"""The dry run of `rlhf ppo` and `rlhf grpo`."""
+
+from __future__ import annotations
+
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.plan.rl.dry_run import show_plan
+from rlhf_cli.plan.supervised import Rows
+from rlhf_cli.schema import PpoConfig, PpoMethodConfig
+
+
+def dry_run(config: PpoConfig, world_size: int) -> None:
+    """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
+    show_plan(config, world_size, describe)
+
+
+def describe(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
+    """The lines about rollouts and steps."""
+    ppo = config.ppo
+    size = ppo.rollout_batch_size
+    responses = f"{size} responses ({size // ppo.group_size} prompts x {ppo.group_size})"
+    warm_up = warmup_steps(config.optim, ppo.total_steps)
+    return [
+        ("rollouts", f"{ppo.num_iterations} of {responses}, at most {config.generation.max_new_tokens} tokens each"),
+        *_describe_lag(ppo),
+        ("steps", f"{config.iterations.num_steps} per iteration, {ppo.total_steps} in all, {warm_up} of them warm-up"),
+    ]
+
+
+def _describe_lag(settings: PpoMethodConfig) -> Rows:
+    if not settings.lag:
+        return []
+    age = f"a token is at most {settings.lag} iterations old, and its importance weight at most {settings.weight_cap:g}"
+    return [("lag", f"{settings.lag + 1} batches in flight; {age}")]

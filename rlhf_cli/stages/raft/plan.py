@@ -1,0 +1,51 @@
+"""The dry run of `rlhf raft`."""
+
+from __future__ import annotations
+
+from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.ops.ranking import best_of_n_kl
+from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.plan.rl.dry_run import show_plan
+from rlhf_cli.plan.supervised import Rows
+from rlhf_cli.schema import RaftConfig
+
+
+def dry_run(config: RaftConfig, world_size: int) -> None:
+    """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
+    show_plan(config, world_size, describe)
+
+
+def describe(config: RaftConfig, prompts: PreparedPrompts) -> Rows:
+    """The lines about responses, ranking and steps."""
+    settings = config.raft
+    longest = config.generation.max_new_tokens
+    iterations = settings.num_iterations
+    measure = "reward" if config.reward.sources else "the policy's own mean log-probability per token"
+    if settings.kl_coef:
+        measure += f" - {settings.kl_coef:g} x log(policy / reference)"
+    among = "the responses to each prompt" if settings.strategy == "local" else "all responses of an iteration"
+    if settings.soft_temperature is not None:
+        selected = f"all, each weighted by softmax(reward / {settings.soft_temperature:g}) among {among}"
+    else:
+        selected = f"{settings.batch_size:,} per iteration, the best 1 in {settings.num_candidates} of {among}"
+        if settings.strategy == "local":  # how far from the policy what it learns from can be
+            selected += f" (KL to the policy: {best_of_n_kl(settings.num_candidates):.2f} nats at most)"
+        selected += f", {settings.epochs} times each" if settings.epochs > 1 else ""
+    each = config.steps_per_iteration
+    if settings.optimizer == "fresh":
+        warm_up = f"{warmup_steps(config.optim, each)} warm-up steps per iteration"
+    else:
+        warm_up = f"{warmup_steps(config.optim, iterations * each)} of them warm-up"
+    in_all = iterations * settings.num_samples
+    passes = iterations * settings.num_prompts / len(prompts.train)
+    return [
+        (
+            "responses",
+            f"{iterations} x {settings.num_samples:,} ({settings.num_prompts:,} prompts x"
+            f" {settings.samples_per_prompt}), at most {longest} tokens each; {in_all:,} responses,"
+            f" {in_all * longest:,} tokens in all; {passes:,.1f} epochs over the prompts",
+        ),
+        ("ranked by", measure),
+        ("selected", selected),
+        ("steps", f"{each} per iteration, {iterations * each:,} in all, {warm_up}; fewer if responses are discarded"),
+    ]
