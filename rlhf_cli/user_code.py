@@ -1,4 +1,4 @@
-"""Import a user's reward function or tool, await it, and describe its errors in one line."""
+"""Import a user's reward function, loss or tool, await it, and describe its errors in one line."""
 
 from __future__ import annotations
 

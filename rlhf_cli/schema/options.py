@@ -17,7 +17,7 @@ import types
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.errors import ConfigError, Problem, masked
 from rlhf_cli.files import read_yaml
@@ -35,7 +35,9 @@ if typing.TYPE_CHECKING:
     Length = int  # stages see only numbers, since run/lengths.py replaces "auto" before they start
     IntOrAuto = int  # in a typed config, "auto" is an Unset number
     FloatOrAuto = float
+    FunctionName = str  # FILE.py:FUNCTION
 else:
+    FunctionName = typing.NewType("FunctionName", str)
     Length = int | Literal["auto"]
     IntOrAuto = int | Literal["auto"]
     FloatOrAuto = float | Literal["auto"]
@@ -67,6 +69,19 @@ class AutoLength(int):
 def known_length(length: object, otherwise: int) -> int:
     """Return the value of a length option, or `otherwise` while it is still "auto"."""
     return length if isinstance(length, int) else otherwise
+
+
+class UserFunction(NamedTuple):
+    """A function in a user's Python file."""
+
+    file: str
+    function: str
+
+
+def split_function(name: object) -> UserFunction | None:
+    """Split FILE.py:FUNCTION. Returns None for any other value, such as the name of a built-in function."""
+    file, _, function = str(name).rpartition(":")
+    return UserFunction(file, function) if file.endswith(".py") and function.isidentifier() else None
 
 
 class Unread(Problem):
@@ -247,6 +262,8 @@ def _convert(value: Any, hint: Any, limits: Mapping[str, float]) -> Any:
         return value == "true"
     if hint is Any or (hint in (str, bool, type(None)) and isinstance(value, hint)):
         return value
+    if hint is FunctionName and isinstance(value, str) and split_function(value):
+        return value
     if origin in UNIONS:
         for kind in sorted(args, key=lambda kind: kind is float):  # 1 stays an integer where one is allowed
             with contextlib.suppress(ValueError):
@@ -307,6 +324,8 @@ def describe_type(hint: Any, limits: Mapping[str, float]) -> str:
     origin, args, item = typing.get_origin(hint), typing.get_args(hint), item_class(hint)
     if origin is Literal:
         return str(args[0]) if len(args) == 1 else f"one of {', '.join(map(str, args))}"
+    if hint is FunctionName:
+        return "FILE.py:FUNCTION"
     if origin in UNIONS:
         return " or ".join(describe_type(arg, limits) for arg in args)
     if item:
