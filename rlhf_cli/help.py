@@ -14,7 +14,7 @@ from typing import Any
 from rlhf_cli import __version__
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import default_choices, default_values, examples, options, recipes
-from rlhf_cli.config.spelling import ALIASES, aliased, canonical
+from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, ChatConfig, StageInfo, known_keys
 from rlhf_cli.schema.options import describe_type, item_class
@@ -35,31 +35,6 @@ COMMANDS = {
     "completion": 'print the bash completion script: eval "$(rlhf completion bash)"',
 }
 
-_INPUTS = "model.path data.path run_dir"
-_SUPERVISED = (
-    "data.max_length data.validation_split_percentage optim.lr train.epochs train.global_batch_size"
-    " train.micro_batch_size lora.enabled model.gradient_checkpointing"
-)
-_RL = "generation.max_new_tokens data.validation_split_percentage optim.lr train.micro_batch_size lora.enabled"
-_PPO = "ppo.num_iterations ppo.rollout_batch_size"
-# The options of a stage's short help.
-MOST_USED = {
-    "sft": f"{_INPUTS} {_SUPERVISED} data.packing",
-    "rm": f"{_INPUTS} {_SUPERVISED}",
-    "dpo": f"{_INPUTS} dpo.beta dpo.loss {_SUPERVISED}",
-    "kto": f"{_INPUTS} kto.beta kto.desirable_weight kto.undesirable_weight {_SUPERVISED}",
-    "ppo": f"{_INPUTS} reward.sources {_PPO} ppo.kl_coef {_RL}",
-    "grpo": f"{_INPUTS} reward.sources ppo.samples_per_prompt {_PPO} ppo.kl_coef {_RL}",
-    "raft": f"{_INPUTS} reward.sources raft.num_iterations raft.batch_size raft.top_fraction {_RL}",
-    "distill": f"{_INPUTS} distill.teacher distill.divergence distill.responses distill.num_iterations"
-    f" distill.batch_size {_RL}",
-    "merge-lora": "merge.adapter merge.base run_dir",
-    "score": "data.path reward.sources run_dir",
-    "generate": f"{_INPUTS} generate.samples_per_prompt generation.max_new_tokens generation.temperature",
-    "evaluate": "evaluate.policies data.path reward.sources run_dir generation.max_new_tokens",
-    "annotate": "data.path annotate.mode run_dir",
-    "export": "model.path run_dir export.format export.quantization export.llama_cpp export.push_to_hub",
-}
 # The order of sections after the stage's own.
 SECTION_ORDER = (
     "reward",
@@ -116,11 +91,10 @@ def stage_help(stage: StageInfo, topic: str | None = None) -> str:
 
 def _introduction(stage: StageInfo) -> list[list[str]]:
     known = applicable_options(stage)
-    most_used = {key: known[key] for key in MOST_USED[stage.name].split()}
+    most_used = {key: known[key] for key in stage.most_used.split()}
     heading = "most used options:"
-    if stage.name in ALIASES:
-        section, alias = ALIASES[stage.name]
-        heading += f" {alias}.* can also be written {section}.*, as in a run's config.yaml"
+    if stage.alias:
+        heading += f" {stage.alias}.* can also be written {stage.stage}.*, as in a run's config.yaml"
     return [
         [f"rlhf {stage.name}: {stage.summary}"],
         [f"usage: rlhf {stage.name} [conf=NAME|PATH.yaml|RUN_DIR/config.yaml] [key=value ...]"],
@@ -164,7 +138,7 @@ def _more_help(stage: StageInfo) -> list[str]:
 
 def _other_options(stage: StageInfo) -> list[list[str]]:
     """The options that the introduction does not show in full, by section."""
-    most_used = MOST_USED[stage.name].split()
+    most_used = stage.most_used.split()
     known = applicable_options(stage)
     # The fields of a list's entries are too many for the first screen, so they stay in their section.
     return _sections(

@@ -7,7 +7,7 @@ import re
 import pytest
 
 from rlhf_cli import cli, help
-from rlhf_cli.config.applicable import NOT_APPLICABLE, applicable_options
+from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.spelling import canonical
 from rlhf_cli.schema import STAGES, known_keys
@@ -83,7 +83,7 @@ def test_completion_has_both_spellings_and_the_topics():
     assert help.completions(["sft", "--help", "lo"]) == ["lora", "logging"]
 
 
-@pytest.mark.parametrize("stage", NOT_APPLICABLE)
+@pytest.mark.parametrize("stage", [name for name, stage in STAGES.items() if stage.not_applicable or stage.iterates])
 def test_omitted_options_are_rejected(stage):
     values = {"model.init": "scratch", "model.tokenizer.train": "bpe", "model.arch.type": "gpt2"}
     known = known_keys(STAGES[stage].config)

@@ -23,7 +23,7 @@ from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
 from rlhf_cli.config.recipes import LoadedRecipe, default_choices, group_config, load_recipe
 from rlhf_cli.config.run_dir import has_progress
-from rlhf_cli.config.spelling import ALIASES, Spelling, canonical, conflicts
+from rlhf_cli.config.spelling import Spelling, canonical, conflicts
 from rlhf_cli.config.stored import assigned, restore, upgraded
 from rlhf_cli.errors import ConfigError, Problem, within
 from rlhf_cli.schema import STAGES, StageInfo, flatten, known_keys, to_dict
@@ -297,9 +297,8 @@ def _merge(stage: StageInfo, recipe: LoadedRecipe, choices: dict[str, str], type
         config = OmegaConf.merge(_schema_defaults(stage), *layers)
         for key, value in typed.items():
             OmegaConf.update(config, key, value, merge=True, force_add=True)
-        if stage.name in ALIASES:  # for ${grpo.NAME}
-            section, alias = ALIASES[stage.name]
-            OmegaConf.update(config, alias, f"${{{section}}}", force_add=True)
+        if stage.alias:  # for ${grpo.NAME}
+            OmegaConf.update(config, stage.alias, f"${{{stage.stage}}}", force_add=True)
         as_written = lambda name, *default: f"${{oc.env:{name}}}" if name in os.environ else oc.env(name, *default)
         OmegaConf.register_new_resolver("oc.env", as_written, replace=True)
         try:

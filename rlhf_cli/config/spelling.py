@@ -9,24 +9,15 @@ from typing import Any, NamedTuple
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema import StageInfo
 
-# By stage: a section, and its second name.
-ALIASES = {"grpo": ("ppo", "grpo")}
-
 
 def canonical(stage: StageInfo, key: str) -> str:
     """The key as the schema has it: grpo.kl_coef -> ppo.kl_coef in `rlhf grpo`."""
-    if stage.name not in ALIASES:
-        return key
-    section, alias = ALIASES[stage.name]
-    return _renamed(key, alias, section)
+    return _renamed(key, stage.alias, stage.stage) if stage.alias else key
 
 
 def aliased(stage: StageInfo, key: str) -> str:
     """The key as the stage's help shows it: ppo.kl_coef -> grpo.kl_coef in `rlhf grpo`."""
-    if stage.name not in ALIASES:
-        return key
-    section, alias = ALIASES[stage.name]
-    return _renamed(key, section, alias)
+    return _renamed(key, stage.stage, stage.alias) if stage.alias else key
 
 
 def _renamed(key: str, old: str, new: str) -> str:

@@ -16,6 +16,7 @@ from rlhf_cli.schema.stages.conversion import *
 from rlhf_cli.schema.stages.distill import *
 from rlhf_cli.schema.stages.dpo import *
 from rlhf_cli.schema.stages.inference import *
+from rlhf_cli.schema.stages.info import StageInfo as StageInfo
 from rlhf_cli.schema.stages.kto import *
 from rlhf_cli.schema.stages.ppo import *
 from rlhf_cli.schema.stages.raft import *

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from rlhf_cli import api
-from rlhf_cli.config.applicable import NOT_APPLICABLE
+from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import SWITCHES, Composed, compose_stage
 from rlhf_cli.config.recipes import conf_dir, default_choices, options, recipes
 from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, freeze
@@ -69,8 +69,9 @@ def test_everything_shipped_composes_and_is_described(stage: StageInfo) -> None:
     bare, text = dict(flatten(compose_stage(stage.name, []).values)), command_help(stage.name, ALL)
     shown = dict(re.findall(r"^  ([\w.]+)  \(.*, default (.*)\)$", text, re.MULTILINE))
     for key, field in known_keys(stage.config).items():
+    applicable = applicable_options(stage)
         assert len(field.metadata["help"]) > 4, key
-        is_hidden = key == "stage" or key.startswith(tuple(NOT_APPLICABLE.get(stage.name, "").split()))
+        is_hidden = key not in applicable
         if not is_hidden and key != "deepspeed.json":  # which a bare command leaves to the group
             assert shown[aliased(stage, key)] == default_text(field, bare[key]), key
     for recipe in recipes(stage):

@@ -23,7 +23,7 @@ from rlhf_cli.config.hints.messages import described, positional, spelled
 from rlhf_cli.config.hints.names import MODEL_NAMES
 from rlhf_cli.config.hints.values import ADAPTER_NAMES, BASE_NAMES
 from rlhf_cli.config.recipes import options
-from rlhf_cli.config.spelling import ALIASES, canonical
+from rlhf_cli.config.spelling import canonical
 from rlhf_cli.schema import STAGES
 
 OWN_FLAGS = {"dry_run": "--dry-run", "multirun": "--multirun", "sweep": "--multirun", "help": "--help"}
@@ -144,8 +144,8 @@ def explain(command: str, words: list[str], known_flags: list[str]) -> list[str]
         *_table(answers),
         *_whole_command(command, answers, [*known_flags, *own]),
     ]
-    if command in ALIASES:
-        section, alias = ALIASES[command]
+    if command in STAGES and (alias := STAGES[command].alias):
+        section = STAGES[command].stage
         if any(key.startswith(f"{section}.") for advice in answers.values() for key in advice.settings):
             lines.append(f"`rlhf {command}` takes {section}.* also as {alias}.*")
     return lines

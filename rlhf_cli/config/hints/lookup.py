@@ -23,7 +23,7 @@ from rlhf_cli.schema import STAGES, known_keys
 
 RULES = batches.RULES | values.RULES
 # Sections of the training methods. Options of the same name mean the same in all of them.
-METHODS = ("sft", "rm", "dpo", "kto", "ppo", "raft", "distill")
+METHODS = frozenset(stage.stage for stage in STAGES.values() if stage.trains)
 UNSET = ("None", "null")
 
 

@@ -9,7 +9,7 @@ from pathlib import PurePath
 from rlhf_cli.config.hints.advice import Advice, arguments, command_named, is_typo
 from rlhf_cli.config.hints.lookup import advise, listed, stages_with
 from rlhf_cli.config.recipes import options, recipes, wrong_choice
-from rlhf_cli.config.spelling import ALIASES, aliased
+from rlhf_cli.config.spelling import aliased
 from rlhf_cli.schema import STAGES
 
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
@@ -21,9 +21,10 @@ def spelled(command: str, advice: Advice, written: Collection[str], name_both: b
 
     name_both: what to do if they show neither; name both spellings, or keep ppo.*.
     """
-    if command not in ALIASES:
+    if command not in STAGES or not STAGES[command].alias:
         return advice
-    section, alias = ALIASES[command]
+    section = STAGES[command].stage
+    alias = STAGES[command].alias
     used = {key.lstrip("-").partition(".")[0] for key in written if "." in key}
     if alias not in used and (section in used or not name_both):
         return advice

@@ -1,4 +1,4 @@
-"""The options that all stages have, and the description of a stage."""
+"""The options that all stages have."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -82,26 +82,3 @@ class TrainingStageConfig(StageConfig):
             yield Problem("deepspeed", "zero3 cannot shard nf4 weights; use deepspeed=zero2")
         if model.dtype == "fp16" and self.deepspeed.offloads("optimizer"):
             yield Problem("model.dtype", "fp16 with an offloaded optimizer is not supported; use bf16")
-
-
-class StageInfo(NamedTuple):
-    """name: as typed; config: its dataclass; summary: one line. conf/ has the rest: groups, examples, recipes."""
-
-    name: str
-    config: type[StageConfig]
-    summary: str
-
-    @property
-    def key(self) -> str:
-        """The name as files and Python have it."""
-        return self.name.replace("-", "_")
-
-    @property
-    def stage(self) -> str:
-        """What config.yaml says: grpo is ppo with other defaults."""
-        return str(self.config().stage)
-
-    @property
-    def module(self) -> str:
-        """What the ranks run; named and not imported, so that help stays fast."""
-        return f"rlhf_cli.stages.{self.stage.replace('-', '_')}"

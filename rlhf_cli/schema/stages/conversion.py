@@ -12,6 +12,7 @@ from rlhf_cli.schema.sections import (
     ProgressConfig,
 )
 from rlhf_cli.schema.stages.base import StageConfig
+from rlhf_cli.schema.stages.info import StageInfo
 
 
 @dataclass
@@ -27,3 +28,22 @@ class ExportConfig(StageConfig):
     model: ExportedModelConfig = section(ExportedModelConfig, "the policy: a full model or a LoRA adapter")
     export: ExportTargetConfig = section(ExportTargetConfig, "output format, llama.cpp and upload")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
+
+
+MERGE_LORA = StageInfo(
+    "merge-lora",
+    MergeLoraConfig,
+    "merge a LoRA adapter into its base model",
+    most_used="merge.adapter merge.base run_dir",
+    method="LoRA merge",
+)
+EXPORT = StageInfo(
+    "export",
+    ExportConfig,
+    "export a policy for llama.cpp, Ollama or vLLM, and upload it to the Hub",
+    most_used="model.path run_dir export.format export.quantization export.llama_cpp export.push_to_hub",
+    may_differ=("export.llama_cpp", "export.python", "export.verify", "export.max_kl"),
+    may_change=("export.push_to_hub", "export.private"),
+    change_note="the exported files are reused",
+    repeat_note="exported before; its files are reused if they are still current",
+)

@@ -15,6 +15,7 @@ from rlhf_cli.schema.model import (
 from rlhf_cli.schema.options import opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig
 from rlhf_cli.schema.stages.base import BatchPlan
+from rlhf_cli.schema.stages.info import ENTROPY_PANEL, INPUT_OPTIONS, RL_OPTIONS, RL_PANELS, Panel, StageInfo, When
 from rlhf_cli.schema.stages.rl import (
     UNSCORED,
     IterationPlan,
@@ -139,3 +140,28 @@ class DistillConfig(RlConfig):
             yield from unread(self.generation, ("length_sampler",), on_policy, "generation.")
             if self.data.format in ("prompts", "labelled"):
                 yield Problem("data.format", f"{self.data.format} has no responses; use {on_policy}")
+
+
+DISTILL = StageInfo(
+    "distill",
+    DistillConfig,
+    "train a student on a teacher's token distributions, on-policy or on data",
+    most_used=f"{INPUT_OPTIONS} distill.teacher distill.divergence distill.responses distill.num_iterations"
+    f" distill.batch_size {RL_OPTIONS}",
+    not_applicable="reward.rules reward.moments train.share_prompts train.sequence_parallel",
+    may_differ=("distill.frozen",),
+    method="distillation",
+    card_settings=(
+        "distill.divergence",
+        When("distill.jsd_beta", "distill.divergence", "jsd"),
+        "distill.temperature",
+        "distill.responses",
+        "distill.batch_size",
+    ),
+    panels=(
+        Panel("Distillation: divergence", "nats per token", ("loss",), ("eval_divergence",)),
+        Panel("KL to the teacher", "nats per token", ("distill/reverse_kl",), ("eval_kl_per_token",)),
+        *RL_PANELS,
+        ENTROPY_PANEL,
+    ),
+)

@@ -23,6 +23,7 @@ from rlhf_cli.schema.sections import (
     ProgressConfig,
 )
 from rlhf_cli.schema.stages.base import StageConfig
+from rlhf_cli.schema.stages.info import INPUT_OPTIONS, ModelInput, StageInfo
 from rlhf_cli.schema.stages.rl import check_engine
 
 
@@ -96,3 +97,34 @@ class AnnotateConfig(StageConfig):
     data: SourceConfig = section(SourceConfig, "responses to annotate; for a training run, its latest samples")
     annotate: AnnotationConfig = section(AnnotationConfig, "annotation task, raters and server")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
+
+
+SCORE = StageInfo(
+    "score",
+    ScoreConfig,
+    "score the responses or pairs in a file with any reward source",
+    most_used="data.path reward.sources run_dir",
+    accuracy="accuracy",
+)
+GENERATE = StageInfo(
+    "generate",
+    GenerateConfig,
+    "generate responses to a file of prompts",
+    most_used=f"{INPUT_OPTIONS} generate.samples_per_prompt generation.max_new_tokens generation.temperature",
+)
+EVALUATE = StageInfo(
+    "evaluate",
+    EvaluateConfig,
+    "compare policies by reward, win rate, KL, pass@k or an LLM judge",
+    most_used="evaluate.policies data.path reward.sources run_dir generation.max_new_tokens",
+    may_change=("evaluate.policies", "evaluate.judge.", "evaluate.pass_at_k", "evaluate.passes_above", "reward."),
+    inputs=(ModelInput("evaluate.policies", "policy"),),
+)
+ANNOTATE = StageInfo(
+    "annotate",
+    AnnotateConfig,
+    "collect ratings, comparisons or rankings in the browser, as data for rm and dpo",
+    most_used="data.path annotate.mode run_dir",
+    may_differ=("annotate.host", "annotate.port"),
+    may_change=("annotate.raters", "annotate.flags"),
+)

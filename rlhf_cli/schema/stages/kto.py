@@ -10,6 +10,14 @@ from rlhf_cli.schema.data import (
 )
 from rlhf_cli.schema.options import opt, section
 from rlhf_cli.schema.preference import DpoMethodConfig, KtoMethodConfig
+from rlhf_cli.schema.stages.info import (
+    INPUT_OPTIONS,
+    LEARNING_RATE_PANEL,
+    PRETRAINING_OPTIONS,
+    SUPERVISED_OPTIONS,
+    Panel,
+    StageInfo,
+)
 from rlhf_cli.schema.stages.supervised import PreferenceConfig
 
 
@@ -29,3 +37,23 @@ class KtoConfig(PreferenceConfig):
             yield Problem(
                 "train.global_batch_size", "must be at least 2: KTO estimates the KL from a step's other rows"
             )
+
+
+KTO = StageInfo(
+    "kto",
+    KtoConfig,
+    "Kahneman-Tversky Optimization on single responses labeled good or bad",
+    most_used=f"{INPUT_OPTIONS} kto.beta kto.desirable_weight kto.undesirable_weight {SUPERVISED_OPTIONS}",
+    not_applicable=f"lora.dropout {PRETRAINING_OPTIONS} data.allow_missing_prompt",
+    method="KTO",
+    card_settings=("kto.beta", "kto.desirable_weight", "kto.undesirable_weight"),
+    panels=(
+        Panel("KTO: loss", "loss", ("loss",), ("eval_loss",)),
+        Panel("KTO: margin", "desirable − undesirable", ("rewards/margins",), ("eval_rewards/margins",)),
+        Panel("KTO: separation of the labels", "AUC", held_out=("eval_rewards/auc",)),
+        Panel("KTO: desirable responses", "implicit reward", ("rewards/chosen",), ("eval_rewards/chosen",)),
+        Panel("KTO: KL estimate", "nats per response", ("kl",), ("eval_kl",)),
+        LEARNING_RATE_PANEL,
+    ),
+    accuracy="eval_rewards/accuracies",
+)

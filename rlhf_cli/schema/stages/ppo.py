@@ -4,7 +4,7 @@ import math
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 from rlhf_cli.errors import Problem
@@ -13,6 +13,16 @@ from rlhf_cli.schema.model import (
 )
 from rlhf_cli.schema.options import known_length, opt, section, unread
 from rlhf_cli.schema.stages.base import BatchPlan
+from rlhf_cli.schema.stages.info import (
+    ENTROPY_PANEL,
+    INPUT_OPTIONS,
+    RL_OPTIONS,
+    RL_PANELS,
+    ModelInput,
+    Panel,
+    StageInfo,
+    When,
+)
 from rlhf_cli.schema.stages.rl import (
     UNSCORED,
     IterationPlan,
@@ -308,3 +318,52 @@ class PpoConfig(RewardMaximizingConfig):
         yield from super()._check_sharing()
         if self.ppo.critic not in ("auto", "reward", "policy"):
             yield Problem("ppo.critic", "with ppo.sharing=hydra: auto, reward or policy")
+
+
+PPO = StageInfo(
+    "ppo",
+    PpoConfig,
+    "Proximal Policy Optimization with a KL penalty; also RLOO and REINFORCE++",
+    most_used=f"{INPUT_OPTIONS} reward.sources ppo.num_iterations ppo.rollout_batch_size ppo.kl_coef {RL_OPTIONS}",
+    may_differ=(
+        "ppo.kl_samples",
+        "ppo.frozen",
+        "ppo.importance_cap",
+        "ppo.ptx.data.cache_dir",
+        "ppo.ptx.data.max_row_mb",
+    ),
+    inputs=(ModelInput("ppo.critic", "critic", keywords=("auto", "reward", "policy")),),
+    algorithm_option="ppo.advantage",
+    method="PPO",
+    variants=(
+        When("GRPO", "ppo.advantage", "grpo"),
+        When("RLOO", "ppo.advantage", "rloo"),
+        When("REINFORCE++", "ppo.advantage", "reinforce++"),
+    ),
+    card_settings=(
+        "ppo.kl_coef",
+        "ppo.kl_controller",
+        "ppo.rollout_batch_size",
+        "ppo.samples_per_prompt",
+        When("ppo.lag", "ppo.lag"),
+    ),
+    panels=(
+        *RL_PANELS,
+        ENTROPY_PANEL,
+        Panel("Clip fraction", "fraction of tokens", ("policy/clipfrac_avg",)),
+        Panel("Lag: oldest token", "iterations", ("rollout/max_lag",)),
+        Panel("Lag: truncated importance weights", "fraction of tokens", ("rollout/capped_weights",)),
+        Panel("Policy loss", "loss", ("loss/policy_avg",)),
+        Panel("PPO: value loss", "loss", ("loss/value_avg",)),
+        Panel("Pretraining loss", "nats per token", ("loss/ptx",)),
+    ),
+    plot_file="policy.png",
+)
+GRPO = replace(
+    PPO,
+    name="grpo",
+    summary="Group Relative Policy Optimization, without a critic; also DAPO, Dr. GRPO, GSPO",
+    most_used=f"{INPUT_OPTIONS} reward.sources ppo.samples_per_prompt ppo.num_iterations ppo.rollout_batch_size"
+    f" ppo.kl_coef {RL_OPTIONS}",
+    not_applicable="ppo.gamma ppo.lam ppo.critic ppo.critic_lr ppo.value_coef ppo.value_clip_range",
+)

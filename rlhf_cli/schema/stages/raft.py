@@ -8,6 +8,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.schema.options import opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig, RuleConfig
 from rlhf_cli.schema.stages.base import BatchPlan
+from rlhf_cli.schema.stages.info import INPUT_OPTIONS, RL_OPTIONS, RL_PANELS, Panel, StageInfo
 from rlhf_cli.schema.stages.rl import (
     UNSCORED,
     IterationPlan,
@@ -169,3 +170,21 @@ class RaftConfig(RewardMaximizingConfig):
     @property
     def larger_groups(self) -> str | None:
         return "lower raft.top_fraction" if self.raft.strategy == "local" else None
+
+
+RAFT = StageInfo(
+    "raft",
+    RaftConfig,
+    "reward-ranked fine-tuning: repeatedly train on the best of K sampled responses",
+    most_used=f"{INPUT_OPTIONS} reward.sources raft.num_iterations raft.batch_size raft.top_fraction {RL_OPTIONS}",
+    may_differ=("raft.kl_samples", "raft.frozen", "raft.keep_models"),
+    method="RAFT",
+    card_settings=("raft.batch_size", "raft.top_fraction", "raft.soft_temperature"),
+    panels=(
+        *RL_PANELS,
+        Panel("RAFT: reward of selected responses", "reward", ("raft/reward_selected",)),
+        Panel("RAFT: discarded by rules", "fraction", ("raft/discarded",)),
+        Panel("RAFT: loss", "nats per token", ("loss",)),
+    ),
+    plot_file="raft.png",
+)

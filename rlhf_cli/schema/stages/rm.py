@@ -11,6 +11,7 @@ from rlhf_cli.schema.model import (
     ModelConfig,
 )
 from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.stages.info import INPUT_OPTIONS, LEARNING_RATE_PANEL, SUPERVISED_OPTIONS, Panel, StageInfo
 from rlhf_cli.schema.stages.supervised import SupervisedConfig
 
 
@@ -45,3 +46,19 @@ class RmConfig(SupervisedConfig):
     lora: LoraConfig = section(LoraConfig, "LoRA adapters; the score head is trained in full")
     data: ComparisonDataConfig = section(ComparisonDataConfig, "pairs, rankings or labelled texts")
     rm: ComparisonConfig = section(ComparisonConfig, "reward model loss and evaluation")
+
+
+RM = StageInfo(
+    "rm",
+    RmConfig,
+    "train a reward model on preference pairs, rankings or class labels",
+    most_used=f"{INPUT_OPTIONS} {SUPERVISED_OPTIONS}",
+    method="reward modeling",
+    card_settings=(),
+    panels=(
+        Panel("Reward model: loss", "loss", ("loss",), ("eval_loss",)),
+        Panel("Reward model: accuracy", "accuracy", ("accuracy",), ("eval_accuracy",)),
+        Panel("Reward model: margin", "chosen − rejected", ("margin",), ("eval_margin",)),
+        LEARNING_RATE_PANEL,
+    ),
+)

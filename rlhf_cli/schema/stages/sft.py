@@ -10,6 +10,7 @@ from rlhf_cli.schema.data import (
 )
 from rlhf_cli.schema.generation import GenerationConfig
 from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.stages.info import INPUT_OPTIONS, LEARNING_RATE_PANEL, SUPERVISED_OPTIONS, Panel, StageInfo
 from rlhf_cli.schema.stages.supervised import SupervisedConfig
 
 
@@ -27,3 +28,13 @@ class SftConfig(SupervisedConfig):
                 f"{self.data.format} has no text to train on; set data.row_format,"
                 " or use text_only, text2text, conversation, paired, ranked or hh",
             )
+
+
+SFT = StageInfo(
+    "sft",
+    SftConfig,
+    "supervised fine-tuning (full, LoRA, QLoRA, LISA), or pretraining from scratch",
+    most_used=f"{INPUT_OPTIONS} {SUPERVISED_OPTIONS} data.packing",
+    method="supervised fine-tuning",
+    panels=(Panel("Fine-tuning: loss", "nats per token", ("loss",), ("eval_loss",)), LEARNING_RATE_PANEL),
+)
