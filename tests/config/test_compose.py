@@ -68,11 +68,10 @@ def test_everything_shipped_composes_and_is_described(stage: StageInfo) -> None:
         assert not compose_stage(stage.name, words).problems, words
     bare, text = dict(flatten(compose_stage(stage.name, []).values)), command_help(stage.name, ALL)
     shown = dict(re.findall(r"^  ([\w.]+)  \(.*, default (.*)\)$", text, re.MULTILINE))
-    for key, field in known_keys(stage.config).items():
     applicable = applicable_options(stage)
+    for key, field in known_keys(stage.config).items():
         assert len(field.metadata["help"]) > 4, key
-        is_hidden = key not in applicable
-        if not is_hidden and key != "deepspeed.json":  # which a bare command leaves to the group
+        if key in applicable and key != "deepspeed.json":  # which a bare command leaves to the group
             assert shown[aliased(stage, key)] == default_text(field, bare[key]), key
     for recipe in recipes(stage):
         head = [line for line in recipe.path.read_text().splitlines() if line.startswith("#")]
