@@ -118,6 +118,7 @@ def test_an_adapter_becomes_a_checked_gguf_file(tmp_path, llama):
         ("layout", "probabilities"),
         ("nan", "probabilities"),
         ("pre-tokenizer", "prompt tokens"),
+        ("token order", "prompt tokens"),  # as many tokens as in training
         ("added token", "added tokens"),
         ("stop", "stop token"),
         ("llama-server", "unknown architecture"),

@@ -180,6 +180,8 @@ class LlamaCpp:
         is_split = self.fault == "pre-tokenizer" or (self.fault == "added token" and not request["add_special"])
         pieces = text.replace("s", "s\0").split("\0") if is_split else [text]
         ids = [token for piece in pieces for token in self.tokenizer(piece, add_special_tokens=False).input_ids]
+        if self.fault == "token order" and request["add_special"]:
+            ids.reverse()
         return {"tokens": [self.tokenizer.bos_token_id] * (self.add_bos and request["add_special"]) + ids}
 
     @torch.no_grad()
