@@ -141,6 +141,14 @@ def test_two_ranks_train_as_one_does(run, tmp_path, adapter, layout):
             assert two[name] == pytest.approx(one[name], rel=1e-4), name
 
 
+def test_the_schedule_counts_optimizer_steps(run, tmp_path):
+    schedule = ("optim.schedule=linear", "optim.warmup_ratio=0", "optim.min_lr_ratio=0")
+    run(*schedule, "distill.responses=data", "distill.num_iterations=3", "distill.num_mini_batches=2")
+    rates = [line["learning_rate"] for line in read_metrics(tmp_path / "run") if "loss" in line]
+    # An iteration logs the rate of its last step: steps 1, 3 and 5 of six, counted from 0.
+    assert rates == pytest.approx([0.01 * (1 - step / 6) for step in (1, 3, 5)])
+
+
 def test_a_mixture_of_experts_is_also_trained_on_its_router_loss(run, root, tmp_path):
     student = write_family(tmp_path / "student", "qwen3_moe")
     sequences, _ = run(f"model.path={student}", "model.router_aux_loss_coef=5", "distill.num_iterations=1")
