@@ -13,6 +13,7 @@ import torch
 from transformers import AutoTokenizer
 from transformers.utils import chat_template_utils
 
+from rlhf_cli import __version__
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.data.prepare import cache, workers
 from rlhf_cli.data.render import clock
@@ -168,8 +169,10 @@ def test_sft_keeps_its_date_and_a_new_run_gets_its_own(start, tmp_path):
     assert "resumed from step_00000002" in (tmp_path / "first.said").read_text()
     assert losses("first") == expected
     update_manifest(tmp_path / "first", template_time=read_manifest(tmp_path / "later")["template_time"])
-    ((error, _),) = start("sft", "first", LATER_DAY, *words, refused=True)
-    assert "template_time" in error
+    for release in __version__, "0.4.0":  # the first release that recorded the date
+        update_manifest(tmp_path / "first", started_by=release)
+        ((error, _),) = start("sft", "first", LATER_DAY, *words, refused=True)
+        assert "template_time" in error
 
 
 @pytest.mark.parametrize("is_cached", [True, False])

@@ -77,7 +77,7 @@ def _load_unchanged(
     prepared = prepare(replace(data, **old.options), None)
     new = _record_of(prepared, old.run_digest, old.options)
     if old.differs_only_in_date(new):
-        if not started_before(run.run_dir):
+        if not started_before(run.run_dir, "0.4.0"):
             raise _data_changed(run, ["the date in its chat template, which is template_time in its manifest"])
         # Release 0.3.0 took its tokens from the cache whichever date they held, and did not record that date.
         return _migrate(run, data, prepare, old, entry)
