@@ -25,9 +25,19 @@ from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
+from tests.support.same_runs import timeless
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
 COMMANDS = {release: read_json(release, "commands.json") for release in RELEASES}
+
+
+def as_stored(expected):
+    """Equal to numbers that a release computed on another CPU, whose kernels round differently.
+
+    A metric's rounding error grows with its size, as for a perplexity, or with the size of the log-probabilities that
+    it is a difference of, as for a KL near 0. So both a relative and an absolute tolerance are needed.
+    """
+    return pytest.approx(expected, rel=1e-4, abs=1e-4)
 
 
 def runs(*names: str) -> list[tuple[str, str]]:
@@ -76,6 +86,13 @@ def losses(run_dir: Path) -> list[float]:
     return [line["loss"] for line in read_metrics(run_dir) if "loss" in line]
 
 
+def assert_same_metrics(found: list[dict], expected: list[dict]) -> None:
+    """All stored metrics but those that depend on the clock. Later releases may add metrics."""
+    for found_line, stored_line in zip(found, expected, strict=True):
+        stored_line = timeless(stored_line)
+        assert {name: found_line[name] for name in stored_line} == as_stored(stored_line)
+
+
 def rows_of(path: Path) -> list[dict]:
     return [json.loads(line) for line in path.read_text().splitlines()]
 
@@ -118,7 +135,8 @@ def test_finished_runs_accept_their_command_and_their_config(release, stored):
         for words in overrides, [f"conf={run_dir}/config.yaml", f"run_dir={run_dir}"]:
             composed = compose_stage(stage, words)
             assert composed.problems + composed.unmet == [], name
-            assert run_status(run_dir, composed.values, "auto").state == "finished", name
+            state = "unfinished" if stage == "export" else "finished"  # an export always checks its files again
+            assert run_status(run_dir, composed.values, "auto").state == state, name
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -147,6 +165,28 @@ def test_stored_policies_are_evaluated_with_a_stored_adapter(stored, forked_rank
     assert read_manifest(Path("runs/new"))["metrics"]["policies"] == 3
 
 
+@pytest.mark.parametrize(("release", "name"), runs("export"))
+def test_a_stored_export_generates_the_responses_of_its_source(rlhf, name):
+    rlhf("generate", f"model.path=runs/{name}", "run_dir=runs/again")
+    expected = rows_of(Path("runs/generate/responses.jsonl"))
+    generated = rows_of(Path("runs/again/responses.jsonl"))
+    assert [row["response"] for row in generated] == [row["response"] for row in expected]
+
+
+@pytest.mark.parametrize(("release", "name"), runs("distill"))
+def test_a_new_run_starts_where_a_stored_distillation_ended(rlhf, name):
+    rlhf(name, f"model.path=runs/{name}", "distill.num_iterations=1", "run_dir=runs/new")
+    expected = api.metrics(f"runs/{name}")["eval_kl_per_token"]
+    assert api.metrics("runs/new")["eval_kl_per_token_before"] == as_stored(expected)
+
+
+@pytest.mark.parametrize(("release", "name"), runs("sft_images"))
+def test_a_stored_adapter_for_images_keeps_its_loss_when_it_is_merged(rlhf, name):
+    rlhf("merge", f"merge.adapter=runs/{name}", "run_dir=runs/merged")
+    rlhf(name, "model.path=runs/merged", "train.max_steps=1", "run_dir=runs/new")
+    assert read_metrics(Path("runs/new"))[0]["eval_loss"] == as_stored(api.metrics(f"runs/{name}")["eval_loss"])
+
+
 # --- interrupted runs
 
 
@@ -160,7 +200,7 @@ def test_supervised_runs_resume_on_their_original_tokens(rlhf, name):
 
     assert "step_00000002" in output
     assert read_manifest(run_dir)["data"][0]["tokens"] == tokens
-    assert losses(run_dir) == pytest.approx(expected, rel=1e-4)
+    assert losses(run_dir) == as_stored(expected)
     assert names_in(run_dir) >= names
 
 
@@ -184,7 +224,58 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, name):
     assert [line["step"] for line in read_metrics(run_dir)] == [0, 1, 2]
     # These are measured before the iteration's update, which may differ between releases.
     for metric in expected.keys() & {"objective/scores", "objective/kl", "raft/reward_policy", "raft/kl"}:
-        assert read_metrics(run_dir)[-1][metric] == pytest.approx(expected[metric], abs=1e-5), metric
+        assert read_metrics(run_dir)[-1][metric] == as_stored(expected[metric]), metric
+    assert names_in(run_dir) >= names
+
+
+@pytest.mark.parametrize(("release", "name"), runs("kto", "distill", "sft_images", "grpo_images"))
+def test_runs_resume_on_their_cached_tokens_with_the_stored_metrics(rlhf, name):
+    run_dir = Path("runs", name)
+    names = names_in(run_dir)
+    expected = read_metrics(run_dir)
+    (checkpoint,) = run_dir.glob("checkpoints/step_*")
+    entry = json.loads((run_dir / "data.json").read_text())["datasets"]["data"]["entry"]
+    rewind(run_dir)
+
+    output = rlhf(name)
+
+    assert f"resumed from {checkpoint.name}" in output
+    assert f"tokens from the cache {Path('cache', entry).resolve()}" in output
+    assert read_manifest(run_dir)["data_changes"] == []
+    assert_same_metrics(read_metrics(run_dir), expected)
+    assert names_in(run_dir) >= names
+
+
+@pytest.mark.parametrize(("release", "name"), runs("grpo_lag"))
+def test_grpo_resumes_with_its_responses_in_flight_and_its_reward_convention(rlhf, name):
+    run_dir = Path("runs", name)
+    in_flight = json.loads((run_dir / "checkpoints/step_00000001/in_flight/responses.json").read_text())["responses"]
+    assert {"finished" in row for row in in_flight if row["sampled"]["token_ids"]} == {True, False}
+    expected = read_metrics(run_dir)
+    assert 0 < expected[-1]["rollout/lag"] < 1, "the fraction of tokens that were generated before the checkpoint"
+    samples = run_dir / "samples/iteration_00000001.jsonl"
+    stored = rows_of(samples)
+    samples.unlink()
+    rewind(run_dir)
+
+    output = rlhf(name)
+
+    assert "resumed from" in output
+    assert episodes(rows_of(samples)) == episodes(stored)
+    assert_same_metrics(read_metrics(run_dir), expected)
+    # Without the stored convention, the run would try strings first, and warn that it changed to message lists.
+    assert "needs the trl convention" not in output
+
+
+@pytest.mark.parametrize(("release", "name"), runs("export"))
+def test_an_interrupted_export_keeps_its_files(rlhf, name):
+    run_dir = Path("runs", name)
+    names = names_in(run_dir)
+    update_manifest(run_dir, status="running", output=None, finished=None)
+
+    assert "is already exported" in rlhf(name)
+
+    assert read_manifest(run_dir)["status"] == "complete"
     assert names_in(run_dir) >= names
 
 
@@ -283,7 +374,7 @@ def test_score_reuses_the_stored_parts_that_match_their_rows(rlhf):
 
     expected = [row["chosen_score"] for row in rows_of(Path("runs/score/scores.jsonl"))]
     found = rows_of(Path("runs/score_half/scores.jsonl"))
-    assert [row["chosen_score"] for row in found] == pytest.approx([99.0] * 8 + expected[8:], abs=1e-5)
+    assert [row["chosen_score"] for row in found] == as_stored([99.0] * 8 + expected[8:])
     assert found[-1].keys() >= rows_of(Path("runs/score/scores.jsonl"))[-1].keys()
     assert names_in(Path("runs/score_half")) >= names_in(Path("runs/score"))
 
@@ -337,7 +428,7 @@ def test_grpo_with_tools_resumes_with_the_same_episodes(rlhf, name):
     found = read_metrics(run_dir)[-1]
     for metric in expected:
         if metric.startswith(("tools/", "text/", "reward/", "objective/")):
-            assert found[metric] == pytest.approx(expected[metric], abs=1e-5), metric
+            assert found[metric] == as_stored(expected[metric]), metric
     assert names_in(run_dir) >= names
 
 
@@ -359,7 +450,7 @@ def test_raft_with_an_environment_resumes_within_an_iteration(rlhf, name):
     expected, found = (read_metrics(run_dir)[-1] for run_dir in (whole, half))
     for metric in expected:
         if metric.startswith(("tools/", "text/", "raft/", "loss")):
-            assert found[metric] == pytest.approx(expected[metric], rel=1e-4, abs=1e-6), metric
+            assert found[metric] == as_stored(expected[metric]), metric
     weights = [load_file(run_dir / "model/model.safetensors") for run_dir in (whole, half)]
     torch.testing.assert_close(*weights, rtol=0, atol=2e-5)
 

@@ -18,7 +18,7 @@ def unpack(release: str, root: Path) -> None:
     with tarfile.open(FOLDER / f"{release}.tar.xz") as archive:
         for member in archive:
             content = archive.extractfile(member).read()
-            if member.name.endswith((".json", ".yaml")):
+            if member.name.endswith((".json", ".jsonl", ".yaml")):
                 content = content.replace(ROOT_PLACEHOLDER, bytes(root))
             path = root / member.name
             path.parent.mkdir(parents=True, exist_ok=True)

@@ -22,6 +22,7 @@ import time
 from pathlib import Path
 
 from tests.releases import FOLDER, ROOT_PLACEHOLDER, judge
+from tests.support.image_families import write_image, write_image_model
 from tests.support.tool_cases import write_calling_policy, write_tools
 
 WORDS = ["red", "green", "blue", "cat", "dog", "bird", "runs", "sleeps", "sings", "here", "there", "today"]
@@ -35,6 +36,10 @@ def brevity(prompts, responses):
     if len(glob.glob("runs/score/.*/*/part_*.jsonl")) == 2 and not os.path.exists("runs/score_half"):
         shutil.copytree("runs/score", "runs/score_half")
     return [-len(response) / 100 for response in responses]
+"""
+# The signature fits two conventions, so a run finds out by trying that this function needs message lists.
+MESSAGES_REWARD = """def length(prompts, completions, **columns):
+    return [len(completion[0]["content"]) / 100 for completion in completions]
 """
 
 
@@ -60,6 +65,11 @@ def write_data(work: Path) -> None:
     (work / "tasks.jsonl").write_text("".join(json.dumps(row) + "\n" for row in tasks))
     write_tools(work)
     write_calling_policy(work / "caller", hidden_size=16, num_layers=1)
+    (work / "messages_reward.py").write_text(MESSAGES_REWARD)
+    images = [Path(write_image(work, seed).path).name for seed in range(4)]
+    rows = [{"prompt": text(), "response": text(), "images": [images[number % 4]]} for number in range(16)]
+    (work / "images.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    write_image_model(work / "vision", hidden_size=16, intermediate_size=16, num_hidden_layers=1)
 
 
 def commands() -> dict[str, list[str]]:
@@ -85,6 +95,12 @@ def commands() -> dict[str, list[str]]:
     selection += " train.global_batch_size=4 train.micro_batch_size=4 data.validation_split_percentage=0"
     graded = f"reward.sources=[{{type:judge,url:'{judge.URL}',model:mock,temperature:0}}]"
     compared = f"evaluate.judge.url={judge.URL} evaluate.judge.model=mock"
+    distill = "distill.teacher=runs/teacher distill.num_iterations=2 distill.batch_size=8 distill.num_mini_batches=2"
+    # There are more slots than a batch has responses, so that some of the next batch are finished and some begun.
+    lag = "ppo.lag=1 generation.batch_size=20 data.path=tasks.jsonl generation.max_new_tokens=6"
+    messages = "reward.sources=[{type:function,path:messages_reward.py,function:length}]"
+    vision = "model.path=vision data.path=images.jsonl lora.enabled=true lora.r=2 optim.lr=0.01"
+    brevity = "reward.sources=[{type:function,path:reward.py,function:brevity}]"
     lines = {
         "sft": f"{sft} conf=quickstart data.path=sft.jsonl {tiny}",
         "dolly": f"{sft} model.path=runs/sft data.path=dolly.jsonl",
@@ -102,6 +118,13 @@ def commands() -> dict[str, list[str]]:
         "raft_environment": f"raft {episodes} {selection} {counter}",
         "grpo_judge": f"grpo model.path=runs/sft {prompts} {held_out} train.save_every=1 {groups} {graded}",
         "evaluate_judge": f"evaluate evaluate.policies=[caller,runs/raft_environment] {tasks} {counter} {compared}",
+        "kto": f"kto model.path=runs/sft data.path=pairs.jsonl {steps} optim.lr=0.003",
+        "teacher": f"{sft} model.path=runs/sft data.path=sft.jsonl optim.lr=0.03",
+        "distill": f"distill model.path=runs/sft {prompts} {held_out} train.save_every=1 {distill} optim.lr=0.003",
+        "grpo_lag": f"grpo model.path=caller {lag} {held_out} train.save_every=1 {groups} {messages}",
+        "sft_images": f"{sft} {vision}",
+        "grpo_images": f"grpo {vision} generation.max_new_tokens=4 {held_out} train.save_every=1 {groups} {brevity}",
+        "export": "export model.path=runs/sft export.format=hf",
     }
     return {name: [*line.split(), f"run_dir=runs/{name}"] for name, line in lines.items()}
 
@@ -143,15 +166,17 @@ def prune(runs: Path) -> None:
     for run_dir in runs.iterdir():
         unused = sorted(run_dir.glob("checkpoints/step_*"))[1:]
         unused += [run_dir / "critic", run_dir / "last_policy"]
-        if run_dir.name in ("dolly", "solution", "dpo", "grpo", "grpo_tools", "grpo_judge"):
+        if run_dir.name in ("dolly", "solution", "dpo", "grpo", "grpo_tools", "grpo_judge", "kto", "grpo_lag"):
             unused.append(run_dir / "model")
-        if run_dir.name == "raft_environment":  # raft_half is the one that resumes
+        if run_dir.name in ("raft_environment", "teacher"):  # raft_half resumes in place of the first
             unused.append(run_dir / "checkpoints")
         for folder in unused:
             shutil.rmtree(folder, ignore_errors=True)
 
 
 def pack(work: Path, target: Path) -> None:
+    # Its binary files hold absolute paths, which `unpack` cannot restore. A run rebuilds it from the images.
+    shutil.rmtree(work / "cache/images", ignore_errors=True)
     with tarfile.open(target, "w:xz") as archive:
         for path in sorted(work.rglob("*")):
             relative = path.relative_to(work)
