@@ -9,10 +9,9 @@ from __future__ import annotations
 from rlhf_cli.plan.supervised import dry_run as dry_run
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DpoConfig
-from rlhf_cli.supervised.loop import train_model
 from rlhf_cli.supervised.preference import PreferenceObjective
 from rlhf_cli.supervised.reference import reference_logprobs
-from rlhf_cli.supervised.train import prepare_run
+from rlhf_cli.supervised.train import prepare_run, train_model
 
 
 def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:

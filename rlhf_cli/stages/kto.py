@@ -8,9 +8,8 @@ from rlhf_cli.plan.supervised import dry_run as dry_run
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import KtoConfig
 from rlhf_cli.supervised.feedback import FeedbackObjective, plan_mismatches
-from rlhf_cli.supervised.loop import train_model
 from rlhf_cli.supervised.reference import reference_logprobs
-from rlhf_cli.supervised.train import prepare_run
+from rlhf_cli.supervised.train import prepare_run, train_model
 
 
 def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:

@@ -6,8 +6,7 @@ from rlhf_cli.plan.supervised import dry_run as dry_run
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import RmConfig
 from rlhf_cli.supervised.evaluation import ComparisonObjective
-from rlhf_cli.supervised.loop import train_model
-from rlhf_cli.supervised.train import prepare_run
+from rlhf_cli.supervised.train import prepare_run, train_model
 
 
 def train(config: RmConfig, run: Run[RmConfig]) -> dict[str, float]:

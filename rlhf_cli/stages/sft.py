@@ -5,9 +5,8 @@ from __future__ import annotations
 from rlhf_cli.plan.supervised import dry_run as dry_run
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import SftConfig
-from rlhf_cli.supervised.loop import train_model
 from rlhf_cli.supervised.text import LanguageModelObjective
-from rlhf_cli.supervised.train import prepare_run
+from rlhf_cli.supervised.train import prepare_run, train_model
 
 
 def train(config: SftConfig, run: Run[SftConfig]) -> dict[str, float]:

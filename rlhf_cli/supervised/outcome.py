@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import numpy as np
 
 from rlhf_cli.models.architecture import hidden_size, plain_model
@@ -11,10 +9,8 @@ from rlhf_cli.ops.defaults import learning_rate_for, rates_for
 from rlhf_cli.run.advice import Alarm, lower_rate, stronger_run
 from rlhf_cli.run.movement import check_movement, kept_too_early
 from rlhf_cli.schema import DpoConfig, PreferenceConfig, SupervisedConfig
+from rlhf_cli.supervised.loop import Loop
 from rlhf_cli.supervised.samples import RUNS_ON, Row, has_ended
-
-if TYPE_CHECKING:
-    from rlhf_cli.supervised.loop import Loop
 
 
 def final_alarms(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]:

@@ -2,15 +2,45 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
-from rlhf_cli.models.architecture import hidden_size
+import torch
+from torch import nn
+
+from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
+from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
+from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.plan.supervised import check_memory
-from rlhf_cli.run.data.images import for_data
-from rlhf_cli.run.data.inputs import TokenizerBundle, load_data
+from rlhf_cli.run.advice import few_steps
+from rlhf_cli.run.data.images import check_image_inputs, for_data
+from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
 from rlhf_cli.run.derived import SupervisedT, resolve_run_options
-from rlhf_cli.run.model.build import model_config
-from rlhf_cli.run.session import Run
+from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_path
+from rlhf_cli.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.run.session import Run, TrainingConfig, engine_part
+from rlhf_cli.runtime import zero_state
+from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
+from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.runtime.layout_probes import require_splitting
+from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
+from rlhf_cli.schema import RmConfig, SupervisedConfig
+from rlhf_cli.supervised.loop import Loop, LoopState, Objective
+from rlhf_cli.supervised.outcome import final_alarms
+
+OPTIMIZER = "optimizer"  # its directory in a checkpoint
+SUMMARY = (
+    "loss",
+    "accuracy",
+    "rewards/accuracies",
+    "rewards/margins",
+    "perf/tokens_per_s",
+    "perf/samples_per_s",
+    "perf/peak_memory_gb",
+    "perf/mfu",
+)
 
 
 def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT, TokenizerBundle, Any]:
@@ -26,3 +56,142 @@ def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT
     run.config = config
     check_memory(config, bundle, data, run)
     return config, bundle, data
+
+
+def train_model(
+    config: SupervisedConfig,
+    run: Run[TrainingConfig],
+    bundle: TokenizerBundle,
+    labels: tuple[str, ...] | None,
+    make_objective: Callable[[Engine], Objective],
+    data: Dataset,
+) -> dict[str, float]:
+    """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted.
+
+    labels: of a classifier; None = one score (rm).
+    """
+    uses_lisa = config.model.trainable.mode == "lisa"
+    dtype = resolve_dtype(config.model.dtype, run.ranks.device)
+    state = LoopState(data_digest=data.digest)
+    checkpoint = run.resume(state, needs_best=config.train.early_stopping.patience > 0)
+    run.warn(few_steps(config, int(data.train.repeats.sum()), run.ranks.world_size))
+    run.announce("loading the model")
+    model = build_model(config, bundle, data.train, labels, run, checkpoint)
+    if checkpoint is not None and uses_lisa:
+        lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
+    saved_config = turn_off_dropout(model) if config.HAS_REFERENCE else None
+    steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
+    groups = param_groups(model, config.optim.weight_decay, steps)
+    engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
+    engine.module.train()
+    base = model_path(config) if config.lora.enabled else None
+    writer = ModelWriter(bundle, base, saved_config, isinstance(config, RmConfig))
+    if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
+        run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
+
+    check_image_inputs(engine.module, engine.forward, run.ranks)
+    require_splitting(engine.module, engine.forward, run.ranks)
+    objective = make_objective(engine)
+    loop = Loop(
+        run, engine, objective, state, config.train, lambda s: learning_rate(config.optim, s, objective.total_steps),
+        flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
+        peak=PeakFlops(lambda: measured_peak_flops(run.ranks.device, dtype)),
+    )  # fmt: skip
+    parts = lambda: checkpoint_parts(loop.engine, writer, uses_lisa)  # LISA changes the engine
+    loop.save_checkpoint = lambda: run.save_checkpoint(state, parts())
+
+    def save_best() -> None:
+        state.best_probe = objective.probe(loop.engine)
+        run.save_best(loop.engine, state.step, only_trainable=not uses_lisa)
+
+    loop.save_best = save_best
+    if uses_lisa:
+        loop.before_step = lambda: redraw_lisa(loop, config, dtype)
+    if state.step == 0:
+        state.first_probe = objective.probe(engine)
+        if objective.samples is not None and not objective.evaluates_first:
+            objective.samples.write(engine, 0)
+    # The line of step 0, or of a step whose evaluation is still to do, is written again.
+    log = run.open_log(state.step if state.step and state.unevaluated is None else state.step - 1)
+    if log is not None:
+        loop.write_line = log.write
+    run.watch.loop_started()
+    ending = loop.train()
+    if log is not None:
+        log.close(interrupted=ending == "interrupted")
+    if ending == "interrupted":
+        return run.interrupted(f"step {state.step}")
+    if ending == "early_stopped":
+        run.say(f"stopped early after step {state.step}; the best evaluation was after step {state.best_step}")
+    return finish(config, loop, writer, parts())
+
+
+def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Parts) -> dict[str, float]:
+    """Save the model (the best one with early stopping), draw the curves, print the summary, close the manifest.
+
+    Raises RunFailed, on all ranks, when something of this cannot be written; a checkpoint then keeps the training.
+    """
+    run, engine, state = loop.run, loop.engine, loop.state
+    engine.module.eval()
+    best_step = state.best_step if config.train.early_stopping.patience > 0 else None
+    kept_step = best_step or state.step
+    run.stop_progress()
+    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):
+        evaluation = loop.objective.conclude(engine, kept_step)
+    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):  # a failure must not precede a collective
+        alarms = final_alarms(config, loop, kept_step)
+        run.record_alarms(alarms)
+    reward = evaluation.get("reward") if writer.is_reward_model else None
+    metrics = dict(state.last_eval) if best_step is None else state.best_eval | {"best_step": float(best_step)}
+    if "eval_loss" in state.first_eval:
+        metrics["eval_loss_before"] = state.first_eval["eval_loss"]
+    metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
+    run.announce("saving the model")
+    weights = gathered_state_dict(engine, only_trainable=config.lora.enabled)
+    with run.checkpoint_on_failure(state, parts, Exception):  # rank 0 is by itself here, so whatever it is
+        if run.ranks.is_main:
+            for name, value in (run.load_best(best_step) if best_step is not None else {}).items():
+                weights[name].copy_(value)  # in place: names that share a tensor (tied embeddings) change together
+            writer.write(run.run_dir / MODEL, weights, engine.module, reward)
+            run.show_results(metrics, SUMMARY, evaluation)
+    run.close(status="complete", output=writer.output(), reward=reward, metrics=metrics)
+    samples = loop.objective.samples
+    run.show_next_steps(alarms, samples.comparison(kept_step) if samples and run.ranks.is_main else ())
+    return metrics
+
+
+def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) -> Parts:
+    """What a checkpoint holds beside the loop's state. with_weights (LISA): also the whole model in HF layout, since
+    parameters that are frozen now were trained before."""
+    parts = {OPTIMIZER: engine_part(engine)}
+    if with_weights:
+
+        def write(directory: Path) -> None:
+            weights = gathered_state_dict(engine)
+            if weights:  # rank 0
+                writer.write(directory / MODEL, weights, engine.module)
+
+        parts[WEIGHTS] = CheckpointPart(write, lambda directory: None, 4 * count_parameters(engine.module).total)
+    return parts
+
+
+def lisa_blocks(config: SupervisedConfig, model: nn.Module, step: int) -> list[int]:
+    settings = config.model.trainable
+    num_blocks = len(find_blocks(plain_model(model)))
+    return lisa_draw(num_blocks, settings.lisa_layers, config.train.seed, step // settings.lisa_interval)
+
+
+def redraw_lisa(loop: Loop, config: SupervisedConfig, dtype: torch.dtype) -> None:
+    """Make another engine when LISA draws other blocks for the next step: flags alone would not stop the old ones."""
+    step, model = loop.state.step, loop.engine.module
+    blocks = lisa_blocks(config, model, step)
+    if step == 0 or blocks == lisa_blocks(config, model, step - 1):
+        return
+    held = zero_state.hold_state(loop.engine)
+    loop.engine.destroy()
+    lisa_apply(plain_model(model), blocks)
+    groups = param_groups(model, config.optim.weight_decay, held.steps)
+    loop.engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, loop.run.ranks)
+    zero_state.restore_state(loop.engine, held)
+    model.train()
+    loop.run.say(f"step {step}: LISA trains blocks {blocks}")

@@ -29,7 +29,7 @@ from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.supervised import loop as trainer
+from rlhf_cli.supervised import train as trainer
 from rlhf_cli.supervised.text import LanguageModelObjective
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.same_runs import assert_same, changed, metrics

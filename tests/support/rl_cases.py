@@ -30,7 +30,7 @@ from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.raft import rollout as raft_rollout
 from rlhf_cli.stages.raft.store import ResponseStore
-from rlhf_cli.supervised import loop as trainer
+from rlhf_cli.supervised import train as trainer
 from tests.support.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.support.stage_cases import run_stage, write_prompts
 

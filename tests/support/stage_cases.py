@@ -25,7 +25,7 @@ from rlhf_cli.stages import dpo, evaluate, generate, kto, rm, score, sft
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
-from rlhf_cli.supervised import loop as trainer
+from rlhf_cli.supervised import train as trainer
 
 # --- data of a small language
 
