@@ -11,15 +11,12 @@ import torch
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import MicroBatch, collate
-from rlhf_cli.data.prepare.text import PreparedText
-from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import PROBE_TOKENS, Movement, probe_rows, text_movement
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_batches
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import SftConfig, TrainConfig
+from rlhf_cli.schema import TrainConfig
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
-from rlhf_cli.supervised.samples import SampleWriter
 
 
 @dataclass(frozen=True)
@@ -99,25 +96,3 @@ class TextObjective(Objective):
 
     def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
         return text_movement(before, after, self.schedule.rows_per_epoch, self.schedule.epoch(self.total_steps))
-
-
-class LanguageModelObjective(TextObjective):
-    """That of sft, with evaluation on held-out rows and samples."""
-
-    evaluates_first = True
-
-    def __init__(self, config: SftConfig, data: PreparedText, bundle: TokenizerBundle, run: Run):
-        sides = [side.lengths for side in (data.train, data.eval) if side is not None]
-        pack_length = batches.pack_length(config.data, np.concatenate(sides))
-        flatten = config.data.packing and config.model.attn_implementation.startswith("flash")
-        pad_id, size = bundle.tokenizer.pad_token_id, config.train.micro_batch_size
-        super().__init__(TextReader(data.train, pad_id, size, pack_length, flatten), config.train, run)
-        self.held_out = None if data.eval is None else replace(self.text, rows=data.eval)
-        source = (self.held_out or self.text).rows
-        sequences = ((source.row(index), source.images_of(index)) for index in range(len(source)))
-        self.samples: SampleWriter = SampleWriter(config, bundle, run, sequences, self.held_out is not None)
-
-    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
-        """Loss and perplexity per token on the held-out rows; writes samples."""
-        metrics = {} if self.held_out is None else self.held_out.evaluate(engine, self.run)
-        return metrics | self.samples.write(engine, step)

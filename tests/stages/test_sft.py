@@ -29,8 +29,8 @@ from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.supervised import train as trainer
-from rlhf_cli.supervised.text import LanguageModelObjective
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.same_runs import assert_same, changed, metrics
 from tests.support.stage_cases import run_sft, run_stage, words, words_from, write_dialogues
