@@ -6,6 +6,8 @@ evaluated on held-out rows as a reward model is (supervised/evaluation.py).
 
 from __future__ import annotations
 
+from functools import partial
+
 from rlhf_cli.plan.supervised import dry_run as dry_run
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DpoConfig
@@ -16,8 +18,10 @@ from rlhf_cli.supervised.train import prepare_run, train_model
 
 def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
-    reference = reference_logprobs(config, data, bundle, run) if config.loads_reference else {}
-    make_objective = lambda engine: PreferenceObjective(config, data, reference, bundle, run, engine)
+    reference = (
+        reference_logprobs(config, data, config.dpo.share_prompts, bundle, run) if config.loads_reference else {}
+    )
+    make_objective = partial(PreferenceObjective, config, data, reference, bundle, run)
     return train_model(config, run, bundle, None, make_objective, data)
 
 

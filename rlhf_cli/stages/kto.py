@@ -1,16 +1,25 @@
-"""`rlhf kto`: train a policy on responses that are marked desirable or undesirable, without pairs."""
+"""`rlhf kto`: train a policy on responses that are marked desirable or undesirable, without pairs.
+
+Kahneman-Tversky Optimization (Ethayarajh et al., arXiv 2402.01306) compares each response's implicit reward with a
+baseline: the policy's KL divergence from the reference, estimated on prompts with the responses of other rows
+(mismatches). A response's label is stored as its rank; see data/prepare/feedback.py.
+
+Shapes: S responses.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from functools import partial
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from rlhf_cli.data.arrays import ComparisonRows
+from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE
@@ -22,33 +31,34 @@ from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import KtoConfig
-from rlhf_cli.supervised.evaluation import RewardEvaluation
-from rlhf_cli.supervised.loop import StepData, plan_steps
-from rlhf_cli.supervised.preference import PreferenceObjective
+from rlhf_cli.supervised.evaluation import RewardEvaluation, record_evaluation, recorded_report
+from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
-from rlhf_cli.supervised.samples import image_column
+from rlhf_cli.supervised.responses import policy_reader, sequence_ranks
+from rlhf_cli.supervised.samples import SampleWriter, image_column, preference_samples
 from rlhf_cli.supervised.train import prepare_run, train_model
 
 TRAIN_MISMATCHES = "train_mismatches"
-
-
 EVAL_MISMATCHES = "eval_mismatches"
 
 
 def plan_mismatches(config: KtoConfig, data: PreparedComparisons) -> dict[str, Mismatches]:
-    """Those of every step, which are known in advance, and those of the held-out rows as one batch."""
+    """Return the mismatches of every step, and those of the held-out rows as one batch.
+
+    They are planned in advance so that the reference can read them before training.
+    """
     schedule, total_steps = plan_steps(data.train, config.train)
     steps = map(schedule.rows, range(total_steps))
-    found = {TRAIN_MISMATCHES: Mismatches(data.train, steps, config.data.max_length)}
+    mismatches = {TRAIN_MISMATCHES: Mismatches(data.train, steps, config.data.max_length)}
     if data.eval is not None:
         # Shuffled, because neighbors in a file often share their prompt.
         order = np.random.default_rng(0).permutation(len(data.eval))
-        found[EVAL_MISMATCHES] = Mismatches(data.eval, [order], config.data.max_length)
-    return found
+        mismatches[EVAL_MISMATCHES] = Mismatches(data.eval, [order], config.data.max_length)
+    return mismatches
 
 
-class FeedbackObjective(PreferenceObjective):
-    """KTO's loss, averaged over the responses of a step (Ethayarajh et al., arXiv 2402.01306)."""
+class FeedbackObjective(Objective):
+    """KTO's loss, averaged over the responses of a step."""
 
     shown: Mapping[str, str] = {"margin": "rewards/margins", "KL": "kl"}
 
@@ -62,76 +72,118 @@ class FeedbackObjective(PreferenceObjective):
         run: Run[KtoConfig],
         engine: Engine,
     ):
-        super().__init__(config, data, reference, bundle, run, engine)
-        self.kto = config.kto
+        """Must be called on all ranks.
+
+        Args:
+            mismatches: The result of `plan_mismatches`.
+            reference: The result of `reference_logprobs`, which includes the mismatches.
+        """
+        self.settings = config.kto
+        self.data = data
         self.mismatches = mismatches
-        # Of the current step: its KL estimate, and for each label it has, the factor that makes a logged mean.
-        self._kl = 0.0
-        self._scales: dict[str, float] = {}
+        self.reference = reference
+        self.bundle = bundle
+        self.run = run
+        self.schedule, self.total_steps = plan_steps(data.train, config.train)
+        self.reader = policy_reader(engine, data, config.train, config.kto.share_prompts, bundle, run)
+        self.samples: SampleWriter = preference_samples(config, data, bundle, run)
+        self._step_kl = 0.0
+        # The loop divides metrics by the step's rows. These factors make them means over each label's responses.
+        self._metric_scales: dict[str, float] = {}
 
     def step_data(self, step: int) -> StepData:
-        data = super().step_data(step)
-        return data._replace(normaliser=float(data.sequences or 0))
+        rows = self.schedule.rows(step)
+        num_responses = self.data.train.counts[rows].sum()
+        return self.reader.step_data(self.data.train, rows, float(num_responses))
 
     def begin_step(self, engine: Engine, step: int) -> dict[str, float]:
         rows = self.schedule.rows(step)
-        is_desirable = np.concatenate([self.rows.ranks[self.rows.sequences(row)] for row in rows]) == DESIRABLE
+        is_desirable = self._is_desirable(rows)
         counts = {"chosen": is_desirable.sum(), "rejected": (~is_desirable).sum()}
-        self._scales = {side: len(rows) / int(count) for side, count in counts.items() if count}
-        self._kl = self._estimate_kl(engine, TRAIN_MISMATCHES, step, stoppable=False)
-        return {"kl": self._kl}
+        self._metric_scales = {side: len(rows) / int(count) for side, count in counts.items() if count}
+        self._step_kl = self._estimate_kl(engine, TRAIN_MISMATCHES, step, stoppable=False)
+        return {"kl": self._step_kl}
 
-    def loss(self, engine: Engine, batch: Sequence[int]) -> dict[str, Tensor]:
-        logprobs, read = self._logprobs(engine, self.rows, batch)
-        rewards = self._rewards(logprobs, read, self.rows)
-        is_desirable = read.ranks.to(rewards.device) == DESIRABLE
-        sums = {"loss": self._losses(rewards, is_desirable, self._kl).sum()}
-        for side, scale in self._scales.items():
+    def loss(self, engine: Engine, rows: Sequence[int]) -> dict[str, Tensor]:
+        batch = self.reader.collate(self.data.train, rows)
+        logprobs = self.reader.logprobs(engine, batch)
+        rewards = self._rewards(logprobs, batch, "train")
+        is_desirable = batch.ranks.to(rewards.device) == DESIRABLE
+        sums = {"loss": self._losses(rewards, is_desirable, self._step_kl).sum()}
+        for side, scale in self._metric_scales.items():
             is_side = is_desirable == (side == "chosen")
             sums[f"rewards/{side}"] = scale * rewards[is_side].sum()
             sums[f"logps/{side}"] = scale * logprobs[is_side].sum()
-        if len(self._scales) == 2:
+        if len(self._metric_scales) == 2:
             sums["rewards/margins"] = sums["rewards/chosen"] - sums["rewards/rejected"]
         return sums
 
+    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
+        metrics = {}
+        if self.data.eval is not None:
+            self.run.announce("evaluating")
+            metrics = record_evaluation(self._evaluate(engine, self.data.eval), step, self.bundle, self.run)
+        return metrics | self.samples.write(engine, step)
+
+    def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
+        return {} if self.data.eval is None else recorded_report(step, self.run)
+
+    def probe(self, engine: Engine) -> list[float]:
+        rows = probe_rows(self.data.train.repeats)
+        return self.reader.measure_logprobs(engine, self.data.train, rows, stoppable=False).tolist()
+
     def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
-        ranks = np.concatenate([self.rows.ranks[self.rows.sequences(row)] for row in probe_rows(self.rows.repeats)])
-        return preference_movement(after - before, ranks == DESIRABLE, ranks != DESIRABLE)
+        is_desirable = self._is_desirable(probe_rows(self.data.train.repeats))
+        return preference_movement(after - before, is_desirable, ~is_desirable)
+
+    def _is_desirable(self, rows: np.ndarray) -> np.ndarray:
+        """Return the label of each response in these training rows, shape (S,)."""
+        return np.asarray(np.concatenate(sequence_ranks(self.data.train, rows)) == DESIRABLE)
+
+    def _rewards(self, logprobs: Tensor, batch: GroupBatch, split: str) -> Tensor:
+        """Return the implicit rewards (S,) for the log-probabilities (S,) of a batch of the split "train" or "eval"."""
+        ref_logprobs = self.reference[split][batch.sequences].to(logprobs.device)
+        return self.settings.beta * (logprobs - ref_logprobs)
 
     def _losses(self, rewards: Tensor, is_desirable: Tensor, kl: float) -> Tensor:
-        kto = self.kto
+        kto = self.settings
         return kto_losses(rewards, is_desirable, kto.beta * kl, kto.desirable_weight, kto.undesirable_weight)
 
-    def _estimate_kl(self, engine: Engine, name: str, batch: int, stoppable: bool) -> float:
-        """The mean log-ratio of a whole batch's mismatched responses, at least 0. A single row has none."""
-        numbers, sequences = self.mismatches[name].of_batch(batch)
+    def _estimate_kl(self, engine: Engine, split: str, batch_number: int, stoppable: bool) -> float:
+        """Return the mean log-ratio of a whole batch's mismatches, at least 0. A batch of one row has none."""
+        mismatches = self.mismatches[split]
+        numbers, sequences = mismatches.of_batch(batch_number)
         if len(numbers) < 2:
             return 0.0
-        assert self.reference is not None
-        logprobs = self._without_reference().measure(engine, self.mismatches[name].rows(numbers), stoppable)[:, 0]
-        return max(0.0, float((logprobs - self.reference[name][sequences].numpy()).mean()))
+        logprobs = self.reader.measure_logprobs(engine, mismatches.rows(numbers), stoppable=stoppable)
+        return max(0.0, float((logprobs - self.reference[split][sequences].numpy()).mean()))
 
-    def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
-        rewards = self.measure(engine, source, stoppable)[:, 0]
-        kl = self._estimate_kl(engine, EVAL_MISMATCHES, 0, stoppable)
-        is_desirable = np.asarray(source.ranks == DESIRABLE)
+    def _evaluate(self, engine: Engine, held_out: ComparisonRows) -> RewardEvaluation:
+        def score(engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> Tensor:
+            batch = self.reader.collate(source, rows)
+            return self._rewards(self.reader.logprobs(engine, batch), batch, "eval")[:, None]
+
+        rewards = self.reader.measure(score, engine, held_out)[:, 0]
+        kl = self._estimate_kl(engine, EVAL_MISMATCHES, 0, stoppable=True)
+        is_desirable = np.asarray(held_out.ranks == DESIRABLE)
         loss = self._losses(torch.from_numpy(rewards), torch.from_numpy(is_desirable), kl).mean().item()
-        metrics = {"loss": loss, "kl": kl, **_reward_metrics(source, rewards, is_desirable)}
+        metrics = {"loss": loss, "kl": kl, **_reward_metrics(held_out, rewards, is_desirable)}
         lines = [
-            source.place(row) | {"label": bool(label), "reward": float(reward)}
-            for row, label, reward in zip(source.owners, is_desirable, rewards, strict=True)
+            held_out.place(row) | {"label": bool(label), "reward": float(reward)}
+            for row, label, reward in zip(held_out.owners, is_desirable, rewards, strict=True)
         ]
         worst = []
-        errors = np.where(is_desirable, -1, 1) * (rewards - self.kto.beta * kl)
-        for sequence in np.argsort(-errors, kind="stable")[: self.kto.num_worst]:
-            prompt = source.prompt_ids(source.owners[sequence])
-            texts = {"prompt": prompt, "response": source.ids(sequence)[len(prompt) :]}
-            worst.append(lines[sequence] | texts | image_column(source.images_of(source.owners[sequence])))
+        errors = np.where(is_desirable, -1, 1) * (rewards - self.settings.beta * kl)
+        for sequence in np.argsort(-errors, kind="stable")[: self.settings.num_worst]:
+            row = held_out.owners[sequence]
+            prompt = held_out.prompt_ids(row)
+            texts = {"prompt": prompt, "response": held_out.ids(sequence)[len(prompt) :]}
+            worst.append(lines[sequence] | texts | image_column(held_out.images_of(row)))
         return RewardEvaluation({"figures": metrics}, lines, worst)
 
 
 def _reward_metrics(rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.ndarray) -> dict[str, float]:
-    """How well the rewards (S,) separate the labels: over all responses, and within the prompts that have both."""
+    """Measure how well the rewards (S,) separate the labels, over all responses and within prompts that have both."""
     sides = {"chosen": rewards[is_desirable], "rejected": rewards[~is_desirable]}
     metrics = {f"rewards/{side}": float(values.mean()) for side, values in sides.items() if len(values)}
     if len(metrics) < 2:
@@ -142,17 +194,21 @@ def _reward_metrics(rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.
     for sequence, row in enumerate(rows.owners):
         by_prompt[rows.prompt_ids(row).tobytes(), rows.images_of(row)].append(sequence)
     groups = [(rewards[group], is_desirable[group]) for group in by_prompt.values()]
-    correct = [ranking.area_under_curve(own[good], own[~good])[0] for own, good in groups if 0 < good.mean() < 1]
-    if correct:
-        metrics["rewards/accuracies"] = float(np.mean(correct))
-        metrics["rewards/accuracies_stderr"] = ranking.accuracy_stderr(np.array(correct))
+    accuracies = [
+        ranking.area_under_curve(scores[labels], scores[~labels])[0]
+        for scores, labels in groups
+        if 0 < labels.mean() < 1
+    ]
+    if accuracies:
+        metrics["rewards/accuracies"] = float(np.mean(accuracies))
+        metrics["rewards/accuracies_stderr"] = ranking.accuracy_stderr(np.array(accuracies))
     return metrics
 
 
 def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
     mismatches = plan_mismatches(config, data)
-    reference = reference_logprobs(config, data, bundle, run, mismatches)
+    reference = reference_logprobs(config, data, config.kto.share_prompts, bundle, run, mismatches)
     make_objective = partial(FeedbackObjective, config, data, mismatches, reference, bundle, run)
     return train_model(config, run, bundle, None, make_objective, data)
 

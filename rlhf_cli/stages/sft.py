@@ -32,7 +32,9 @@ class LanguageModelObjective(TextObjective):
         self.held_out = None if data.eval is None else replace(self.text, rows=data.eval)
         source = (self.held_out or self.text).rows
         sequences = ((source.row(index), source.images_of(index)) for index in range(len(source)))
-        self.samples: SampleWriter = SampleWriter(config, bundle, run, sequences, self.held_out is not None)
+        self.samples: SampleWriter = SampleWriter(
+            config.generation, config.train.seed, bundle, run, sequences, self.held_out is not None
+        )
 
     def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
         """Loss and perplexity per token on the held-out rows; writes samples."""

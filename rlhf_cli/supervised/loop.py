@@ -79,7 +79,7 @@ class Objective(Protocol):
         """Called on all ranks before a step's micro-batches, for what their losses share. Returns metrics to log."""
         return {}
 
-    def loss(self, engine: Engine, batch: Any) -> dict[str, torch.Tensor]:
+    def loss(self, engine: Engine, batch: Any, /) -> dict[str, torch.Tensor]:
         """Sums over one micro-batch: its `loss` with the graph, and further metrics, which are logged as means over the
         samples of the step."""
 

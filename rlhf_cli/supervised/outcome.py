@@ -8,7 +8,7 @@ from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.ops.defaults import learning_rate_for, rates_for
 from rlhf_cli.run.advice import Alarm, lower_rate, stronger_run
 from rlhf_cli.run.movement import check_movement, kept_too_early
-from rlhf_cli.schema import DpoConfig, PreferenceConfig, SupervisedConfig
+from rlhf_cli.schema import DpoConfig, SupervisedConfig
 from rlhf_cli.supervised.loop import Loop
 from rlhf_cli.supervised.samples import RUNS_ON, Row, has_ended
 
@@ -17,12 +17,12 @@ def final_alarms(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]
     """Alarms about the weights of `step`, which are the result. All ranks call it; rank 0 gets all of them."""
     alarms = _hardly_moved(config, loop, step)
     samples = loop.objective.samples
-    if isinstance(config, PreferenceConfig) and samples is not None and loop.run.ranks.is_main:
+    if samples is not None and samples.checks_endings and loop.run.ranks.is_main:
         alarms += stopped_ending(config, samples.pairs(step), step)
     return alarms
 
 
-def stopped_ending(config: PreferenceConfig, pairs: list[tuple[Row | None, Row]], step: int) -> list[Alarm]:
+def stopped_ending(config: SupervisedConfig, pairs: list[tuple[Row | None, Row]], step: int) -> list[Alarm]:
     """The alarm if the number of samples that end has fallen by half or more. pairs: of `SampleWriter.pairs`."""
     num_ended = sum(before is not None and has_ended(before) for before, _ in pairs)
     num_lost = sum(bool(after.get(RUNS_ON)) for _, after in pairs)

@@ -36,7 +36,7 @@ from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.schema import PreferenceConfig
-from rlhf_cli.supervised.preference import PreferenceObjective
+from rlhf_cli.supervised.responses import policy_reader
 
 Splits = Mapping[str, ComparisonRows | Mismatches]
 
@@ -44,50 +44,64 @@ Splits = Mapping[str, ComparisonRows | Mismatches]
 def reference_logprobs(
     config: PreferenceConfig,
     data: PreparedComparisons,
+    share_prompts: str,
     bundle: TokenizerBundle,
-    run: Run[PreferenceConfig],
+    run: Run,
     mismatches: Mapping[str, Mismatches] = {},
 ) -> dict[str, Tensor]:
-    """log π_ref of the responses in all sequences, (S,) fp32 for "train", "eval" and each of `mismatches`.
+    """Compute log π_ref of every response, or read it from the cache. Must be called on all ranks.
 
-    All ranks call it.
+    Args:
+        share_prompts: As for `policy_reader`.
+        mismatches: Further sequences to read, by the name of their split.
+
+    Returns:
+        For "train", "eval" and each name in `mismatches`, the sums over each response's tokens, shape (S,), fp32.
     """
-    settings = config.model
-    dtype = resolve_dtype(settings.dtype, run.ranks.device)
-    model_digest = broadcast_object(read_manifest(run.run_dir)["base_digest"] if run.ranks.is_main else None)
-    named = model_digest or f"{settings.path}@{settings.revision}"
-    tokens = data.entry.name if data.entry else data.digest  # the name also has the parser version
-    content = [tokens, named, str(dtype), settings.quantization]
-    start = model_start(config)
-    if start.adapter is not None:
-        content += [digest_tree(Path(start.adapter)), not config.lora.enabled]
-    content += [rows.digest for rows in mismatches.values()]
-    entry = cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
-    found = broadcast_object(load_entry(entry) if run.ranks.is_main else None)
-    if found is None:
-        run.say(f"reference: computing the log-probabilities of {settings.path} once")
+    entry = _cache_entry(config, data, mismatches, run)
+    cached = broadcast_object(load_entry(entry) if run.ranks.is_main else None)
+    if cached is None:
+        run.say(f"reference: computing the log-probabilities of {config.model.path} once")
         splits: Splits = {"train": data.train, **({} if data.eval is None else {"eval": data.eval}), **mismatches}
-        logprobs = _measure_reference(config, data, splits, bundle, entry, run)
-        gc.collect()  # its modules refer to each other
+        logprobs = _measure_reference(config, data, splits, share_prompts, bundle, entry, run)
+        gc.collect()  # the model's modules refer to each other
         if run.ranks.is_main:
             with new_entry(entry) as (folder, _):
                 append_columns(folder / "reference", logprobs)
             remove_parts(entry)
     else:
         run.say(f"reference: log-probabilities from the cache {entry}")
-        logprobs = {name: np.array(values) for name, values in found[1]["reference"].items()}
+        logprobs = {name: np.array(values) for name, values in cached[1]["reference"].items()}
     return {name: torch.from_numpy(values) for name, values in logprobs.items()}
+
+
+def _cache_entry(
+    config: PreferenceConfig, data: PreparedComparisons, mismatches: Mapping[str, Mismatches], run: Run
+) -> Path:
+    """Return the cache entry, whose name is a digest of the inputs that determine the log-probabilities."""
+    settings = config.model
+    dtype = resolve_dtype(settings.dtype, run.ranks.device)
+    model_digest = broadcast_object(read_manifest(run.run_dir)["base_digest"] if run.ranks.is_main else None)
+    model_name = model_digest or f"{settings.path}@{settings.revision}"
+    tokens = data.entry.name if data.entry else data.digest  # the name also has the parser version
+    content = [tokens, model_name, str(dtype), settings.quantization]
+    start = model_start(config)
+    if start.adapter is not None:
+        content += [digest_tree(Path(start.adapter)), not config.lora.enabled]
+    content += [rows.digest for rows in mismatches.values()]
+    return cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
 
 
 def _measure_reference(
     config: PreferenceConfig,
     data: PreparedComparisons,
     splits: Splits,
+    share_prompts: str,
     bundle: TokenizerBundle,
     entry: Path,
-    run: Run[PreferenceConfig],
+    run: Run,
 ) -> dict[str, np.ndarray]:
-    """Load the reference and read all rows with it. entry: where the results will be cached."""
+    """Load the reference and read all splits. Partial results are kept beside the cache entry `entry`."""
     ranks = run.ranks
     start = model_start(config)
     dtype = resolve_dtype(config.model.dtype, ranks.device)
@@ -101,12 +115,16 @@ def _measure_reference(
     is_sharded = config.deepspeed.zero_stage == 3 and ranks.world_size > 1
     with load_frozen(load, "shard" if is_sharded else "keep", ranks).gathered() as model:
         require_splitting(model, model, ranks)
-        objective = PreferenceObjective(config, data, None, bundle, replace(run, display=None), model)
+        quiet_run = replace(run, display=None)  # the policy's reader reports whether prompts are shared
+        reader = policy_reader(model, data, config.train, share_prompts, bundle, quiet_run)
 
         def measure(name: str, numbers: np.ndarray) -> np.ndarray:
-            rows = splits[name]
-            source, only = (rows.rows(numbers), None) if isinstance(rows, Mismatches) else (rows, numbers)
-            return objective.measure(model, source, stoppable=False, only=only)[:, 0].astype(np.float32)
+            split = splits[name]
+            if isinstance(split, Mismatches):
+                logprobs = reader.measure_logprobs(model, split.rows(numbers), stoppable=False)
+            else:
+                logprobs = reader.measure_logprobs(model, split, numbers, stoppable=False)
+            return logprobs.astype(np.float32)
 
         counts = {name: len(part) for name, part in splits.items()}
         window = WINDOW_MICRO_BATCHES * config.train.micro_batch_size * ranks.data_size

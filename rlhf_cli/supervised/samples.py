@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.data.arrays import Tokens
+from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.kept_images import with_kept_images
+from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import read_rows, write_rows
@@ -22,7 +23,7 @@ from rlhf_cli.run.data.readable import last_user_message
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 from rlhf_cli.runtime.engine import Engine, gathered_for_generation, has_room_to_gather
-from rlhf_cli.schema import PreferenceConfig, SftConfig
+from rlhf_cli.schema import GenerationConfig, PreferenceConfig
 
 TEXT_PROMPT_TOKENS = 16  # of a plain evaluation text, as the prompt of a sample
 NUM_SHOWN = 4
@@ -49,17 +50,25 @@ class SampleWriter:
 
     def __init__(
         self,
-        config: SftConfig | PreferenceConfig,
+        settings: GenerationConfig,
+        seed: int,
         bundle: TokenizerBundle,
         run: Run,
         sequences: Iterable[tuple[Tokens, Images]],
         is_held_out: bool,
+        checks_endings: bool = False,
     ):
-        """sequences: the data whose first prompts are used if generation.prompts is empty."""
-        self.config = config
+        """Choose the prompts.
+
+        Args:
+            sequences: The data whose first prompts are used if `generation.prompts` is empty.
+            checks_endings: Test whether responses that ended before training still end; see `RUNS_ON`.
+        """
+        self.settings = settings
+        self.seed = seed
+        self.checks_endings = checks_endings
         self.bundle = bundle
         self.run = run
-        settings = config.generation
         if settings.prompts:
             encoder = make_encoder(bundle.tokenizer)
             chats = ([Message("user", text)] for text in settings.prompts)
@@ -78,7 +87,7 @@ class SampleWriter:
             return {}
         began = time.monotonic()
         self.run.announce("generating samples" if step else "generating samples before training")
-        limits = dict.fromkeys(range(len(self.prompts)), self.config.generation.max_new_tokens)
+        limits = dict.fromkeys(range(len(self.prompts)), self.settings.max_new_tokens)
         responses = self._generate(engine, limits)
         rows = [
             {
@@ -92,7 +101,7 @@ class SampleWriter:
             for i, response in responses.items()
         ]
         rows = with_kept_images(rows, self.run.run_dir)
-        if step and isinstance(self.config, PreferenceConfig):
+        if step and self.checks_endings:
             self._mark_endless(engine, rows)
         if self.run.ranks.is_main:
             write_rows(self._path(step), rows)
@@ -116,7 +125,7 @@ class SampleWriter:
                 lines.append(f"  before: {_shown_response(before)}")
             is_same = before is not None and before["response"] == after["response"]
             lines.append(f"  after:  {'(the same)' if is_same else _shown_response(after)}")
-        temperature = self.config.generation.temperature
+        temperature = self.settings.temperature
         title = f"responses to {self.source} at temperature {temperature:g}, from {self._path(step).parent}:"
         return ["", title, *lines] if lines else []
 
@@ -128,10 +137,10 @@ class SampleWriter:
         requests = [
             Request(prompts[i].token_ids.astype(np.int32), i, limits[i], images=prompts[i].images) for i in mine
         ]
-        seed = self.config.train.seed * 1_000_003
+        seed = self.seed * 1_000_003
         stop = self.bundle.template.stop
         with gathered_for_generation(engine) as model:
-            responses = generate(model, self.bundle.tokenizer, requests, self.config.generation, stop, seed)
+            responses = generate(model, self.bundle.tokenizer, requests, self.settings, stop, seed)
         found = dict(pair for part in gather_objects(list(zip(mine, responses, strict=True))) for pair in part)
         return {i: found[i] for i in limits}
 
@@ -164,6 +173,22 @@ class SampleWriter:
 
         path = self._path(step)
         return read_rows(path, is_sample)[0] if self.prompts and path.is_file() else []
+
+
+def preference_samples(
+    config: PreferenceConfig, data: PreparedComparisons, bundle: TokenizerBundle, run: Run
+) -> SampleWriter:
+    """Create the writer of a policy that is trained on implicit rewards, which can make its responses endless."""
+    sequences = _best_sequences(data.train if data.eval is None else data.eval)
+    is_held_out = data.eval is not None
+    return SampleWriter(config.generation, config.train.seed, bundle, run, sequences, is_held_out, checks_endings=True)
+
+
+def _best_sequences(rows: ComparisonRows) -> Iterator[tuple[Tokens, Images]]:
+    """Yield each row's prompt with its best response."""
+    for row in range(len(rows)):
+        best = min(rows.sequences(row), key=lambda sequence: rows.ranks[sequence])
+        yield rows.tokens_of(best), rows.images_of(row)
 
 
 def image_column(images: Images) -> dict[str, list[str]]:

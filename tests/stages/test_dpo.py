@@ -18,7 +18,6 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.artifacts import read_manifest
-from rlhf_cli.data.batches import collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import best_and_worst, kwise_reward_loss, preference_loss
 from rlhf_cli.run import resumable_pass
@@ -27,6 +26,7 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceObjective
+from rlhf_cli.supervised.responses import ResponseReader
 from tests.support.stage_cases import rankings, rm_words, run_stage, words_from, write_rows
 from tests.support.tiny_models import comparison_rows
 
@@ -67,7 +67,7 @@ def test_the_losses_of_given_log_probabilities() -> None:
     run: Any = SimpleNamespace(ranks=Ranks(0, 0, 1, torch.device("cpu")), say=lambda text: None)
     data = PreparedComparisons(rows, None, [], "", "pairs", (), True)
     objective: Any = PreferenceObjective(config, data, {"train": theirs}, bundle, run, None)
-    objective._logprobs = lambda *_: (logprobs, collate_groups(rows, [1, 0], 0))
+    objective.reader = SimpleNamespace(collate=objective.reader.collate, logprobs=lambda *_: logprobs)
     loss = lambda: objective.loss(None, [1, 0])["loss"].item()
     # log π − log π_ref of the pairs: 0 and 2, 1 and -3
     assert loss() == pytest.approx(math.log1p(math.exp(beta * 2)) + math.log1p(math.exp(-beta * 4)))
@@ -161,17 +161,17 @@ def read_reference(ranks: Ranks, run_dir: str, overrides: list[str], killed_in: 
     """The first row of each window that the reference read, and what the user saw."""
     firsts = []
     terminal = io.StringIO()
-    measure = PreferenceObjective.measure
+    measure = ResponseReader.measure
 
-    def recorded(objective, model, source, stoppable=True, only=None):
+    def recorded(reader, score, model, source, rows=None, stoppable=True):
         if not isinstance(model, Engine):
             if len(firsts) == killed_in:
                 raise Killed
-            firsts.append(int(only[0]))
-        return measure(objective, model, source, stoppable, only)
+            firsts.append(int(rows[0]))
+        return measure(reader, score, model, source, rows, stoppable)
 
     with (
-        mock.patch.object(PreferenceObjective, "measure", recorded),
+        mock.patch.object(ResponseReader, "measure", recorded),
         mock.patch.object(resumable_pass, "SAVE_SECONDS", 0),
         suppress(Killed),
     ):

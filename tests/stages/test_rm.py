@@ -19,9 +19,9 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.ops.losses import kwise_reward_loss
 from rlhf_cli.reward import open_reward
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.schema import ComparisonConfig
 from rlhf_cli.supervised.evaluation import class_weights, evaluate_comparisons, evaluate_labels
 from tests.support import ROOT
 from tests.support.data_tokenizers import chat_bpe
@@ -212,7 +212,9 @@ def test_a_run_that_goes_on_equals_one_that_never_stopped(train: Any, policy: Pa
 def test_metrics_of_rankings_by_hand() -> None:
     """An answer above two equal ones, one of which scores as high, and a pair whose better answer scores lower."""
     rows = comparison_rows([[[7, 1, 1, 1], [7, 2], [7, 3, 3]], [[8, 4], [8, 5]]], ranks=np.array([1.0, 2, 2, 1, 2]))
-    found = evaluate_comparisons("rankings", rows, np.array([2, 2, 0, 1, 1.5]), ComparisonConfig(num_worst=1))
+    scores = np.array([2, 2, 0, 1, 1.5])
+    mean_loss, _ = kwise_reward_loss(*map(torch.tensor, (scores, rows.ranks, rows.owners)))
+    found = evaluate_comparisons("rankings", rows, scores, mean_loss.item(), num_worst=1)
     loss = lambda margin: math.log1p(math.exp(-margin))
     wanted = {
         "loss": ((loss(0) + loss(2)) / 2 + loss(-0.5)) / 2, "margin": ((0 + 2) / 2 - 0.5) / 2,
@@ -237,7 +239,7 @@ def test_of_many_labels_those_with_the_most_mistakes_are_shown() -> None:
     """One row of each of 21 labels and one more of the last; the model is sure of all, and wrong about the last two."""
     names, truth, predicted = tuple(f"l{i}" for i in range(21)), [*range(21), 20], [*range(20), 0, 1]
     rows = comparison_rows([[[1]]] * 22, labels=np.array(truth))
-    report = evaluate_labels(names, rows, 5.0 * np.eye(21)[predicted], ComparisonConfig(), None).report
+    report = evaluate_labels(names, rows, 5.0 * np.eye(21)[predicted], loss=0.0, num_worst=20).report
     assert report["figures"]["accuracy"] == pytest.approx(20 / 22)
     assert tuple(report["reward"]["by_label"]) == names, "nothing is left out here"
     title, lines = report["tables"][0]
