@@ -7,7 +7,6 @@ from rlhf_cli.schema.export import *
 from rlhf_cli.schema.generation import *
 from rlhf_cli.schema.model import *
 from rlhf_cli.schema.options import *
-from rlhf_cli.schema.preference import *
 from rlhf_cli.schema.reward import *
 from rlhf_cli.schema.sections import *
 from rlhf_cli.schema.stages import STAGES as STAGES

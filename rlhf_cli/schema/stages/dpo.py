@@ -1,10 +1,11 @@
 """The options of `rlhf dpo`."""
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
-from rlhf_cli.schema.options import opt, section
-from rlhf_cli.schema.preference import DpoMethodConfig
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema.options import FloatOrAuto, UnsetFloat, opt, section, unread
 from rlhf_cli.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -14,7 +15,42 @@ from rlhf_cli.schema.stages.info import (
     StageInfo,
     When,
 )
-from rlhf_cli.schema.stages.supervised import PreferenceConfig
+from rlhf_cli.schema.stages.supervised import SHARING_HELP, STRENGTH_HELP, PreferenceConfig
+
+
+@dataclass
+class DpoMethodConfig:
+    """Direct preference optimisation (arXiv 2305.18290), and its variants without a reference."""
+
+    beta: FloatOrAuto = opt(
+        UnsetFloat(0.1),
+        f"{STRENGTH_HELP}; simpo: scale of the reward; orpo: weight of the odds-ratio loss; auto = 0.1, or 2 for simpo",
+        gt=0,
+    )
+    loss: Literal["sigmoid", "ipo", "simpo", "orpo"] = opt(
+        "sigmoid",
+        "sigmoid: the DPO loss; ipo: regress to a fixed margin, for noise-free labels (arXiv 2310.12036); simpo (arXiv"
+        " 2405.14734) and orpo (arXiv 2403.07691): on mean token log-probabilities, without a reference",
+    )
+    label_smoothing: float = opt(0.0, "sigmoid, simpo: assumed fraction of flipped preference labels", ge=0, lt=0.5)
+    simpo_gamma: float = opt(0.5, "simpo: target margin between the rewards of a pair", ge=0)
+    sft_coef: FloatOrAuto = opt(
+        UnsetFloat(0.0),
+        "weight of an added SFT loss on the chosen responses (arXiv 2404.19733); auto = up to 1 where optim.lr=auto"
+        " raises the rate for few rows and the loss is sigmoid, otherwise 0",
+        before=0.0,
+        ge=0,
+    )
+    share_prompts: Literal["auto", "never"] = opt("auto", SHARING_HELP)
+    num_worst: int = opt(20, "number of worst-ranked evaluation rows saved to samples/ at each evaluation", ge=0)
+
+    def check(self) -> Iterator[Problem]:
+        if self.loss in ("ipo", "orpo"):
+            yield from unread(self, ("label_smoothing",), "dpo.loss=sigmoid or simpo")
+        if self.loss != "simpo":
+            yield from unread(self, ("simpo_gamma",), "dpo.loss=simpo")
+        if self.loss == "orpo" and self.sft_coef:
+            yield Problem("sft_coef", "orpo has its own SFT loss of weight 1; remove this option, and set dpo.beta")
 
 
 @dataclass
@@ -23,8 +59,12 @@ class DpoConfig(PreferenceConfig):
     dpo: DpoMethodConfig = section(DpoMethodConfig, "DPO loss")
 
     @property
-    def implicit_reward(self) -> DpoMethodConfig:
-        return self.dpo
+    def loads_reference(self) -> bool:
+        return self.dpo.loss not in ("simpo", "orpo")
+
+    @property
+    def tuned_as(self) -> str:
+        return "sft" if self.dpo.loss == "orpo" else "dpo"
 
 
 DPO = StageInfo(

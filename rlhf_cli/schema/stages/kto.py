@@ -9,7 +9,6 @@ from rlhf_cli.schema.data import (
     FeedbackDataConfig,
 )
 from rlhf_cli.schema.options import opt, section
-from rlhf_cli.schema.preference import DpoMethodConfig, KtoMethodConfig
 from rlhf_cli.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -18,7 +17,18 @@ from rlhf_cli.schema.stages.info import (
     Panel,
     StageInfo,
 )
-from rlhf_cli.schema.stages.supervised import PreferenceConfig
+from rlhf_cli.schema.stages.supervised import SHARING_HELP, STRENGTH_HELP, PreferenceConfig
+
+
+@dataclass
+class KtoMethodConfig:
+    """Kahneman-Tversky optimization (arXiv 2402.01306)."""
+
+    beta: float = opt(0.1, STRENGTH_HELP, gt=0)
+    desirable_weight: float = opt(1.0, "weight of a desirable response's loss; raise it if these are rare", gt=0)
+    undesirable_weight: float = opt(1.0, "weight of an undesirable response's loss; raise it if these are rare", gt=0)
+    share_prompts: Literal["auto", "never"] = opt("auto", f"pairs: {SHARING_HELP}")
+    num_worst: int = opt(20, "number of worst-scored evaluation responses saved to samples/ at each evaluation", ge=0)
 
 
 @dataclass
@@ -26,10 +36,6 @@ class KtoConfig(PreferenceConfig):
     stage: Literal["kto"] = opt("kto", "the stage this config is for")
     data: FeedbackDataConfig = section(FeedbackDataConfig, "responses labeled desirable or undesirable, or pairs")
     kto: KtoMethodConfig = section(KtoMethodConfig, "KTO loss")
-
-    @property
-    def implicit_reward(self) -> DpoMethodConfig:
-        return DpoMethodConfig(self.kto.beta, share_prompts=self.kto.share_prompts)
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

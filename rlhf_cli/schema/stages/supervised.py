@@ -14,12 +14,14 @@ from rlhf_cli.schema.model import (
     PolicyModelConfig,
 )
 from rlhf_cli.schema.options import FloatOrAuto, UnsetFloat, opt, section
-from rlhf_cli.schema.preference import DpoMethodConfig
 from rlhf_cli.schema.sections import (
     SupervisedOptimConfig,
     TrainConfig,
 )
 from rlhf_cli.schema.stages.base import BatchPlan, TrainingStageConfig
+
+SHARING_HELP = "compute a prompt once for all its responses, if supported and faster"
+STRENGTH_HELP = "strength of the KL constraint; smaller values let the policy move further from the reference"
 
 
 @dataclass
@@ -79,17 +81,12 @@ class PreferenceConfig(SupervisedConfig):
     HAS_REFERENCE = True
 
     @property
-    def implicit_reward(self) -> DpoMethodConfig:
-        """The options that define the reward of a response and how it is computed."""
-        raise NotImplementedError
-
-    @property
     def loads_reference(self) -> bool:
-        return self.implicit_reward.loss in ("sigmoid", "ipo")
+        return True
 
     @property
     def tuned_as(self) -> str:
-        return "sft" if self.implicit_reward.loss == "orpo" else "dpo"
+        return "dpo"
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
