@@ -1,4 +1,4 @@
-"""The dry run of sft, rm and dpo: batch arithmetic, steps, bytes per rank, and the first row as the model reads it."""
+"""The dry run of a supervised stage: batches, steps, bytes per rank, and the first row as the model reads it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
+from rlhf_cli.data.prepare.feedback import DESIRABLE
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import message
 from rlhf_cli.models.architecture import hidden_size
@@ -47,15 +47,19 @@ from rlhf_cli.run.model.start import Start, describe_adapter, find_start
 from rlhf_cli.run.model.untrained_tokens import describe_check
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
-from rlhf_cli.schema import KtoConfig, ModelLoadingConfig, SftConfig, SupervisedConfig
+from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
 from rlhf_cli.schema.sections import ParallelConfig
 
 EXAMPLE_CHARS = 600  # of each part of the example
 Rows = list[tuple[str, str]]
 
 
-def dry_run(config: SupervisedConfig, world_size: int) -> None:
-    """Open data and model for a job of `world_size` ranks and print what it would do. Weights are not loaded."""
+def dry_run(config: SupervisedConfig, world_size: int, describe_data: Callable[[Any], None] | None = None) -> None:
+    """Open data and model for a job of `world_size` ranks and print what it would do. Weights are not loaded.
+
+    Args:
+        describe_data: Prints the stage's own lines about the prepared data.
+    """
     config = resolve_lengths(config)
     with tempfile.TemporaryDirectory() as scratch:
         bundle = load_tokenizer_bundle(config, Path(scratch), None)
@@ -63,8 +67,8 @@ def dry_run(config: SupervisedConfig, world_size: int) -> None:
         _, warnings = eval_rows_seen(Path(scratch), data)
     bundle = for_data(bundle, data, config)
     print(describe_template(bundle, data), *warnings, sep="\n")
-    if isinstance(config, KtoConfig) and isinstance(data, PreparedComparisons):
-        report_balance(config.kto, data, print)
+    if describe_data is not None:
+        describe_data(data)
     labels = data.labels or None if isinstance(data, PreparedComparisons) else None
     architecture = model_config(config, bundle, labels)
     check_rows(architecture, config.data, config.model.attn_implementation)
@@ -166,7 +170,7 @@ def planned_memory(
         _longest_row(config, data),
         on_cpu=not for_gpu,
         sequence_parallel=config.train.sequence_parallel,
-        is_packed=isinstance(config, SftConfig) and config.data.packing,
+        is_packed=_is_packed(config),
         image_tokens=most_image_tokens(data, architecture.image_token_id) if has_images(data) else 0,
     )
 
@@ -203,8 +207,12 @@ def _phases(
     return phases
 
 
+def _is_packed(config: SupervisedConfig) -> bool:
+    return isinstance(config.data, TextDataConfig) and config.data.packing
+
+
 def _longest_row(config: SupervisedConfig, data: Dataset) -> int:
-    capacity = batches.pack_length(config.data, data.train.lengths) if isinstance(config, SftConfig) else None
+    capacity = batches.pack_length(config.data, data.train.lengths) if isinstance(config.data, TextDataConfig) else None
     return capacity or int(data.train.lengths.max())
 
 
@@ -214,7 +222,7 @@ def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, wor
     rows = int(data.train.repeats.sum())
     steps = batches.num_steps(rows, settings.global_batch_size, settings.epochs, settings.max_steps)
     dtype = planned_dtype(config.model, for_gpu)
-    packing = isinstance(config, SftConfig) and config.data.packing
+    packing = _is_packed(config)
     length = _longest_row(config, data)
     needs = planned_memory(config, data, architecture, world_size, for_gpu)
     checkpoint = 12 * needs.trainable_params

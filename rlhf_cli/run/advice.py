@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
-from rlhf_cli.schema import DpoConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import RlConfig, SupervisedConfig
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40
@@ -88,8 +88,7 @@ def stronger_run(config: SupervisedConfig | RlConfig, num_rows: int, world_size:
     lr = config.optim.lr
     longer = " ".join(longer_run(config, num_rows, world_size))
     higher = f"optim.lr={_short(max(RATE_FACTOR * lr, default_lr))}"
-    if isinstance(config, DpoConfig) and config.dpo.sft_coef:  # it is derived only while optim.lr is unset
-        higher += f" dpo.sft_coef={config.dpo.sft_coef:g}"
+    higher += "".join(f" {key}={value:g}" for key, value in config.options_following_rate.items() if value)
     if RATE_FACTOR * lr > HIGHEST_RATE * default_lr:
         return f"Run it again in a new run_dir with: {longer}"
     if planned_steps(config, num_rows) < FEW_STEPS:

@@ -10,21 +10,19 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.schema import DpoConfig, RlConfig, SupervisedConfig
+from rlhf_cli.schema import RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import Unset
 
 BATCH = "train.global_batch_size"
 EPOCHS = "train.epochs"
 RATE = "optim.lr"
-SFT_COEF = "dpo.sft_coef"
-BETA = "dpo.beta"
 
 ConfigT = TypeVar("ConfigT", bound=SupervisedConfig | RlConfig)
 SupervisedT = TypeVar("SupervisedT", bound=SupervisedConfig)
@@ -74,19 +72,17 @@ def derive(
     per_epoch = steps_per_epoch(num_rows, batch_size)
     epochs = train.epochs
     if isinstance(epochs, Unset) and train.max_steps is None:
-        usual = defaults.epochs_for(config.tuned_as, per_epoch) if is_pretrained else int(epochs)
+        usual = defaults.epochs_for(config.tuning, per_epoch) if is_pretrained else int(epochs)
         epochs = derived[EPOCHS] = float(stored.get(EPOCHS, usual))
     passes = num_steps(num_rows, batch_size, epochs, train.max_steps) / per_epoch
     num_samples = num_rows * max(1.0, passes)  # a trial of a few steps gets the rate of a whole epoch
     if isinstance(config.optim.lr, Unset):
-        rates = defaults.rates_for(config.tuned_as, hidden_size, config.lora.enabled)
+        rates = defaults.rates_for(config.tuning, hidden_size, config.lora.enabled)
         rate = defaults.learning_rate_for(rates, num_samples) if is_pretrained else rates.long
         derived[RATE] = stored.get(RATE, rate)
-    if isinstance(config, DpoConfig) and isinstance(config.dpo.sft_coef, Unset):
-        needs_sft_loss = RATE in derived and is_pretrained and config.dpo.loss == "sigmoid"
-        derived[SFT_COEF] = stored.get(SFT_COEF, defaults.sft_coef_for(num_samples) if needs_sft_loss else 0.0)
-    if isinstance(config, DpoConfig) and isinstance(config.dpo.beta, Unset):
-        derived[BETA] = stored.get(BETA, defaults.SIMPO_BETA if config.dpo.loss == "simpo" else float(config.dpo.beta))
+    shortness = defaults.shortness(num_samples) if RATE in derived and is_pretrained else 0.0
+    for key, value in config.derive_options(shortness).items():
+        derived[key] = stored.get(key, value)
     return derived
 
 
@@ -99,38 +95,38 @@ def _apply(
     report: Callable[[str], None],
 ) -> SupervisedT:
     """Return the config with plain numbers for all unset options, and report them."""
-    train = replace(
-        config.train,
-        global_batch_size=int(derived.get(BATCH, config.train.global_batch_size)),
-        epochs=float(derived.get(EPOCHS, config.train.epochs)),
-    )
-    optim = replace(config.optim, lr=float(derived.get(RATE, config.optim.lr)))
-    if optim.lr == 0:  # DPO's rate for the model's size, whatever the data
-        optim.lr = defaults.rates_for(config.tuned_as, hidden_size, config.lora.enabled).long
-        report(f"optim.lr: {optim.lr:.1e}, chosen from the policy's hidden size")
-    if isinstance(config, DpoConfig):
-        sft_coef = float(derived.get(SFT_COEF, config.dpo.sft_coef))
-        beta = float(derived.get(BETA, config.dpo.beta))
-        if beta != config.dpo.beta:
-            report(f"dpo.beta: {beta:g}, the usual value for dpo.loss={config.dpo.loss}")
-        config = replace(config, dpo=replace(config.dpo, sft_coef=sft_coef, beta=beta))
-    if shown := {key: value for key, value in derived.items() if value and key != BETA}:
+    for key, value in derived.items():
+        config = _with_option(config, key, int(value) if key == BATCH else float(value))
+    config = _with_option(config, EPOCHS, float(config.train.epochs))  # still unset if train.max_steps overrides it
+    if config.optim.lr == 0:  # the rate for the model's size, whatever the data
+        config = _with_option(config, RATE, defaults.rates_for(config.tuning, hidden_size, config.lora.enabled).long)
+        report(f"optim.lr: {config.optim.lr:.1e}, chosen from the policy's hidden size")
+    train = config.train
+    follow_data = (BATCH, EPOCHS, RATE, *config.options_following_rate)
+    if shown := {key: value for key, value in derived.items() if value and key in follow_data}:
         steps = num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
         options = " ".join(f"{key}={value:g}" for key, value in shown.items())
         report(f"chosen for {_counted(num_rows, 'training row')}: {options} ({_counted(steps, 'step')})")
-    return with_micro_batch(replace(config, train=train, optim=optim), world_size)
+    for line in config.describe_options(derived):
+        report(line)
+    if isinstance(train.micro_batch_size, Unset):
+        return with_micro_batch(config, world_size)
+    rows_per_rank = math.ceil(train.global_batch_size / train.data_size(world_size))  # fewer with a derived batch
+    return _with_option(config, "train.micro_batch_size", min(train.micro_batch_size, rows_per_rank))
+
+
+def _with_option(config: ConfigT, key: str, value: float) -> ConfigT:
+    section, name = key.split(".")
+    return replace(config, **{section: replace(getattr(config, section), **{name: value})})
 
 
 def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
-    """Return the config with a train.micro_batch_size that suits its batch size and the number of ranks."""
-    batch_size = config.batch.rows_per_step
-    size = config.train.micro_batch_size
-    if isinstance(size, Unset):  # as without sequence parallelism, which would otherwise save no memory
-        size = defaults.micro_batch_size_for(batch_size, world_size)
-    elif isinstance(config, SupervisedConfig):  # a derived batch may have fewer rows for each rank
-        size = min(size, math.ceil(batch_size / config.train.data_size(world_size)))
-    train: Any = replace(config.train, micro_batch_size=size)
-    return replace(config, train=train)
+    """Return the config with a number for an unset train.micro_batch_size, from its batch and the number of ranks."""
+    if not isinstance(config.train.micro_batch_size, Unset):
+        return config
+    # As without sequence parallelism, which would otherwise save no memory.
+    size = defaults.micro_batch_size_for(config.batch.rows_per_step, world_size)
+    return _with_option(config, "train.micro_batch_size", size)
 
 
 def _counted(count: int, noun: str) -> str:

@@ -29,11 +29,12 @@ KL_NATS = 0.02  # RL: the KL per response; below it no event's probability chang
 
 
 class Movement(NamedTuple):
-    """The change of a model in its stage's unit, the least that counts, and a description for the user."""
+    """The change of a model in its stage's unit, the least that counts, and the wording of the alarm."""
 
     value: float
     threshold: float
     description: str
+    subject: str = "policy"
 
     @property
     def is_small(self) -> bool:
@@ -74,7 +75,8 @@ def preference_movement(change: np.ndarray, is_chosen: np.ndarray, is_rejected: 
 def score_movement(changes: Sequence[np.ndarray]) -> Movement:
     """Summarize how the scores of each row's responses, or its logits, changed. A common shift does not count."""
     gap = float(np.mean([np.ptp(change) for change in changes]))
-    return Movement(gap, SCORE_GAP, f"on a sample of training rows, the gaps between its scores changed by {gap:.3f}")
+    description = f"on a sample of training rows, the gaps between its scores changed by {gap:.3f}"
+    return Movement(gap, SCORE_GAP, description, "reward model")
 
 
 def policy_movement(before: np.ndarray, after: np.ndarray, num_responses: int) -> Movement:
@@ -89,8 +91,7 @@ def check_movement(run: Run, step: int, kept: Movement, advice: str) -> list[Ala
     run.update_manifest(movement={"value": kept.value, "threshold": kept.threshold})
     if not kept.is_small:
         return []
-    subject = "reward model" if run.config.stage == "rm" else "policy"
-    return [Alarm("hardly_moved", step, f"the {subject} has hardly moved: {kept.description}. {advice}")]
+    return [Alarm("hardly_moved", step, f"the {kept.subject} has hardly moved: {kept.description}. {advice}")]
 
 
 def kept_too_early(kept: str, option: str) -> str:

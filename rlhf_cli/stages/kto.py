@@ -22,10 +22,10 @@ from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.data.prepare.feedback import DESIRABLE
+from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
 from rlhf_cli.ops import ranking
 from rlhf_cli.ops.losses import kto_losses
-from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.plan import supervised as plan
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.run.session import Run, as_rank
@@ -207,10 +207,15 @@ def _reward_metrics(rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.
 
 def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
+    report_balance(config.kto, data, run.say)
     mismatches = plan_mismatches(config, data)
     reference = reference_logprobs(config, data, config.kto.share_prompts, bundle, run, mismatches)
     make_objective = partial(FeedbackObjective, config, data, mismatches, reference, bundle, run)
     return train_model(config, run, bundle, None, make_objective, data)
+
+
+def dry_run(config: KtoConfig, world_size: int) -> None:
+    plan.dry_run(config, world_size, describe_data=partial(report_balance, config.kto, report=print))
 
 
 run = as_rank(train)

@@ -8,7 +8,7 @@ from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.ops.defaults import learning_rate_for, rates_for
 from rlhf_cli.run.advice import Alarm, lower_rate, stronger_run
 from rlhf_cli.run.movement import check_movement, kept_too_early
-from rlhf_cli.schema import DpoConfig, SupervisedConfig
+from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.supervised.loop import Loop
 from rlhf_cli.supervised.samples import RUNS_ON, Row, has_ended
 
@@ -29,9 +29,8 @@ def stopped_ending(config: SupervisedConfig, pairs: list[tuple[Row | None, Row]]
     num_gained = sum(before is not None and not has_ended(before) and has_ended(after) for before, after in pairs)
     if num_lost < (2 if len(pairs) > 1 else 1) or 2 * (num_lost - num_gained) < num_ended:
         return []
-    options = lower_rate(config.optim.lr)
-    if isinstance(config, DpoConfig) and config.dpo.loss != "orpo":
-        options += f" dpo.sft_coef={max(1.0, 2 * config.dpo.sft_coef):g}"
+    steadier = [f"{key}={value:g}" for key, value in config.options_against_drift.items()]
+    options = " ".join([lower_rate(config.optim.lr), *steadier])
     message = (
         f"responses have stopped ending: {num_lost} of the {num_ended} samples that ended before training now run on to"
         f" at least twice the expected length. Run it again in a new run_dir with: {options}"
@@ -49,7 +48,7 @@ def _hardly_moved(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm
         kept = objective.movement(before, np.array(state.best_probe))
     if last.is_small:
         num_rows = objective.schedule.rows_per_epoch
-        rates = rates_for(config.tuned_as, hidden_size(plain_model(loop.engine.module).config), config.lora.enabled)
+        rates = rates_for(config.tuning, hidden_size(plain_model(loop.engine.module).config), config.lora.enabled)
         num_samples = max(num_rows, objective.total_steps * min(num_rows, config.train.global_batch_size))
         advice = stronger_run(config, num_rows, run.ranks.world_size, learning_rate_for(rates, num_samples))
     else:

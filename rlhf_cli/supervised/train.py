@@ -26,7 +26,7 @@ from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
-from rlhf_cli.schema import RmConfig, SupervisedConfig
+from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.supervised.loop import Loop, LoopState, Objective
 from rlhf_cli.supervised.outcome import final_alarms
 
@@ -85,7 +85,7 @@ def train_model(
     engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
     engine.module.train()
     base = model_path(config) if config.lora.enabled else None
-    writer = ModelWriter(bundle, base, saved_config, isinstance(config, RmConfig))
+    writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD)
     if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 

@@ -18,8 +18,8 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.ops.losses import kto_losses, preference_loss
 from rlhf_cli.ops.ranking import area_under_curve
-from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.stages.kto import dry_run
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.report_cases import texts

@@ -11,7 +11,7 @@ import numpy as np
 
 from rlhf_cli.artifacts import find, read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
-from rlhf_cli.data.prepare.feedback import prepare_feedback, report_balance
+from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
 from rlhf_cli.data.render.templates import Template, TemplateChoice, describe, named_template, resolve_template
@@ -39,11 +39,9 @@ from rlhf_cli.runtime.distributed import broadcast_object, from_main, local_firs
 from rlhf_cli.runtime.manifest import ADDED_PAD
 from rlhf_cli.schema import (
     FeedbackDataConfig,
-    KtoConfig,
     LoadedModelConfig,
     PreferenceDataConfig,
     PromptDataConfig,
-    RmConfig,
     SupervisedConfig,
 )
 from rlhf_cli.schema.data import TokenSourceConfig
@@ -74,7 +72,7 @@ def load_tokenizer_bundle(config: SupervisedConfig, run_dir: Path, run: Run | No
     """The tokenizer, loaded, or trained on the training rows and kept in the run directory. run: None in a dry run."""
     settings = config.model.tokenizer
     if settings.train == "none":
-        return pretrained_tokenizer_bundle(config.model, config.data, run, isinstance(config, RmConfig))
+        return pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD)
     folder = run_dir / "tokenizer"
     with nullcontext() if run is None else long_work():  # the other ranks wait for the files
         if (run is None or run.ranks.is_main) and not folder.is_dir():
@@ -166,8 +164,6 @@ def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]
     if isinstance(data, PreparedComparisons):
         held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
         run.say(f"{data.kind}: {len(data.train)} to train on, {held_out}")
-    if isinstance(config, KtoConfig):
-        report_balance(config.kto, data, run.say)
     run.say(describe_template(bundle, data))
     record_rows(data, run)
     return bundle, data

@@ -22,7 +22,7 @@ from rlhf_cli.run.model.start import Start, find_start, load_base, make_trainabl
 from rlhf_cli.run.model.untrained_tokens import train_untrained_tokens
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
-from rlhf_cli.schema import RmConfig, SupervisedConfig
+from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.schema.data import TextDataConfig, TokenSourceConfig
 
 WEIGHTS = "weights"  # a checkpoint's directory of whole weights (LISA)
@@ -32,24 +32,23 @@ def model_config(
     config: SupervisedConfig, bundle: TokenizerBundle, labels: tuple[str, ...] | None = None
 ) -> PretrainedConfig:
     """The transformers config of the model to be trained. labels: of a classifier; None = one score (rm)."""
-    settings, is_reward_model = config.model, isinstance(config, RmConfig)
+    settings = config.model
     if settings.init == "scratch":
         architecture = make_config(settings.arch, bundle.tokenizer, config.data.max_length)
     else:
         start = model_start(config)
-        if is_reward_model:
+        if config.HAS_SCORE_HEAD:
             architecture = reward_head.load_reward_config(start.path, start.revision, settings.trust_remote_code)
         else:
             architecture = policy_config(start, settings)
         grow_vocab_size(architecture, len(bundle.tokenizer))
     router_loss_coef(architecture, settings.router_aux_loss_coef)  # so that a dry run rejects what the run would
-    return reward_head.reward_config(architecture, labels) if is_reward_model else architecture
+    return reward_head.reward_config(architecture, labels) if config.HAS_SCORE_HEAD else architecture
 
 
 def model_start(config: SupervisedConfig) -> Start:
     """The weights, and perhaps the adapter, that model.path names."""
-    kinds = ("policy", "reward") if isinstance(config, RmConfig) else ("policy",)
-    return find_start(config.model.path, config.model.revision, *kinds)
+    return find_start(config.model.path, config.model.revision, *config.start_kinds)
 
 
 def model_path(config: SupervisedConfig) -> str:
@@ -70,7 +69,8 @@ def build_model(
     rows: the training data. checkpoint: to continue from. It has whole weights where frozen parameters were
     trained before (LISA).
     """
-    settings, seed, is_reward_model = config.model, config.train.seed, isinstance(config, RmConfig)
+    settings = config.model
+    seed = config.train.seed
     dtype = resolve_dtype(settings.dtype, run.ranks.device)
     trained = checkpoint / WEIGHTS / "model" if checkpoint is not None and (checkpoint / WEIGHTS).is_dir() else None
     model: Any
@@ -78,14 +78,14 @@ def build_model(
         start = Start("")
         kernel = None if settings.attn_implementation == "auto" else settings.attn_implementation
         architecture = model_config(config, bundle, labels)
-        if is_reward_model:
+        if config.HAS_SCORE_HEAD:
             model = reward_head.new_reward_model(architecture, labels, dtype, seed, kernel)
         else:
             model = new_model(architecture, dtype, seed, kernel)
     else:
         start = model_start(config) if trained is None else Start(str(trained))
         num_tokens = len(bundle.tokenizer) if trained is None else None
-        model = load_base(config, start, dtype, run.ranks.device, num_tokens, is_reward_model, labels)
+        model = load_base(config, start, dtype, run.ranks.device, num_tokens, config.HAS_SCORE_HEAD, labels)
         if trained is not None:  # the result inherits the files of the base, which outlives the checkpoint
             base = Start("") if settings.init == "scratch" else model_start(config)
             model.config.name_or_path = base.path
@@ -94,11 +94,12 @@ def build_model(
     if settings.gradient_checkpointing:
         enable_gradient_checkpointing(model)
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
-    train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
+    if not config.HAS_SCORE_HEAD:
+        train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
     if settings.tiled_mlp:
         enable_tiled_mlp(model)
     enable_router_loss(model, settings.router_aux_loss_coef, run.say)
-    (reward_head.enable_scores if is_reward_model else enable_loss)(model)
+    (reward_head.enable_scores if config.HAS_SCORE_HEAD else enable_loss)(model)
     enable_images(model, bundle.used_processor, settings.train_vision != "none")
     trainable, total = count_parameters(model)
     precision = str(dtype).removeprefix("torch.")

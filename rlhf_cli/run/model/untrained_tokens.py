@@ -24,7 +24,7 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
 from rlhf_cli.runtime.engine import gathered
-from rlhf_cli.schema import RlConfig, RmConfig, SupervisedConfig
+from rlhf_cli.schema import RlConfig, SupervisedConfig
 
 # Rows are alike if their distance is below this fraction of the average distance of a row from the mean row. The row
 # nearest to <|im_end|> is at 0.02 in SmolLM2-135M and at 0.2 in its Instruct version; for ordinary tokens, at 0.85.
@@ -127,7 +127,7 @@ def warn_of_untrained_tokens(model: nn.Module, config: RlConfig, bundle: Tokeniz
 def describe_check(config: SupervisedConfig, rows: TokenRows | ComparisonRows, tokenizer: Any) -> list[tuple[str, str]]:
     """The dry run's line, which cannot know the result without the weights."""
     may_be_frozen = config.lora.enabled or config.model.trainable.mode in ("last_layers", "patterns")
-    if not (may_be_frozen and _is_checked(config)):
+    if config.HAS_SCORE_HEAD or not (may_be_frozen and _is_checked(config)):
         return []
     targets, _ = special_tokens_in(rows, tokenizer)
     action = "trains their rows too" if config.model.untrained_tokens == "train" else "warns"
@@ -136,7 +136,7 @@ def describe_check(config: SupervisedConfig, rows: TokenRows | ComparisonRows, t
 
 
 def _is_checked(config: SupervisedConfig | RlConfig) -> bool:
-    return config.model.untrained_tokens != "legacy" and not isinstance(config, RmConfig)
+    return config.model.untrained_tokens != "legacy"
 
 
 def _is_frozen(layer: nn.Module | None) -> bool:

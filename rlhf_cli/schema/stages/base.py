@@ -71,6 +71,11 @@ class TrainingStageConfig(StageConfig):
     def batch(self) -> BatchPlan:
         raise NotImplementedError
 
+    @property
+    def options_following_rate(self) -> dict[str, float]:
+        """The options that are derived together with the learning rate, so that setting `optim.lr` changes them."""
+        return {}
+
     def check(self) -> Iterator[Problem]:
         """What LoRA, quantisation, selective training and ZeRO rule out in each other."""
         model = self.model

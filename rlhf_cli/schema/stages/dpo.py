@@ -1,11 +1,11 @@
 """The options of `rlhf dpo`."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, UnsetFloat, opt, section, unread
+from rlhf_cli.schema.options import FloatOrAuto, Unset, UnsetFloat, opt, section, unread
 from rlhf_cli.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -15,7 +15,9 @@ from rlhf_cli.schema.stages.info import (
     StageInfo,
     When,
 )
-from rlhf_cli.schema.stages.supervised import SHARING_HELP, STRENGTH_HELP, PreferenceConfig
+from rlhf_cli.schema.stages.supervised import SFT_TUNING, SHARING_HELP, STRENGTH_HELP, PreferenceConfig, Tuning
+
+SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
 
 
 @dataclass
@@ -63,8 +65,32 @@ class DpoConfig(PreferenceConfig):
         return self.dpo.loss not in ("simpo", "orpo")
 
     @property
-    def tuned_as(self) -> str:
-        return "sft" if self.dpo.loss == "orpo" else "dpo"
+    def tuning(self) -> Tuning:
+        return SFT_TUNING if self.dpo.loss == "orpo" else super().tuning
+
+    def derive_options(self, shortness: float) -> dict[str, float]:
+        derived = {}
+        if isinstance(self.dpo.sft_coef, Unset):
+            # At a short run's rate, the DPO loss alone drifts away from both responses, to text that does not end.
+            # The full weight of 1 is that of Pang et al., arXiv 2404.19733.
+            derived["dpo.sft_coef"] = round(shortness, 1) if self.dpo.loss == "sigmoid" else 0.0
+        if isinstance(self.dpo.beta, Unset):
+            derived["dpo.beta"] = SIMPO_BETA if self.dpo.loss == "simpo" else float(self.dpo.beta)
+        return derived
+
+    def describe_options(self, derived: Mapping[str, float]) -> list[str]:
+        lines = []
+        if "dpo.beta" in derived and self.dpo.beta != DpoMethodConfig.beta:
+            lines.append(f"dpo.beta: {self.dpo.beta:g}, the usual value for dpo.loss={self.dpo.loss}")
+        return lines
+
+    @property
+    def options_following_rate(self) -> dict[str, float]:
+        return {"dpo.sft_coef": self.dpo.sft_coef}
+
+    @property
+    def options_against_drift(self) -> dict[str, float]:
+        return {} if self.dpo.loss == "orpo" else {"dpo.sft_coef": max(1.0, 2 * self.dpo.sft_coef)}
 
 
 DPO = StageInfo(

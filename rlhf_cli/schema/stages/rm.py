@@ -12,7 +12,7 @@ from rlhf_cli.schema.model import (
 )
 from rlhf_cli.schema.options import opt, section
 from rlhf_cli.schema.stages.info import INPUT_OPTIONS, LEARNING_RATE_PANEL, SUPERVISED_OPTIONS, Panel, StageInfo
-from rlhf_cli.schema.stages.supervised import SupervisedConfig
+from rlhf_cli.schema.stages.supervised import SFT_TUNING, SupervisedConfig, Tuning
 
 
 @dataclass
@@ -46,6 +46,12 @@ class RmConfig(SupervisedConfig):
     lora: LoraConfig = section(LoraConfig, "LoRA adapters; the score head is trained in full")
     data: ComparisonDataConfig = section(ComparisonDataConfig, "pairs, rankings or labelled texts")
     rm: ComparisonConfig = section(ComparisonConfig, "reward model loss and evaluation")
+
+    HAS_SCORE_HEAD = True
+
+    @property
+    def tuning(self) -> Tuning:
+        return SFT_TUNING._replace(max_epochs=4)  # reward models overfit sooner than policies
 
 
 RM = StageInfo(

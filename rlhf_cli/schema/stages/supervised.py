@@ -1,7 +1,8 @@
 """The options of the stages that train on a fixed dataset."""
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
+from typing import ClassVar, NamedTuple
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import (
@@ -24,6 +25,27 @@ SHARING_HELP = "compute a prompt once for all its responses, if supported and fa
 STRENGTH_HELP = "strength of the KL constraint; smaller values let the policy move further from the reference"
 
 
+class Tuning(NamedTuple):
+    """The usual learning rates and epochs of a loss, from which ops/defaults.py derives unset options.
+
+    Attributes:
+        long_rate: The peak learning rate of a long run of a 7B model.
+        short_rate: The same for a short run. It always grows as the model gets narrower.
+        scales_long_rate: Whether `long_rate` does too.
+        max_epochs: The most epochs that a small dataset gets.
+    """
+
+    long_rate: float
+    short_rate: float
+    scales_long_rate: bool = False
+    max_epochs: int = 8
+
+
+SFT_TUNING = Tuning(long_rate=2e-5, short_rate=2e-5)  # Llama 2, arXiv 2307.09288
+# The long rate is Zephyr's (Tunstall et al., arXiv 2310.16944); for the short one see scripts/benchmarks/small_data.py.
+IMPLICIT_REWARD_TUNING = Tuning(long_rate=5e-7, short_rate=4e-6, scales_long_rate=True)
+
+
 @dataclass
 class SupervisedConfig(TrainingStageConfig):
     """What a stage has that trains by the supervised loop."""
@@ -32,6 +54,14 @@ class SupervisedConfig(TrainingStageConfig):
     optim: SupervisedOptimConfig = section(SupervisedOptimConfig, "optimizer (AdamW) and learning rate schedule")
     data: TrainingSourceConfig = section(TrainingSourceConfig, "training data and tokenization")
     train: TrainConfig = section(TrainConfig, "batch sizes, training length, evaluation and checkpoint intervals")
+
+    # Whether the model maps a sequence to scores, instead of predicting tokens.
+    HAS_SCORE_HEAD: ClassVar[bool] = False
+
+    @property
+    def start_kinds(self) -> tuple[str, ...]:
+        """The kinds of model that `model.path` may name."""
+        return ("policy", "reward") if self.HAS_SCORE_HEAD else ("policy",)
 
     @property
     def batch(self) -> BatchPlan:
@@ -43,9 +73,25 @@ class SupervisedConfig(TrainingStageConfig):
         return False
 
     @property
-    def tuned_as(self) -> str:
-        """The stage whose usual learning rates and epochs apply; see ops/defaults.py."""
-        return self.stage
+    def tuning(self) -> Tuning:
+        return SFT_TUNING
+
+    def derive_options(self, shortness: float) -> dict[str, float]:
+        """Return a number for each of the stage's own options that is unset, by its key.
+
+        Args:
+            shortness: How far the learning rate was raised for a short run, from 0 (not at all) to 1.
+        """
+        return {}
+
+    def describe_options(self, derived: Mapping[str, float]) -> list[str]:
+        """Return lines to print about the stage's own options, once the numbers in `derived` have been applied."""
+        return []
+
+    @property
+    def options_against_drift(self) -> dict[str, float]:
+        """Values, besides a lower learning rate, that would keep the policy closer to the text of the data."""
+        return {}
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
@@ -85,8 +131,8 @@ class PreferenceConfig(SupervisedConfig):
         return True
 
     @property
-    def tuned_as(self) -> str:
-        return "dpo"
+    def tuning(self) -> Tuning:
+        return IMPLICIT_REWARD_TUNING
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
