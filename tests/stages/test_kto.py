@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import math
 from copy import deepcopy
+from importlib import import_module
 
 import numpy as np
 import pytest
@@ -19,7 +20,7 @@ from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.ops.losses import kto_losses, preference_loss
 from rlhf_cli.ops.ranking import area_under_curve
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.stages.kto import dry_run
+from rlhf_cli.schema import STAGES
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.report_cases import texts
@@ -218,7 +219,8 @@ def test_the_losses_without_a_reference_equal_plain_transformers_on_split_rows(r
 
 def test_dry_runs_show_the_labels_and_plan_a_reference_only_where_one_is_loaded(model, tmp_path, capsys):
     def shown(stage, rows, *more):
-        dry_run(api.compose(stage, options(model, tmp_path, rows, "optim.lr=auto", *more)), 1)
+        stage_module = import_module(STAGES[stage].module)
+        stage_module.dry_run(api.compose(stage, options(model, tmp_path, rows, "optim.lr=auto", *more)), 1)
         return capsys.readouterr().out
 
     kto = shown("kto", LABELED[1:])
