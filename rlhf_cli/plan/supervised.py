@@ -29,7 +29,7 @@ from rlhf_cli.models.memory.estimate import MemoryEstimate, estimate_memory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan import fit, overrides
-from rlhf_cli.run.advice import few_steps
+from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import describe_images, for_data, has_images, most_image_tokens
 from rlhf_cli.run.data.inputs import (
     Dataset,
@@ -85,7 +85,7 @@ def dry_run(config: SupervisedConfig, world_size: int, describe_data: Callable[[
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     display.table("the first row to train on, as the model reads it", first_example(data, partial(shown_text, bundle)))
-    if alarm := few_steps(config, num_rows, world_size):
+    if alarm := few_steps(length_in_epochs(config.train, num_rows, world_size)):
         print(alarm.text)
     for warning in slow_kernel_warnings(architecture) if for_gpu else []:
         print(warning)

@@ -40,7 +40,7 @@ from rlhf_cli.rl.samples import sample_row
 from rlhf_cli.rl.scoring import CollectingFailed, SampleScorer, crashed
 from rlhf_cli.rollout.jobs import JobFailed, request_for
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.advice import Alarm, few_steps
+from rlhf_cli.run.advice import Alarm, few_steps, length_in_iterations
 from rlhf_cli.run.data.images import for_data, load_text
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
 from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
@@ -130,7 +130,7 @@ class IterationLoop(Generic[StateT]):
         checkpoint = run.resume(state)
         self.config, self.run, self.state, self.keeps_best = config, run, state, keeps_best
         check_memory(config, bundle, prompts, run)
-        run.warn(few_steps(config, len(prompts.train), run.ranks.world_size))
+        run.warn(few_steps(length_in_iterations(config)))
         run.record_alarms(Alarm(*stored) for stored in state.alarms)
         run.announce("loading the models")
         self.models = models = Models(config, bundle, run, checkpoint)

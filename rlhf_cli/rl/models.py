@@ -231,7 +231,9 @@ class Models:
             base = reward_head.shared_classifier(self._base, None, config.train.seed)
         else:
             base = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens, classifier=True)
-        model = make_trainable(base, config, start, lambda line: self.run.say(f"{CRITIC}: {line}"))
+        model = make_trainable(
+            base, config, start, lambda line: self.run.say(f"{CRITIC}: {line}"), skips_unmatched_patterns=True
+        )
         if origin.scale is None:
             reward_head.zero_score_head(model)
         else:

@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
-from rlhf_cli.schema import RlConfig, SupervisedConfig
+from rlhf_cli.schema import RlConfig, TrainConfig, TrainingStageConfig
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40
@@ -33,34 +33,42 @@ class Alarm(NamedTuple):
         return f"warning: {self.message}"
 
 
-def few_steps(config: SupervisedConfig | RlConfig, num_rows: int, world_size: int) -> Alarm | None:
-    """The alarm for a run that is planned with too few optimizer steps.
+class RunLength(NamedTuple):
+    """The planned length of a run.
 
-    Args:
-        num_rows: Rows per epoch; only supervised stages use it.
+    Attributes:
+        num_steps: Optimizer steps.
+        longer: Overrides that give at least twice as many, and at least `ADVISED_STEPS`.
     """
-    steps = planned_steps(config, num_rows)
-    if steps >= FEW_STEPS:
+
+    num_steps: int
+    longer: str
+
+
+def length_in_iterations(config: RlConfig) -> RunLength:
+    iterations = config.iterations
+    steps = iterations.num_iterations * iterations.num_steps
+    wanted = max(ADVISED_STEPS, 2 * steps)
+    return RunLength(steps, f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}")
+
+
+def length_in_epochs(train: TrainConfig, num_rows: int, world_size: int) -> RunLength:
+    """The length of a run on a fixed dataset with `num_rows` rows per epoch."""
+    steps = num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
+    return RunLength(steps, " ".join(_more_steps(train, num_rows, world_size, max(ADVISED_STEPS, 2 * steps))))
+
+
+def few_steps(length: RunLength) -> Alarm | None:
+    """The alarm for a run that is planned with too few optimizer steps."""
+    if length.num_steps >= FEW_STEPS:
         return None
-    count = "1 optimizer step" if steps == 1 else f"{steps} optimizer steps"
-    options = " ".join(longer_run(config, num_rows, world_size))
-    message = f"this run has only {count}, which is rarely enough to change a model. To train longer, set: {options}"
-    return Alarm("few_steps", 0, message)
+    count = "1 optimizer step" if length.num_steps == 1 else f"{length.num_steps} optimizer steps"
+    message = f"this run has only {count}, which is rarely enough to change a model. To train longer, set:"
+    return Alarm("few_steps", 0, f"{message} {length.longer}")
 
 
-def planned_steps(config: SupervisedConfig | RlConfig, num_rows: int) -> int:
-    if isinstance(config, RlConfig):
-        return config.iterations.num_iterations * config.iterations.num_steps
-    train = config.train
-    return num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
-
-
-def longer_run(config: SupervisedConfig | RlConfig, num_rows: int, world_size: int) -> list[str]:
-    """Overrides that give at least twice the optimizer steps, and at least `ADVISED_STEPS`."""
-    wanted = max(ADVISED_STEPS, 2 * planned_steps(config, num_rows))
-    if isinstance(config, RlConfig):
-        return [f"{config.stage}.num_iterations={math.ceil(wanted / config.iterations.num_steps)}"]
-    train = config.train
+def _more_steps(train: TrainConfig, num_rows: int, world_size: int, wanted: int) -> list[str]:
+    """Overrides that give at least `wanted` optimizer steps."""
     if train.max_steps is not None:  # it overrides train.epochs
         return [f"train.max_steps={wanted}"]
     # Smaller batches give more steps without more work, and without repeating the rows more often.
@@ -78,7 +86,7 @@ def longer_run(config: SupervisedConfig | RlConfig, num_rows: int, world_size: i
     return options
 
 
-def stronger_run(config: SupervisedConfig | RlConfig, num_rows: int, world_size: int, default_lr: float) -> str:
+def stronger_run(config: TrainingStageConfig, length: RunLength, default_lr: float) -> str:
     """Advice for a run whose model hardly changed.
 
     Args:
@@ -86,12 +94,12 @@ def stronger_run(config: SupervisedConfig | RlConfig, num_rows: int, world_size:
         default_lr: The rate that the run would have had without `optim.lr`.
     """
     lr = config.optim.lr
-    longer = " ".join(longer_run(config, num_rows, world_size))
+    longer = length.longer
     higher = f"optim.lr={_short(max(RATE_FACTOR * lr, default_lr))}"
     higher += "".join(f" {key}={value:g}" for key, value in config.options_following_rate.items() if value)
     if RATE_FACTOR * lr > HIGHEST_RATE * default_lr:
         return f"Run it again in a new run_dir with: {longer}"
-    if planned_steps(config, num_rows) < FEW_STEPS:
+    if length.num_steps < FEW_STEPS:
         options = f"{higher} {longer}" if is_low_rate(lr, default_lr) else longer
         return f"Run it again in a new run_dir with: {options}"
     return f"Run it again in a new run_dir with a higher learning rate ({higher}), or for longer ({longer})"

@@ -6,7 +6,7 @@ import numpy as np
 
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.ops.defaults import learning_rate_for, rates_for
-from rlhf_cli.run.advice import Alarm, lower_rate, stronger_run
+from rlhf_cli.run.advice import Alarm, length_in_epochs, lower_rate, stronger_run
 from rlhf_cli.run.movement import check_movement, kept_too_early
 from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.supervised.loop import Loop
@@ -50,7 +50,8 @@ def _hardly_moved(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm
         num_rows = objective.schedule.rows_per_epoch
         rates = rates_for(config.tuning, hidden_size(plain_model(loop.engine.module).config), config.lora.enabled)
         num_samples = max(num_rows, objective.total_steps * min(num_rows, config.train.global_batch_size))
-        advice = stronger_run(config, num_rows, run.ranks.world_size, learning_rate_for(rates, num_samples))
+        length = length_in_epochs(config.train, num_rows, run.ranks.world_size)
+        advice = stronger_run(config, length, learning_rate_for(rates, num_samples))
     else:
         advice = kept_too_early(f"step {step}", "train.early_stopping.patience=0")
     return check_movement(run, step, kept, advice)

@@ -14,7 +14,7 @@ from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.plan.supervised import check_memory
-from rlhf_cli.run.advice import few_steps
+from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
 from rlhf_cli.run.derived import SupervisedT, resolve_run_options
@@ -74,7 +74,7 @@ def train_model(
     dtype = resolve_dtype(config.model.dtype, run.ranks.device)
     state = LoopState(data_digest=data.digest)
     checkpoint = run.resume(state, needs_best=config.train.early_stopping.patience > 0)
-    run.warn(few_steps(config, int(data.train.repeats.sum()), run.ranks.world_size))
+    run.warn(few_steps(length_in_epochs(config.train, int(data.train.repeats.sum()), run.ranks.world_size)))
     run.announce("loading the model")
     model = build_model(config, bundle, data.train, labels, run, checkpoint)
     if checkpoint is not None and uses_lisa:

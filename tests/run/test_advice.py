@@ -7,9 +7,9 @@ import pytest
 
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.run.advice import few_steps, stronger_run
+from rlhf_cli.run.advice import few_steps, length_in_epochs, length_in_iterations, stronger_run
 from rlhf_cli.run.commands import command_name, next_commands
-from rlhf_cli.schema import DpoConfig, RmConfig, SftConfig
+from rlhf_cli.schema import STAGES, DpoConfig, RmConfig, SftConfig
 from rlhf_cli.supervised.outcome import stopped_ending
 
 REWARD = "reward.sources=[{type: math}]"
@@ -20,6 +20,12 @@ def composed(stage, words):
     found = compose_stage(stage, ["model.path=org/model", "data.path=rows.jsonl", *words])
     assert not found.problems + found.unmet
     return found.config
+
+
+def length(config, num_rows=1000, world_size=1):
+    if STAGES[config.stage].iterates:
+        return length_in_iterations(config)
+    return length_in_epochs(config.train, num_rows, world_size)
 
 
 def options_in(text):
@@ -49,16 +55,16 @@ def steps_by_hand(config, num_rows):
     ],
 )
 def test_the_advised_options_are_valid_and_give_enough_steps(stage, words, num_rows, world_size):
-    alarm = few_steps(composed(stage, words), num_rows, world_size)
+    alarm = few_steps(length(composed(stage, words), num_rows, world_size))
     config = composed(stage, [*words, *options_in(alarm.message)])
     assert steps_by_hand(config, num_rows) >= 40
-    assert few_steps(config, num_rows, world_size) is None
+    assert few_steps(length(config, num_rows, world_size)) is None
     assert not [problem for problem in check_request(config, world_size, True, False) if "batch" in problem.key]
 
 
 def test_smaller_batches_are_preferred_to_more_epochs():
     # 1,000 rows: 16 steps of 64, 32 of 32, 63 of 16.
-    assert options_in(few_steps(composed("sft", EXPLICIT), 1000, 1).message) == ["train.global_batch_size=16"]
+    assert options_in(few_steps(length(composed("sft", EXPLICIT))).message) == ["train.global_batch_size=16"]
 
 
 @pytest.mark.parametrize(
@@ -72,12 +78,12 @@ def test_smaller_batches_are_preferred_to_more_epochs():
 )
 def test_a_higher_rate_is_advised_only_where_it_is_the_likely_remedy(lr, steps, expected):
     config = composed("sft", [*EXPLICIT, f"optim.lr={lr}", f"train.max_steps={steps}"])
-    assert options_in(stronger_run(config, 1000, 1, default_lr=1e-4)) == expected
+    assert options_in(stronger_run(config, length(config), default_lr=1e-4)) == expected
 
 
 def test_a_higher_dpo_rate_keeps_the_sft_loss():
     config = composed("dpo", [*EXPLICIT, "dpo.sft_coef=0.5", "train.max_steps=100"])
-    assert options_in(stronger_run(config, 1000, 1, 2e-5))[:2] == ["optim.lr=6e-5", "dpo.sft_coef=0.5"]
+    assert options_in(stronger_run(config, length(config), 2e-5))[:2] == ["optim.lr=6e-5", "dpo.sft_coef=0.5"]
 
 
 @pytest.mark.parametrize(

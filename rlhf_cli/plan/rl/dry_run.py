@@ -24,7 +24,7 @@ from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks,
 from rlhf_cli.reward.dry_run import training_workload, try_on_prompt
 from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
 from rlhf_cli.reward.source import response_format
-from rlhf_cli.run.advice import few_steps
+from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.commands import command_name
 from rlhf_cli.run.data.images import describe_images, for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
@@ -97,7 +97,7 @@ def show_plan(
     rows += [*found.describe_generation(), *found.describe_memory()]
     command = command_name(config)
     Display(sys.stdout, "none", command).table(f"rlhf {command} --dry-run: nothing was started", rows)
-    if alarm := few_steps(config, len(prompts.train), world_size):
+    if alarm := few_steps(length_in_iterations(config)):
         print(alarm.text)
     for warning in slow_kernel_warnings(models.trained[0].config) if for_gpu else []:
         print(warning)

@@ -91,6 +91,7 @@ def make_trainable(
     say: Callable[[str], None],
     num_tokens: int = 0,
     has_new_tokens: bool = False,
+    skips_unmatched_patterns: bool = False,
 ) -> nn.Module:
     """Continue the start's adapter, add a new one, or select the weights to train, and report which.
 
@@ -101,12 +102,13 @@ def make_trainable(
         say: Takes the report.
         num_tokens: Size of the tokenizer.
         has_new_tokens: Whether this run adds tokens whose embeddings must be learned.
+        skips_unmatched_patterns: For a critic, which shares `model.trainable` with the policy but lacks its head.
     """
     settings = config.model
     is_legacy = settings.multimodal == "legacy"
     if not config.lora.enabled:
         trainable = settings.trainable
-        if is_classifier(base.config) and isinstance(config, RlConfig):  # a critic lacks the policy's head
+        if skips_unmatched_patterns:
             trainable = replace(trainable, patterns=matching_patterns(base, trainable.patterns))
         apply_trainable(base, trainable, config.train.seed, is_legacy, settings.train_vision)
         return base

@@ -27,7 +27,7 @@ from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.advice import stronger_run
+from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
 from rlhf_cli.run.model.writer import MODEL
@@ -97,7 +97,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         config = replace(config, optim=replace(config.optim, lr=loop.state.lr))
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {loop.state.iteration}")
-    advice = stronger_run(config, len(prompts.train), run.ranks.world_size, default_lr)
+    advice = stronger_run(config, length_in_iterations(config), default_lr)
     return loop.finish({MODEL: None}, False, SUMMARY, advice)
 
 

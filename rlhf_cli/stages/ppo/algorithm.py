@@ -28,7 +28,7 @@ from rlhf_cli.rl.metrics import text_metrics
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.scoring import ScoredResponses, crashed
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.advice import stronger_run
+from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.session import Run, as_rank
@@ -108,7 +108,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         run.say(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
     size = hidden_size(plain_model(models.policy.module).config)
     default_lr = rate_for_size(*RL_RATE, size, config.lora.enabled)
-    advice = stronger_run(config, len(prompts.train), run.ranks.world_size, default_lr)
+    advice = stronger_run(config, length_in_iterations(config), default_lr)
     return loop.finish(results, state.halted, SUMMARY, advice)
 
 

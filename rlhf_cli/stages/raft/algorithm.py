@@ -41,7 +41,7 @@ from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.advice import stronger_run
+from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.session import Run, as_rank
@@ -91,7 +91,7 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
         best = run.load_best(state.best_step)
         results = {LAST: None, MODEL: best} if hands_over_best else {MODEL: None, BEST: best}
     usual_lr = SFT_RATE * (LORA_FACTOR if config.lora.enabled else 1)
-    advice = stronger_run(config, len(prompts.train), run.ranks.world_size, usual_lr)
+    advice = stronger_run(config, length_in_iterations(config), usual_lr)
     return loop.finish(results, hands_over_best, SUMMARY, advice)
 
 
