@@ -16,8 +16,8 @@ import pytest
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import EXTRAS, install_hint
-from rlhf_cli.report.page import differences
 from rlhf_cli.report.runs import read_runs
+from rlhf_cli.report.settings import differences
 from tests.support import ROOT
 
 SOURCES = sorted((ROOT / "rlhf_cli").rglob("*.py"))

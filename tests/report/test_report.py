@@ -13,9 +13,13 @@ import pytest
 from rlhf_cli import api
 from rlhf_cli.cli import main
 from rlhf_cli.files import write_rows
-from rlhf_cli.report import page
-from rlhf_cli.report.page import compare_responses, make_chain, render
+from rlhf_cli.report.chain import make_chain
+from rlhf_cli.report.page import render
+from rlhf_cli.report.responses import compare_responses
+from rlhf_cli.report.results import results, time_and_memory
 from rlhf_cli.report.runs import find_runs, read_run, read_runs, short_names
+from rlhf_cli.report.settings import differences, settings
+from rlhf_cli.runtime.output.tables import Cell
 from rlhf_cli.runtime.process import FailureReport, write_record
 from tests.support.report_cases import PPO, RAFT, RM, SFT, cells, make_run, parsed, texts
 
@@ -106,7 +110,7 @@ def test_the_page_needs_nothing_beside_it_and_runs_nothing(tmp_path: Path) -> No
     ]  # fmt: skip
 
 
-def plain(rows: list[list[page.Cell]]) -> list[list[str]]:
+def plain(rows: list[list[Cell]]) -> list[list[str]]:
     """Cells as one reads them."""
     return [["–" if cell is None else cell.replace("\u00a0", " ") for cell in row] for row in rows]
 
@@ -123,7 +127,7 @@ def test_a_row_for_each_run(tmp_path: Path) -> None:
         run("rm", "rm", RM),
         run("m", "merge-lora", [], {"metrics": {"shards": 2.0, "x": "y"}}),
     ]
-    policies, supervised, others = (plain(table.rows) for table in page.results(runs))
+    policies, supervised, others = (plain(table.rows) for table in results(runs))
     assert policies == [
         ["ppo", "ppo", "2", "-1.500 ± 0.250 → -0.500 ± 0.125", "-0.500 after 2", "-0.750", "4.00", "0.500", "20.0",
          "3.5000", "17 min 1 s", "1,064"],
@@ -137,7 +141,7 @@ def test_a_row_for_each_run(tmp_path: Path) -> None:
     ]
     assert others == [["m", "merge-lora", "complete", "shards 2"]]
     # 4 + 6, 1 + 2, 3 + 5 s in phases; of 1021 s; the most memory
-    assert plain(page.time_and_memory(runs).rows)[0] == [
+    assert plain(time_and_memory(runs).rows)[0] == [
         "ppo", "ppo", "1 h 1 min", "17 min 1 s", "10 s", "3.0 s", "8.0 s", "16 min 40 s", "–", "–", "2.50", "–",
     ]  # fmt: skip
 
@@ -148,15 +152,15 @@ def test_settings_and_what_forbids_to_compare(tmp_path: Path) -> None:
     a = make_run(tmp_path / "a", "ppo", PPO, **alike, ppo={"kl_coef": 0.25, "gone": 3})
     b = make_run(tmp_path / "b", "ppo", PPO, eval={"temperature": 0.5}, deepspeed={"json": {"zero": {"stage": 1}}})
     c = make_run(tmp_path / "c", "ppo", PPO, model={"path": "other"}, reward={"sources": sources, "clip": 5.0})
-    assert page.differences(read_runs([a, b])) == []
-    assert page.differences(read_runs([a, b, c])) == [
+    assert differences(read_runs([a, b])) == []
+    assert differences(read_runs([a, b, c])) == [
         "model.path is start in a, b; other in c",
         "reward.sources differs: a, b; c (see the settings)",
         "reward.clip is null in a, b; 5.0 in c",
         "eval.temperature is 0.5 in a, b; 1.0 in c",
     ]
     # Where a run lies is said elsewhere, and what has its default not at all.
-    assert {key: values for key, _, *values in page.settings("ppo", read_runs([a, b, c])).rows} == {
+    assert {key: values for key, _, *values in settings("ppo", read_runs([a, b, c])).rows} == {
         "model.path": ["start", "start", "other"],
         "data.path": ["prompts.jsonl"] * 3,
         "generation.temperature": ["0.5", None, None],

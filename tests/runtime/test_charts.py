@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rlhf_cli.report.page import PHASES
+from rlhf_cli.report.results import PHASES
 from rlhf_cli.runtime.output import plots
 from rlhf_cli.runtime.output.plots import (
     Chart,

@@ -1,0 +1,87 @@
+"""The chain of runs: which run was made from which."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.report.results import key_metric
+from rlhf_cli.report.runs import RunRecord, entries, manifest_of
+
+
+@dataclass(eq=False)
+class ChainBox:
+    """A run in the chain, or a model that no run made.
+
+    number: for links; key: its path, or a hub id; listed: whether the report is about it; parents: (role, box);
+    depth: length of the longest way to it from a model at the beginning.
+    """
+
+    number: int
+    key: str
+    name: str
+    stage: str
+    status: str
+    metric: str | None = None
+    listed: bool = False
+    parents: list[tuple[str, ChainBox]] = field(default_factory=list)
+    depth: int = 0
+
+
+def make_chain(runs: Sequence[RunRecord]) -> list[list[ChainBox]]:
+    """The runs, those that they were made from as far as they are still there, and the models at the very beginning;
+    a list for each step of the chain."""
+    boxes: dict[str, ChainBox] = {}
+
+    def add(key: str, name: str, *fields: Any) -> ChainBox:
+        return boxes.setdefault(key, ChainBox(len(boxes), key, name, *fields))
+
+    waiting = [
+        (add(str(run.path), run.name, run.algorithm, run.status, key_metric(run), True), run.manifest) for run in runs
+    ]
+    while waiting:
+        box, manifest = waiting.pop()
+        for entry in entries(manifest, "parents"):
+            if isinstance(entry.get("run_dir"), str):
+                key = _listed_path(entry["run_dir"], runs)
+                if key not in boxes:
+                    # One that is damaged is shown like one that is gone; the report is not about it.
+                    found = manifest_of(Path(key), [])
+                    fields = (str(found.get("stage", "run")), str(found.get("status", "gone")))
+                    waiting.append((add(key, _last_parts(key), *fields), found))
+                box.parents.append((str(entry.get("role", "?")), boxes[key]))
+        base = manifest.get("base_model")
+        if isinstance(base, str) and not any(_ends_in(parent.key, base) for _, parent in box.parents):
+            inside = str(Path(base).parent)  # the run that made it, if it is named by its model/
+            base = inside if inside in boxes else base
+            box.parents.append(("base", add(base, _last_parts(base), "model", "not made by rlhf")))
+        for entry in entries(manifest, "data"):  # rows that a listed run has made, or samples of it
+            path = Path(str(entry.get("path")))
+            makers = [key for place in (path, *path.parents) if (key := _listed_path(str(place), runs)) in boxes]
+            box.parents += [("data", boxes[key]) for key in makers[:1]]
+    for _ in boxes:  # enough for the longest chain; circles, which only damaged manifests have, do not go on for ever
+        for box in boxes.values():
+            box.depth = max((parent.depth + 1 for _, parent in box.parents if parent is not box), default=0)
+    depths = sorted({box.depth for box in boxes.values()})
+    return [[box for box in boxes.values() if box.depth == depth] for depth in depths]
+
+
+def _listed_path(recorded: str, runs: Sequence[RunRecord]) -> str:
+    """The path of the run that a manifest means. Runs that were moved together are found by the run_dir they were
+    started with, if that fits one of them only."""
+    if any(str(run.path) == recorded for run in runs):
+        return recorded
+    fitting = [str(run.path) for run in runs if _ends_in(recorded, str(run.config.get("run_dir") or ""))]
+    return fitting[0] if len(fitting) == 1 else recorded
+
+
+def _ends_in(absolute: str, named: str) -> bool:
+    """Whether a path, perhaps relative to a directory that is not known any more, can be the absolute one."""
+    parts = Path(named).parts
+    return bool(parts) and Path(absolute).parts[-len(parts) :] == parts
+
+
+def _last_parts(path: str) -> str:
+    return str(Path(*Path(path).parts[-2:]))

@@ -1,0 +1,79 @@
+"""The responses of several runs to the same prompts, side by side."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from rlhf_cli.report.runs import Prompt, Responses, RunRecord
+from rlhf_cli.runtime.output import plots
+from rlhf_cli.runtime.output.tables import short_names
+
+NUM_PROMPTS, NUM_ALONE = 6, 3  # shown of runs that answer the same prompts, and of a run that stands alone
+
+
+class Comparison(NamedTuple):
+    """Responses of several runs to the same prompts, side by side. columns: responses by who wrote them, and when."""
+
+    runs: list[str]
+    prompts: list[Prompt]
+    columns: dict[str, Responses]
+
+    def images(self, prompt: Prompt) -> list[str]:
+        """The paths of a prompt's images."""
+        return next((responses[prompt]["images"] for responses in self.columns.values() if prompt in responses), [])
+
+
+def compare_responses(runs: Sequence[RunRecord]) -> list[Comparison]:
+    """Each run in one comparison at least, prompts that many runs answer first."""
+    newest = {run.name: run.samples[-1][1] for run in runs}
+    answered: dict[tuple[str, ...], list[Prompt]] = {}  # prompts by the runs that answer them
+    for prompt in dict.fromkeys(prompt for responses in newest.values() for prompt in responses):
+        answered.setdefault(tuple(name for name in newest if prompt in newest[name]), []).append(prompt)
+    left, comparisons = set(newest), []
+    for names, prompts in sorted(answered.items(), key=lambda entry: (-len(entry[0]), -len(entry[1]))):
+        if left & set(names):
+            left -= set(names)
+            chosen = _spread(prompts)
+            columns = _columns([run for run in runs if run.name in names], chosen)
+            shown = chosen if len(columns) > 1 else chosen[:NUM_ALONE]
+            comparisons.append(Comparison(list(names), shown, columns))
+    return comparisons
+
+
+def answers(runs: Sequence[RunRecord]) -> list[Comparison]:
+    """Of each run of generate and evaluate what its policies have answered."""
+    found = []
+    for run in runs:
+        if run.answers:
+            names = short_names([Path(policy) for policy in run.answers])
+            columns = dict(zip(names, run.answers.values(), strict=True))
+            found.append(Comparison([run.name], _spread(list(next(iter(run.answers.values())))), columns))
+    return found
+
+
+def _spread(prompts: list[Prompt]) -> list[Prompt]:
+    """Some of them, from all over the file."""
+    count = min(NUM_PROMPTS, len(prompts))
+    return [prompts[i * len(prompts) // count] for i in range(count)]
+
+
+def _columns(runs: Sequence[RunRecord], prompts: Sequence[Prompt]) -> dict[str, Responses]:
+    """What the policies wrote before training, once for all runs that began with the same; then each run."""
+    before: dict[str, Responses] = {}
+
+    def told(responses: Responses) -> list[tuple[object, float]]:
+        """Texts with their rewards, which the ranks may have rounded otherwise."""
+        rows = [responses.get(prompt, {}) for prompt in prompts]
+        return [(row.get("response"), round(plots.as_number(row.get("score")) or 0.0, 1)) for row in rows]
+
+    for run in runs:
+        step, first = run.samples[0]
+        if len(run.samples) > 1 and step == 0 and told(first) not in map(told, before.values()):
+            before[run.name] = first
+    columns = {"before" if len(before) == 1 else f"before {name}": responses for name, responses in before.items()}
+    for run in runs:
+        step, newest = run.samples[-1]
+        columns[f"{run.name}, {'iteration' if run.is_rl else 'step'} {step}"] = newest
+    return columns

@@ -1,0 +1,238 @@
+"""The tables with one row per run: metrics, time and memory, and provenance."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
+from statistics import fmean
+
+from rlhf_cli.report.runs import RunRecord, entries
+from rlhf_cli.report.settings import option_value
+from rlhf_cli.runtime.output import plots
+from rlhf_cli.runtime.output.tables import Cell, Table, with_error
+
+PHASES = {"generation": "perf/generate_s", "rewards": "perf/score_s", "training": "perf/train_s"}
+OTHER = "other"  # evaluations and saving
+
+
+def _table(
+    caption: str, columns: Mapping[str, Callable[[RunRecord], Cell]], runs: Sequence[RunRecord], words: int
+) -> Table:
+    """A row for each run, which begins with its name."""
+    rows = [[run.name, *(cell(run) for cell in columns.values())] for run in runs]
+    return Table(caption, ["run", *columns], rows, words)
+
+
+def _last(form: str, *names: str) -> Callable[[RunRecord], Cell]:
+    """A column: the newest value of the first of these metrics that the run has."""
+    return lambda run: None if (value := run.last(*names)) is None else format(value, form)
+
+
+def _mean(form: str, name: str) -> Callable[[RunRecord], Cell]:
+    """A column: the mean over all logged steps."""
+
+    def cell(run: RunRecord) -> Cell:
+        values = [point.y for point in run.series(name)]
+        return format(fmean(values), form) if values else _last(form, name)(run)
+
+    return cell
+
+
+def results(runs: Sequence[RunRecord]) -> list[Table]:
+    """A table of ppo and raft runs, one of sft and rm runs, one of the others."""
+    policies = {
+        "algorithm": lambda run: run.algorithm,
+        "iterations": _progress,
+        "held-out reward, before → after": reward_change,
+        "best": _best,
+        "reward in training": _last(".3f", *plots.REWARD),
+        "KL": _last(".2f", *plots.KL),
+        "distinct-2": _last(".3f", *plots.DISTINCT_2),
+        "length": _last(".1f", *plots.LENGTH),
+        "loss on held-out text": _last(".4f", "eval_loss"),
+        "time": _time,
+        "responses": _last(",.0f", "episode"),
+    }
+    supervised = {
+        "stage": lambda run: run.stage,
+        "steps": _progress,
+        "held-out loss, before → after": _loss_change,
+        "training loss": _last(".4f", "loss"),
+        "perplexity": _last(".3f", "eval_perplexity"),
+        "accuracy": _accuracy,
+        "margin": _last(".3f", "eval_margin", "eval_rewards/margins"),
+        "calibration error": _last(".3f", "eval_ece"),
+        "accuracy of length alone": _last(".3f", "eval_longer_wins"),
+        "tokens": _last(",.0f", "num_tokens"),
+        "time": _time,
+    }
+    others = {
+        "stage": lambda run: run.stage,
+        "status": lambda run: run.status,
+        "metrics": lambda run: ", ".join(f"{k} {v:.4g}" for k, v in run.final_metrics.items()) or None,
+    }
+    if any(run.stage == "kto" for run in runs):
+        supervised["AUC"] = _auc
+    students = {
+        "divergence": lambda run: option_value(run.config, "distill.divergence"),
+        "iterations": _progress,
+        "held-out KL to the teacher, before → after": _kl_change,
+        "held-out reward, before → after": reward_change,
+        "training loss": _last(".4f", "loss"),
+        "length": _last(".1f", *plots.LENGTH),
+        "time": _time,
+        "responses": _last(",.0f", "episode"),
+    }
+    distilled = [run for run in runs if run.stage == "distill"]
+    rl = [run for run in runs if run.is_rl and run not in distilled]
+    trained = [run for run in runs if run.stage in plots.SUPERVISED]
+    rest = [run for run in runs if not run.is_rl and run not in trained]
+    tables = [
+        _table("Policies: latest metrics (± standard error; KL in nats per response)", policies, rl, words=3),
+        _table("Students: latest metrics (± standard error; nats per token)", students, distilled, words=3),
+        _table("Supervised stages: latest metrics", supervised, trained, words=3),
+        _table("Other stages", others, rest, words=4),
+    ]
+    tables += [run.comparison for run in runs if run.comparison is not None]
+    return [table for table in tables if table.rows]
+
+
+def key_metric(run: RunRecord) -> Cell:
+    """The metric that stands for a run."""
+    if run.stage == "distill":
+        kls = [f"{point.y:.3f}" for point in run.series("eval_kl_per_token") or run.series("distill/reverse_kl")]
+        return f"KL {' → '.join(dict.fromkeys([kls[0], kls[-1]]))}" if kls else None
+    if run.is_rl:
+        rewards = [f"{point.y:.3f}" for point in run.series(*plots.EVAL_REWARD)]
+        return f"reward {' → '.join(dict.fromkeys([rewards[0], rewards[-1]]))}" if rewards else None
+    if run.stage in ("rm", "dpo", "kto", "score") and (accuracy := _accuracy(run)) is not None:
+        return f"accuracy {accuracy}"
+    if (auc := _auc(run)) is not None:
+        return f"AUC {auc}"
+    for name, label in (("eval_loss", "held-out loss"), ("loss", "training loss")):
+        if (loss := run.last(name)) is not None:
+            return f"{label} {loss:.3f}"
+    return None
+
+
+def _accuracy(run: RunRecord) -> Cell:
+    """On held-out rows: of a reward model, or of a policy's implicit rewards (dpo). Of `rlhf score` on all."""
+    names = ("accuracy",) if run.stage == "score" else ("eval_accuracy", "eval_rewards/accuracies")
+    return with_error(run.last(*names), run.last(*(f"{name}_stderr" for name in names)))
+
+
+def _auc(run: RunRecord) -> Cell:
+    return with_error(run.last("eval_rewards/auc"), run.last("eval_rewards/auc_stderr"))
+
+
+def _time(run: RunRecord) -> Cell:
+    return duration(run.last("seconds"))
+
+
+def _progress(run: RunRecord) -> Cell:
+    """The last step or iteration, and the status of a run that did not finish."""
+    steps = f"{run.lines[-1]['step']:,}" if run.lines else "0"
+    return steps if run.status == "complete" else f"{steps} ({run.status})"
+
+
+def reward_change(run: RunRecord) -> Cell:
+    """First and newest reward on held-out prompts."""
+    return _change(run, *plots.EVAL_REWARD)
+
+
+def _kl_change(run: RunRecord) -> Cell:
+    return _change(run, "eval_kl_per_token")
+
+
+def _change(run: RunRecord, *names: str) -> Cell:
+    shown = [with_error(point.y, point.error) for point in run.series(*names)]
+    return f"{shown[0]} → {shown[-1] if len(shown) > 1 else '–'}" if shown else None
+
+
+def _best(run: RunRecord) -> Cell:
+    best = max(run.series(*plots.EVAL_REWARD), key=lambda point: point.y, default=None)
+    return best and f"{best.y:.3f} after {best.x:.0f}"
+
+
+def _loss_change(run: RunRecord) -> Cell:
+    """The newest loss on held-out rows; before it that of the model that the run started from, where it is known."""
+    newest, losses = _last(".4f", "eval_loss")(run), run.series("eval_loss")
+    return f"{losses[0].y:.4f} → {newest}" if len(losses) > 1 and losses[0].x == 0 else newest
+
+
+def duration(seconds: float | None) -> Cell:
+    """`3 min 20 s`, to two units, with blanks that do not break."""
+    if seconds is None or seconds < 10:
+        return None if seconds is None else f"{seconds:.1f}\u00a0s"
+    left, words = round(seconds), list[str]()
+    for unit, size in (("d", 86400), ("h", 3600), ("min", 60), ("s", 1)):
+        if left >= size or words:
+            words.append(f"{left // size}\u00a0{unit}")
+            left %= size
+    return "\u00a0".join(words[:2])
+
+
+def phases(run: RunRecord) -> dict[str, float]:
+    """Seconds by phase; {} where none was measured."""
+    found = {phase: sum(point.y for point in run.series(name)) for phase, name in PHASES.items()}
+    return {**found, OTHER: max(0.0, (run.last("seconds") or 0.0) - sum(found.values()))} if any(found.values()) else {}
+
+
+def time_and_memory(runs: Sequence[RunRecord]) -> Table:
+    columns: dict[str, Callable[[RunRecord], Cell]] = {
+        "algorithm": lambda run: run.algorithm,
+        "wall-clock time": _wall_clock,
+        "time in steps": _time,
+        **{phase: lambda run, phase=phase: duration(phases(run).get(phase)) for phase in (*PHASES, OTHER)},  # type: ignore[misc]
+        "tokens/s": _mean(",.0f", "perf/tokens_per_s"),
+        "MFU": _mean(".3f", "perf/mfu"),
+        "peak memory (GB)": _peak_memory,
+        "ranks": lambda run: str(run.manifest.get("world_size") or "–"),
+    }
+    caption = "Time and memory (means over steps; only the wall-clock time includes interruptions)"
+    return _table(caption, columns, runs, words=2)
+
+
+def _peak_memory(run: RunRecord) -> Cell:
+    name = "perf/peak_memory_gb"
+    most = max((point.y for point in run.series(name)), default=run.last(name))
+    return None if most is None else f"{most:.2f}"
+
+
+def _wall_clock(run: RunRecord) -> Cell:
+    try:
+        started, finished = (datetime.fromisoformat(str(run.manifest.get(key))) for key in ("started", "finished"))
+        return duration((finished - started).total_seconds())
+    except (ValueError, TypeError):
+        return None  # still running, or no times
+
+
+def provenance(runs: Sequence[RunRecord]) -> Table:
+    """A table of where the runs are, what they read, and with which versions."""
+
+    def files(run: RunRecord) -> Cell:
+        named = (entry for entry in entries(run.manifest, "data") if "path" in entry)
+        return "\n".join(f"{e['path']} ({e.get('kept', '?')} of {e.get('rows', '?')} rows)" for e in named) or None
+
+    def versions(run: RunRecord) -> Cell:
+        found = run.manifest.get("versions")
+        if not isinstance(found, dict):
+            return None
+        if found.get("rlhf-cli") == "0.1.0":  # three releases stored this number
+            found = found | {"rlhf-cli": "0.3.0 or earlier"}
+        return ", ".join(f"{k} {v}" for k, v in found.items())
+
+    columns = {
+        "status": lambda run: run.status,
+        "directory": lambda run: str(run.path),
+        "from, to (UTC)": lambda run: " to ".join(utc_words(run.manifest.get(key)) for key in ("started", "finished")),
+        "data": files,
+        "seed": lambda run: None if run.manifest.get("seed") is None else str(run.manifest["seed"]),
+        "commit": lambda run: str(run.manifest.get("git_commit") or "–")[:10],
+        "versions": versions,
+    }
+    return _table("Runs", columns, runs, words=len(columns) + 1)
+
+
+def utc_words(time: object) -> str:
+    return str(time or "–").removesuffix("+00:00").replace("T", " ")
