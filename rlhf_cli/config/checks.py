@@ -11,8 +11,9 @@ import os
 import re
 from collections.abc import Callable, Sequence
 from importlib.util import find_spec
+from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from rlhf_cli import artifacts, schema
 from rlhf_cli.artifacts import Artifact
@@ -23,6 +24,7 @@ from rlhf_cli.schema.options import AUTO, Unset, known_length
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
 
+Section = TypeVar("Section")
 # Reward sources that are models: the key of its path, the source, what lies there.
 RewardModels = list[tuple[str, schema.RewardSourceConfig, Artifact]]
 
@@ -51,9 +53,11 @@ def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, we
     """
     problems = Problems()
     options = dict(schema.flatten(schema.to_dict(config)))
+    reward = _section(config, schema.RewardConfig)
+    environment = _section(config, schema.EnvironmentConfig)
     for key in DATA_KEYS:
         for path in paths_of(options.get(key)):
-            if isinstance(config, schema.AnnotateConfig) and (Path(path) / artifacts.MANIFEST).is_file():
+            if config.READS_SAMPLES and (Path(path) / artifacts.MANIFEST).is_file():
                 continue  # it takes samples of runs that have made no rows
             try:
                 open_source(schema.SourceConfig(), path, key=key, split="")
@@ -71,23 +75,26 @@ def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, we
         for tracker in ("wandb", "mlflow", "trackio"):
             if getattr(config.logging, tracker) and find_spec(tracker) is None:
                 problems.add(f"logging.{tracker}", f"needs a package that is not installed: {install_hint(tracker)}")
+    elif reward is not None:
+        _check_rewards(problems, reward)
+    for key, field in schema.known_keys(type(config)).items():
+        if field.name == "headers_env":
+            _check_headers(problems, key.removesuffix(".headers_env"), attrgetter(key)(config))
+    _check_frozen_policies(problems, config, weights_needed)
     if isinstance(config, schema.MergeLoraConfig):
         _check_merge(problems, config.merge)
-    if isinstance(config, schema.ExportConfig):
-        problems.ask("model.path", artifacts.find_readable, config.model.path, "policy", weights=weights_needed)
-        problems += missing_tools(config.export) if config.export.format == "gguf" else []
-    if isinstance(config, schema.ScoreConfig | schema.EvaluateConfig):
-        _check_rewards(problems, config.reward)
-    if isinstance(config, schema.GenerateConfig | schema.EvaluateConfig):
-        _check_writers(problems, config, weights_needed)
-    if isinstance(config, schema.RlConfig | schema.GenerateConfig | schema.EvaluateConfig):
-        _check_environment(problems, config.environment)
-    if isinstance(config, schema.RlConfig | schema.EvaluateConfig | schema.ScoreConfig):
-        _check_environment_reward(problems, config)
+    if isinstance(config, schema.ExportConfig) and config.export.format == "gguf":
+        problems += missing_tools(config.export)
+    if environment is not None:
+        _check_environment(problems, environment)
+    if reward is not None:
+        _check_environment_reward(problems, reward, environment)
     if weights_needed:
         _check_machine(problems, config, has_gpu)
-    if isinstance(config, schema.AnnotateConfig) and not all(map(find_spec, ("starlette", "uvicorn", "krippendorff"))):
-        problems.add("", f"`rlhf annotate` needs packages that are not installed: {install_hint('annotate')}")
+    if config.EXTRA is not None:
+        extra, modules = config.EXTRA
+        if not all(map(find_spec, modules)):
+            problems.add("", f"`rlhf {config.stage}` needs packages that are not installed: {install_hint(extra)}")
     return problems
 
 
@@ -102,6 +109,11 @@ def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
         source = schema.RewardSourceConfig(path=config.reward, label=config.label)
         _check_scores(problems, "label", source, reward, schema.RewardConfig())
     return problems
+
+
+def _section(config: schema.StageConfig, kind: type[Section]) -> Section | None:
+    """The config's top-level section of this type, if it has one."""
+    return next((section for section in vars(config).values() if isinstance(section, kind)), None)
 
 
 def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.RlConfig, world_size: int) -> None:
@@ -139,17 +151,19 @@ def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.
 
 def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool) -> None:
     """What a CPU cannot do, and whether vLLM is there."""
-    if isinstance(config, schema.TrainingStageConfig | schema.GenerateConfig | schema.EvaluateConfig) and not has_gpu:
-        model, kernel = config.model, config.model.attn_implementation
+    model = _section(config, schema.ModelLoadingConfig)
+    if model is not None and not has_gpu:
+        kernel = model.attn_implementation
         if model.quantization == "nf4":
             problems.add("model.quantization", "nf4 needs a GPU and none is visible; use lora=r16 without quantization")
         if model.dtype == "fp16":
             problems.add("model.dtype", "fp16 needs a GPU and none is visible; use fp32 or bf16")
         if kernel.startswith("flash"):
             problems.add("model.attn_implementation", f"{kernel} needs a GPU and none is visible; use sdpa")
-    if isinstance(config, schema.RlConfig | schema.GenerateConfig | schema.EvaluateConfig):
-        vllm = config.generation.vllm
-        if config.generation.engine == "vllm" and not vllm.python_path.is_file():
+    generation = _section(config, schema.WritingConfig)
+    if generation is not None:
+        vllm = generation.vllm
+        if generation.engine == "vllm" and not vllm.python_path.is_file():
             key = "generation.vllm.python" if vllm.python else "generation.engine"
             wrong = f"{vllm.python_path} does not exist"
             problems.add(key, f"vLLM runs in its own Python environment, and {wrong}; run `rlhf install-vllm`")
@@ -205,13 +219,13 @@ def _check_environment(problems: Problems, environment: schema.EnvironmentConfig
 
 
 def _check_environment_reward(
-    problems: Problems, config: schema.RlConfig | schema.EvaluateConfig | schema.ScoreConfig
+    problems: Problems, reward: schema.RewardConfig, environment: schema.EnvironmentConfig | None
 ) -> None:
-    if not any(source.type == "environment" for source in config.reward.sources):
+    if not any(source.type == "environment" for source in reward.sources):
         return
-    if isinstance(config, schema.ScoreConfig):
+    if environment is None:
         problems.add("reward.sources", "type environment needs running episodes; use `rlhf evaluate`")
-    elif not config.environment.factory:
+    elif not environment.factory:
         problems.add("reward.sources", "type environment needs environment.factory with get_reward()")
 
 
@@ -243,22 +257,17 @@ def _check_scores(
         problems.add("reward.normalize", f"{source.path} has no stored score mean and std; `rlhf rm` stores them")
 
 
-# --- generate, evaluate
+# --- generate, evaluate, export
 
 
-def _check_writers(
-    problems: Problems, config: schema.GenerateConfig | schema.EvaluateConfig, weights_needed: bool
-) -> None:
-    """The policies, which write and are not trained, and the judge."""
-    if isinstance(config, schema.GenerateConfig):
-        policies = {"model.path": config.model.path}
-    else:
-        policies = {f"evaluate.policies[{i}]": path for i, path in enumerate(config.evaluate.policies)}
-        _check_headers(problems, "evaluate.judge", config.evaluate.judge.headers_env)
-    for key, path in policies.items():
+def _check_frozen_policies(problems: Problems, config: schema.StageConfig, weights_needed: bool) -> None:
+    """Check that each policy can be read and, if it generates, that its context is long enough."""
+    prompts = _section(config, schema.PromptSourceConfig)
+    generation = _section(config, schema.WritingConfig)
+    for key, path in config.frozen_policies.items():
         policy = problems.ask(key, artifacts.find_readable, path, "policy", weights=weights_needed)
-        if policy is not None:
-            _check_lengths(problems, config, policy)
+        if policy is not None and prompts is not None and generation is not None:
+            _check_lengths(problems, prompts, generation, policy)
 
 
 # --- ppo, raft
@@ -276,7 +285,7 @@ def _check_rl(problems: Problems, config: schema.RlConfig, weights_needed: bool)
     rewards = _check_rewards(problems, config.reward)
     if policy is None:
         return
-    _check_lengths(problems, config, policy, config.ptx)
+    _check_lengths(problems, config.data, config.generation, policy, config.ptx)
     models = config.models
     key = models.reference_key
     reference = problems.ask(key, artifacts.find_readable, models.reference, "policy", weights=weights_needed)
@@ -292,7 +301,8 @@ def _check_rl(problems: Problems, config: schema.RlConfig, weights_needed: bool)
 
 def _check_lengths(
     problems: Problems,
-    config: schema.RlConfig | schema.GenerateConfig | schema.EvaluateConfig,
+    prompts: schema.PromptSourceConfig,
+    generation: schema.WritingConfig,
     policy: Artifact,
     ptx: schema.PtxConfig | None = None,
 ) -> None:
@@ -301,7 +311,8 @@ def _check_lengths(
     positions = settings.get("max_position_embeddings", settings.get("n_positions"))  # the second is GPT-2's
     if not isinstance(positions, int):
         return
-    prompt, response = config.data.max_prompt_length, config.generation.max_new_tokens
+    prompt = prompts.max_prompt_length
+    response = generation.max_new_tokens
     if AUTO not in (str(prompt), str(response)) and prompt + response > positions:  # auto is chosen to fit
         both = f"data.max_prompt_length + generation.max_new_tokens = {prompt} + {response} = {prompt + response}"
         wrong = f"{both} exceeds the context length of {policy.named} ({positions})"

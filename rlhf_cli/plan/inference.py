@@ -20,14 +20,8 @@ from rlhf_cli.plan.supervised import Rows, gib, num_ranks, planned_dtype
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
-from rlhf_cli.schema.evaluation import ResponsesConfig
 
 WritingStageConfig = schema.GenerateConfig | schema.EvaluateConfig
-
-
-def response_settings(config: WritingStageConfig) -> ResponsesConfig:
-    """How many responses are written."""
-    return config.generate if isinstance(config, schema.GenerateConfig) else config.evaluate
 
 
 def describe_plan(
@@ -40,7 +34,7 @@ def describe_plan(
     """
     count = len(prompts)
     sampling = config.generation
-    per_prompt = response_settings(config).samples_per_prompt
+    per_prompt = config.responses.samples_per_prompt
     for_gpu = torch.cuda.is_available() or ranks > 1  # several ranks are several GPUs, also when planned without any
     gpu_bytes = fit.gpu_bytes()
     longest = max(len(prompt.token_ids) for prompt in prompts)

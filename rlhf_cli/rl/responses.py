@@ -20,7 +20,7 @@ from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
 from rlhf_cli.plan import fit
-from rlhf_cli.plan.inference import PolicyPlan, WritingStageConfig, response_settings
+from rlhf_cli.plan.inference import PolicyPlan, WritingStageConfig
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, response_format
@@ -78,7 +78,7 @@ def responses_folder(
     run: Run[WritingStageConfig], model: schema.ReadModelConfig, questions: Questions, alone: bool = True
 ) -> Path:
     """Where the responses of a policy are kept: see session.open_unfinished. Rank 0 only."""
-    settings, sampling = response_settings(run.config), run.config.generation
+    settings, sampling = run.config.responses, run.config.generation
     place = input_digest(run, model.path) or model.path
     drawn = {name: value for name, value in schema.to_dict(sampling).items() if name not in ("engine", "vllm")}
     options = [schema.to_dict(model) | {"path": place}, drawn | {"batch_size": None}]
@@ -114,7 +114,7 @@ def generate_responses(
         StopRequested: On all ranks, if any was asked to stop. The responses that were complete by then are kept.
     """
     ranks = run.ranks
-    settings = response_settings(run.config)
+    settings = run.config.responses
     prompts = questions.prompts
     count = settings.samples_per_prompt
     total = len(prompts) * count

@@ -51,6 +51,15 @@ class StageConfig:
     # Whether the policy is compared with the model that it started from: then no dropout may tell the two apart, and
     # that model must not change while the run goes on.
     HAS_REFERENCE = False
+    # Whether data.path may name a training run, whose latest samples are then the rows.
+    READS_SAMPLES = False
+    # The group of optional dependencies that the stage needs, and their modules.
+    EXTRA: ClassVar[tuple[str, tuple[str, ...]] | None] = None
+
+    @property
+    def frozen_policies(self) -> dict[str, str | None]:
+        """The policies that the stage reads without training any, by the option that names each."""
+        return {}
 
 
 @dataclass

@@ -29,6 +29,10 @@ class ExportConfig(StageConfig):
     export: ExportTargetConfig = section(ExportTargetConfig, "output format, llama.cpp and upload")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
 
+    @property
+    def frozen_policies(self) -> dict[str, str | None]:
+        return {"model.path": self.model.path}
+
 
 MERGE_LORA = StageInfo(
     "merge-lora",

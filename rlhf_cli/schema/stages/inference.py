@@ -69,6 +69,15 @@ class GenerateConfig(StageConfig):
     launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
 
+    @property
+    def frozen_policies(self) -> dict[str, str | None]:
+        return {"model.path": self.model.path}
+
+    @property
+    def responses(self) -> ResponsesConfig:
+        """How many responses each policy generates."""
+        return self.generate
+
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)
 
@@ -85,6 +94,15 @@ class EvaluateConfig(StageConfig):
     launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
 
+    @property
+    def frozen_policies(self) -> dict[str, str | None]:
+        return {f"evaluate.policies[{number}]": path for number, path in enumerate(self.evaluate.policies)}
+
+    @property
+    def responses(self) -> ResponsesConfig:
+        """How many responses each policy generates."""
+        return self.evaluate
+
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)
         if self.evaluate.pass_at_k and not (self.reward.sources or self.environment.factory):
@@ -97,6 +115,9 @@ class AnnotateConfig(StageConfig):
     data: SourceConfig = section(SourceConfig, "responses to annotate; for a training run, its latest samples")
     annotate: AnnotationConfig = section(AnnotationConfig, "annotation task, raters and server")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
+
+    READS_SAMPLES = True
+    EXTRA = ("annotate", ("starlette", "uvicorn", "krippendorff"))
 
 
 SCORE = StageInfo(
