@@ -34,28 +34,24 @@ from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
-from rlhf_cli.schema import flatten, public, written
+from rlhf_cli.schema import STAGES, flatten, public, written
+from rlhf_cli.schema.stages.info import applying
 
-# What may differ between the first start and the next, because it does not change the result.
+# Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
+# its StageInfo.
 MAY_DIFFER = (
     "run_dir", "resume", "launch.", "logging.", "deepspeed.", "model.gradient_checkpointing", "model.tiled_mlp",
     "train.micro_batch_size", "train.save_every", "train.keep_checkpoints", "data.cache_dir",
-    "train.micro_batch_tokens", "train.share_prompts", "ppo.kl_samples", "raft.kl_samples",
-    "data.max_row_mb", "ppo.ptx.data.max_row_mb", "data.image_dir", "data.image_urls", "data.max_image_megapixels",
-    "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.", "ppo.importance_cap",
-    "ppo.frozen", "raft.frozen", "raft.keep_models", "ppo.ptx.data.cache_dir", "annotate.host", "annotate.port",
-    "environment.timeout", "environment.max_concurrent", "export.llama_cpp", "export.python",
-    "export.verify", "export.max_kl", "distill.frozen", "train.sequence_parallel", "reward.batch_size",
+    "train.micro_batch_tokens", "train.share_prompts", "train.sequence_parallel", "reward.batch_size",
+    "data.max_row_mb", "data.image_dir", "data.image_urls", "data.max_image_megapixels",
+    "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.",
+    "environment.timeout", "environment.max_concurrent",
 )  # fmt: skip
-MAY_GROW = ("train.max_steps", "train.epochs", "ppo.num_iterations", "raft.num_iterations", "distill.num_iterations")
-# Of evaluations and judgements by people, which keep what is done and do what is new.
-MAY_CHANGE = (
-    "annotate.raters", "annotate.flags", "evaluate.policies", "evaluate.judge.", "evaluate.pass_at_k",
-    "evaluate.passes_above", "reward.",
-)  # fmt: skip
-UPLOAD_OPTIONS = ("export.push_to_hub", "export.private")
-# Stages that need nothing but their inputs to make a result again.
-MADE_OF_INPUTS = ("merge-lora", "score", "generate", "evaluate", "annotate", "export")
+MAY_GROW = (
+    "train.max_steps",
+    "train.epochs",
+    *(f"{stage.stage}.num_iterations" for stage in STAGES.values() if stage.iterates),
+)
 # What flock(2) says on file systems without it: Lustre mounted without -o flock, some of NFS and FUSE.
 NO_LOCKS = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK)
 
@@ -95,16 +91,17 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     if not has_progress(run_dir):
         return RunStatus("new", ["an earlier start never reached a step; starting over"])
     changes = _differences(frozen_path, values, manifest, spelled)
+    stage = STAGES[values["stage"]]
     output = run_dir / str((manifest.get("output") or {}).get("path", ""))
     if complete and not (output.is_file() or (output.is_dir() and any(output.iterdir()))):
-        if values["stage"] in MADE_OF_INPUTS:
+        if not stage.trains:
             return RunStatus("new", [f"finished, but {output} is missing; creating it again"])
         if not checkpoints:
             lost = f"{run_dir} is finished, but {output} is missing, and no checkpoint was kept to recreate it"
             raise _refused(f"{lost}; restore it, or use another run_dir")
         damage.append(f"finished, but {output} is missing; creating it again from the last checkpoint")
-    elif complete and values["stage"] == "export":
-        damage.append("exported before; its files are reused if they are still current")
+    elif complete and stage.repeat_note:
+        damage.append(stage.repeat_note)
     elif complete and not changes:
         return RunStatus("finished", [])
     elif complete and not (checkpoints or _keeps_parts(run_dir)):
@@ -173,22 +170,22 @@ def _differences(
     """
     before = _compared(with_derived_values(read_stored(frozen_path.parent), manifest))
     after = _compared(with_derived_values(new, manifest))
+    stage = STAGES[new["stage"]]
+    may_differ = (*MAY_DIFFER, *applying(stage.may_differ, after))
     problems = []
     notes = {}
     for key in sorted(before.keys() | after.keys()):
         was, now = before.get(key), after.get(key)
         # vLLM's arguments can change the responses, and these stages would keep the old ones. They also store their
         # scores under a name that depends on reward.batch_size.
-        is_bound = key.startswith(("generation.vllm.arguments", "reward.batch_size")) and new["stage"] in MADE_OF_INPUTS
-        if was == now or (key.startswith(MAY_DIFFER) and not is_bound) or (not was and not now and {} in (was, now)):
+        is_bound = key.startswith(("generation.vllm.arguments", "reward.batch_size")) and not stage.trains
+        if was == now or (key.startswith(may_differ) and not is_bound) or (not was and not now and {} in (was, now)):
             continue
         name = spelled(key)
         if key in MAY_GROW and isinstance(was, int | float) and isinstance(now, int | float) and now > was:
             notes[name] = f"{name} is increased from {was} to {now}"
-        elif new["stage"] in ("evaluate", "annotate") and key.startswith(MAY_CHANGE):
-            notes[key] = f"{key} has changed; results that are still valid are reused"
-        elif key in UPLOAD_OPTIONS:
-            notes[key] = f"{key} has changed; the exported files are reused"
+        elif key.startswith(stage.may_change):
+            notes[key] = f"{key} has changed; {stage.change_note}"
         elif public(was) == public(now):
             advice = f"If only an access token has changed, update it in {frozen_path} too"
             reference = "a token given as ${oc.env:NAME} may change at any time"

@@ -95,7 +95,7 @@ def _shown(value: object) -> object:
 
 
 def _command(run: RunRecord) -> str:
-    return "grpo" if run.algorithm == "grpo" else run.stage
+    return run.algorithm if run.algorithm in STAGES else run.stage
 
 
 def describe_alarms(run: RunRecord) -> list[str]:
@@ -108,18 +108,14 @@ def describe_alarms(run: RunRecord) -> list[str]:
     return [*texts, *(f"{run.name}: {text}" for text in messages.values())]
 
 
-CHART_GROUPS = {
-    "Supervised stages": plots.SUPERVISED,
-    "Reinforcement learning": ("ppo", "raft"),
-    "Distillation": ("distill",),
-}
+CHART_GROUPS = {"supervised": "Supervised stages", "policies": "Reinforcement learning", "students": "Distillation"}
 
 
 def chart_groups(runs: Sequence[RunRecord]) -> list[tuple[str, list[RunRecord], list[tuple[plots.Chart, Markup]]]]:
     """(title, runs in the order of their colours, charts with their SVG) of each of CHART_GROUPS."""
     groups = []
-    for title, stages in CHART_GROUPS.items():
-        shown = [run for run in runs if run.stage in stages and run.lines]
+    for group, title in CHART_GROUPS.items():
+        shown = [run for run in runs if run.group == group and run.lines]
         calibration = plots.calibration_chart([(run.name, run.evaluation) for run in shown])
         charts = [*plots.make_charts(shown), *([calibration] if calibration.curves else [])]
         if charts:

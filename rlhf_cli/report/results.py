@@ -6,12 +6,12 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from statistics import fmean
 
-from rlhf_cli.report.runs import RunRecord, entries
-from rlhf_cli.report.settings import option_value
-from rlhf_cli.runtime.output import plots
+from rlhf_cli.report.runs import Group, RunRecord, entries
 from rlhf_cli.runtime.output.tables import Cell, Table, with_error
+from rlhf_cli.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 
 PHASES = {"generation": "perf/generate_s", "rewards": "perf/score_s", "training": "perf/train_s"}
+AUC = "eval_rewards/auc"
 OTHER = "other"  # evaluations and saving
 
 
@@ -39,16 +39,16 @@ def _mean(form: str, name: str) -> Callable[[RunRecord], Cell]:
 
 
 def results(runs: Sequence[RunRecord]) -> list[Table]:
-    """A table of ppo and raft runs, one of sft and rm runs, one of the others."""
+    """A table for each group of runs, and one for each comparison of policies."""
     policies = {
         "algorithm": lambda run: run.algorithm,
         "iterations": _progress,
         "held-out reward, before → after": reward_change,
         "best": _best,
-        "reward in training": _last(".3f", *plots.REWARD),
-        "KL": _last(".2f", *plots.KL),
-        "distinct-2": _last(".3f", *plots.DISTINCT_2),
-        "length": _last(".1f", *plots.LENGTH),
+        "reward in training": _last(".3f", *REWARD),
+        "KL": _last(".2f", *KL),
+        "distinct-2": _last(".3f", *DISTINCT_2),
+        "length": _last(".1f", *LENGTH),
         "loss on held-out text": _last(".4f", "eval_loss"),
         "time": _time,
         "responses": _last(",.0f", "episode"),
@@ -71,27 +71,32 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "status": lambda run: run.status,
         "metrics": lambda run: ", ".join(f"{k} {v:.4g}" for k, v in run.final_metrics.items()) or None,
     }
-    if any(run.stage == "kto" for run in runs):
+    if any(AUC in panel.held_out for run in runs for panel in run.panels):
         supervised["AUC"] = _auc
     students = {
-        "divergence": lambda run: option_value(run.config, "distill.divergence"),
+        "divergence": lambda run: run.settings.get(f"{run.stage}.divergence"),
         "iterations": _progress,
         "held-out KL to the teacher, before → after": _kl_change,
         "held-out reward, before → after": reward_change,
         "training loss": _last(".4f", "loss"),
-        "length": _last(".1f", *plots.LENGTH),
+        "length": _last(".1f", *LENGTH),
         "time": _time,
         "responses": _last(",.0f", "episode"),
     }
-    distilled = [run for run in runs if run.stage == "distill"]
-    rl = [run for run in runs if run.is_rl and run not in distilled]
-    trained = [run for run in runs if run.stage in plots.SUPERVISED]
-    rest = [run for run in runs if not run.is_rl and run not in trained]
+
+    def runs_in(group: Group) -> list[RunRecord]:
+        return [run for run in runs if run.group == group]
+
     tables = [
-        _table("Policies: latest metrics (± standard error; KL in nats per response)", policies, rl, words=3),
-        _table("Students: latest metrics (± standard error; nats per token)", students, distilled, words=3),
-        _table("Supervised stages: latest metrics", supervised, trained, words=3),
-        _table("Other stages", others, rest, words=4),
+        _table(
+            "Policies: latest metrics (± standard error; KL in nats per response)",
+            policies,
+            runs_in("policies"),
+            words=3,
+        ),
+        _table("Students: latest metrics (± standard error; nats per token)", students, runs_in("students"), words=3),
+        _table("Supervised stages: latest metrics", supervised, runs_in("supervised"), words=3),
+        _table("Other stages", others, runs_in("others"), words=4),
     ]
     tables += [run.comparison for run in runs if run.comparison is not None]
     return [table for table in tables if table.rows]
@@ -99,13 +104,13 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
 
 def key_metric(run: RunRecord) -> Cell:
     """The metric that stands for a run."""
-    if run.stage == "distill":
+    if run.info.has_teacher:
         kls = [f"{point.y:.3f}" for point in run.series("eval_kl_per_token") or run.series("distill/reverse_kl")]
         return f"KL {' → '.join(dict.fromkeys([kls[0], kls[-1]]))}" if kls else None
     if run.is_rl:
-        rewards = [f"{point.y:.3f}" for point in run.series(*plots.EVAL_REWARD)]
+        rewards = [f"{point.y:.3f}" for point in run.series(*EVAL_REWARD)]
         return f"reward {' → '.join(dict.fromkeys([rewards[0], rewards[-1]]))}" if rewards else None
-    if run.stage in ("rm", "dpo", "kto", "score") and (accuracy := _accuracy(run)) is not None:
+    if (accuracy := _accuracy(run)) is not None:
         return f"accuracy {accuracy}"
     if (auc := _auc(run)) is not None:
         return f"AUC {auc}"
@@ -116,13 +121,11 @@ def key_metric(run: RunRecord) -> Cell:
 
 
 def _accuracy(run: RunRecord) -> Cell:
-    """On held-out rows: of a reward model, or of a policy's implicit rewards (dpo). Of `rlhf score` on all."""
-    names = ("accuracy",) if run.stage == "score" else ("eval_accuracy", "eval_rewards/accuracies")
-    return with_error(run.last(*names), run.last(*(f"{name}_stderr" for name in names)))
+    return with_error(run.last(run.info.accuracy), run.last(f"{run.info.accuracy}_stderr"))
 
 
 def _auc(run: RunRecord) -> Cell:
-    return with_error(run.last("eval_rewards/auc"), run.last("eval_rewards/auc_stderr"))
+    return with_error(run.last(AUC), run.last(f"{AUC}_stderr"))
 
 
 def _time(run: RunRecord) -> Cell:
@@ -137,7 +140,7 @@ def _progress(run: RunRecord) -> Cell:
 
 def reward_change(run: RunRecord) -> Cell:
     """First and newest reward on held-out prompts."""
-    return _change(run, *plots.EVAL_REWARD)
+    return _change(run, *EVAL_REWARD)
 
 
 def _kl_change(run: RunRecord) -> Cell:
@@ -150,7 +153,7 @@ def _change(run: RunRecord, *names: str) -> Cell:
 
 
 def _best(run: RunRecord) -> Cell:
-    best = max(run.series(*plots.EVAL_REWARD), key=lambda point: point.y, default=None)
+    best = max(run.series(*EVAL_REWARD), key=lambda point: point.y, default=None)
     return best and f"{best.y:.3f} after {best.x:.0f}"
 
 

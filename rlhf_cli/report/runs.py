@@ -7,8 +7,9 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 from rlhf_cli.artifacts import read_manifest, with_derived_values
 from rlhf_cli.data.kept_images import IMAGES, with_text
@@ -17,10 +18,10 @@ from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
 from rlhf_cli.report.images import image_key, row_images
-from rlhf_cli.runtime.output.plots import ITERATED, Row, RunMetrics, as_number
+from rlhf_cli.runtime.output.plots import Row, RunMetrics, as_number
 from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
-from rlhf_cli.schema import public
+from rlhf_cli.schema import flatten, public
 
 T = TypeVar("T")
 STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config
@@ -28,6 +29,7 @@ DEPTH = 4  # folders below a named one that are looked into: runs/STAGE/SWEEP/RU
 MESSAGE_CHARS = 500
 
 Prompt = tuple[Any, ...]  # its text, how often it has stood in the file before, then the `image_key` of each image
+Group = Literal["supervised", "policies", "students", "others"]
 Responses = dict[Prompt, Row]  # rows with response, the paths of the images, and perhaps score
 
 
@@ -52,12 +54,22 @@ class RunRecord(RunMetrics):
     failure: str
     case_images: Sequence[list[str]] = ()
 
+    @cached_property
+    def settings(self) -> Row:
+        """The config by full key."""
+        return dict(flatten(self.config))
+
     @property
     def algorithm(self) -> str:
-        """The stage, or which of the algorithms `rlhf ppo` has."""
-        settings = self.config.get(self.stage)
-        advantage = settings.get("advantage", "gae") if isinstance(settings, dict) else "gae"
-        return self.stage if advantage == "gae" else str(advantage)
+        """The stage, or which of its algorithms the run uses."""
+        return self.info.algorithm(self.settings)
+
+    @property
+    def group(self) -> Group:
+        """The runs with which this one shares its table and its charts."""
+        if self.info.iterates:
+            return "students" if self.info.has_teacher else "policies"
+        return "supervised" if self.info.trains else "others"
 
     @property
     def status(self) -> str:
@@ -65,7 +77,7 @@ class RunRecord(RunMetrics):
 
     @property
     def is_rl(self) -> bool:
-        return self.stage in ITERATED
+        return self.info.iterates
 
     @property
     def final_metrics(self) -> dict[str, float]:

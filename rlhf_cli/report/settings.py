@@ -29,9 +29,9 @@ def differences(runs: Sequence[RunRecord]) -> list[str]:
         names: dict[str, list[str]] = {}
         for run in runs:
             if run.config:
-                value = option_value(run.config, key)
+                value = _value(run.config, key)
                 if key == "eval.temperature" and value is None:  # evaluations follow the rollouts
-                    value = option_value(run.config, "generation.temperature")
+                    value = _value(run.config, "generation.temperature")
                 names.setdefault(as_typed(value), []).append(run.name)
         if len(names) > 1 and any(value.startswith("[{") for value in names):  # too long to be read here
             found.append(f"{key} differs: " + "; ".join(map(", ".join, names.values())) + " (see the settings)")
@@ -56,7 +56,7 @@ def settings(stage: str, runs: Sequence[RunRecord]) -> Table:
     return Table(f"rlhf {stage}", ["option", "default", *(run.name for run in runs)], rows, words=len(runs) + 2)
 
 
-def option_value(values: Any, key: str) -> Any:
+def _value(values: Any, key: str) -> Any:
     for part in key.split("."):
         values = values.get(part) if isinstance(values, Mapping) else None
     return values
@@ -67,7 +67,7 @@ def _by_option(config: Mapping[str, Any], options: Mapping[str, Any]) -> dict[st
     found: dict[str, Any] = {}
     for key, value in flatten(config):
         option = next((option for option in options if key.startswith(f"{option}.")), key)
-        found[option] = value if option == key else option_value(config, option)
+        found[option] = value if option == key else _value(config, option)
     return {key: value for key, value in found.items() if key in options or value != {}}
 
 

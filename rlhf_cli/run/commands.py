@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.schema import PpoConfig, RlConfig, StageConfig, SupervisedConfig
+from rlhf_cli.schema import STAGES, RlConfig, StageConfig, SupervisedConfig, flatten, to_dict
 
 PLAIN = re.compile(r"[\w.-]*[/A-Za-z][\w./-]*", re.ASCII)  # needs no quotes in an override
 NOT_TEXT = re.compile(r"true|false|null|inf|nan|[-\d_.]+e-?[\d_]+", re.IGNORECASE)
@@ -26,7 +26,8 @@ class NextCommand(NamedTuple):
 
 def command_name(config: StageConfig) -> str:
     """The name under which a run is shown. GRPO is stored as the stage `ppo`."""
-    return "grpo" if isinstance(config, PpoConfig) and config.ppo.advantage == "grpo" else config.stage
+    algorithm = STAGES[config.stage].algorithm(dict(flatten(to_dict(config))))
+    return algorithm if algorithm in STAGES else config.stage
 
 
 def next_commands(config: SupervisedConfig | RlConfig, run_dir: Path, manifest: Mapping[str, Any]) -> list[NextCommand]:

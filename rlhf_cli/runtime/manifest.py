@@ -15,11 +15,10 @@ from rlhf_cli import __version__
 from rlhf_cli.artifacts import MANIFEST, MANIFEST_VERSION, Artifact, find, has_iterations, read_manifest, utc_now
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.schema import STAGES, public
+from rlhf_cli.schema import STAGES, flatten, public
 
 SCHEMA_VERSION = MANIFEST_VERSION
 ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary
-CRITIC_WORDS = ("auto", "reward", "policy")  # of ppo.critic; everything else is a path
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
 
 
@@ -124,11 +123,12 @@ def _local_time(time: str) -> str:
 def _named_beside(config: dict[str, Any]) -> list[tuple[str, str | None]]:
     """(role, path) of what is read beside the model that is trained."""
     named = [("reward", source["path"]) for source in config.get("reward", {}).get("sources", [])]
-    named += [("policy", path) for path in config.get("evaluate", {}).get("policies", [])]
-    named += [("reference", config.get(stage, {}).get("ref")) for stage in ("ppo", "raft")]
-    named += [("teacher", config.get("distill", {}).get("teacher"))]
-    critic = config.get("ppo", {}).get("critic", "auto")
-    return named if critic in CRITIC_WORDS else [*named, ("critic", critic)]
+    settings = dict(flatten(config))
+    for option, role, keywords in STAGES[config["stage"]].model_inputs:
+        value = settings.get(option)
+        paths = value if isinstance(value, list) else [value]
+        named += [(role, path) for path in paths if path not in keywords]
+    return named
 
 
 def _start_adapter(config: dict[str, Any]) -> Artifact | None:

@@ -121,6 +121,10 @@ def test_what_a_recipe_brings_may_lie_idle() -> None:
 def test_every_key_in_our_tables_exists() -> None:
     known = {key for stage in STAGES.values() for key in known_keys(stage.config)}
     named = {*SWITCHES, *MAY_DIFFER, *MAY_GROW}
+    for stage in STAGES.values():
+        named |= {*stage.most_used.split(), *stage.not_applicable.split(), *(model.option for model in stage.inputs)}
+        for entry in (*stage.may_differ, *stage.may_change, *(stage.card_settings or ())):
+            named |= {entry} if isinstance(entry, str) else {entry.entry, entry.option}
     assert [name for name in named if not any(key.startswith(name) for key in known)] == []
 
 

@@ -15,14 +15,14 @@ from safetensors import SafetensorError
 
 from rlhf_cli.artifacts import CALL_OPTIONS, read_manifest
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import MAY_CHANGE, MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, lock, run_status
+from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, lock, run_status
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import read_failures, report_failure
-from rlhf_cli.schema import ScoreConfig, SftConfig, build, to_dict
+from rlhf_cli.schema import STAGES, ScoreConfig, SftConfig, build, to_dict
 from tests.support import ROOT
 
 GIVEN = {"model": {"path": "m"}, "data": {"path": "d"}, "optim": {"lr": 2e-5}, "train": {"epochs": 1}}
@@ -161,7 +161,9 @@ def test_the_manual_lists_exactly_the_options_that_may_change() -> None:
     page = (ROOT / "docs" / "runs.md").read_text()
     table = page.partition("| may change |")[2].partition("\n\n")[0]
     listed = {name for row in table.splitlines()[2:] for name in re.findall(r"`([\w.]+)\*?`", row.split("|")[2])}
-    assert listed == {*MAY_DIFFER, *MAY_GROW, *MAY_CHANGE, *CALL_OPTIONS}
+    entries = [entry for stage in STAGES.values() for entry in (*stage.may_differ, *stage.may_change)]
+    own = {entry if isinstance(entry, str) else entry.entry for entry in entries}
+    assert listed == {*MAY_DIFFER, *MAY_GROW, *own, *CALL_OPTIONS}
 
 
 def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:

@@ -123,7 +123,8 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
     words = suggested(complaint(planned(command, gib)))
     assert any(word.startswith(wanted) for word in words), words
     others = ("deepspeed=", "train.global_batch_size=")
-    assert all(word.startswith(MAY_DIFFER + others) for word in words), "options that leave the result unchanged"
+    own = tuple(key for info in STAGES.values() for key in info.may_differ if isinstance(key, str))
+    assert all(word.startswith(MAY_DIFFER + own + others) for word in words), "options that leave the result unchanged"
     monkeypatch.setattr(overrides, "suggest", lambda *arguments: None)  # saves time
     assert not complaint(planned(" ".join([command, *words]), gib))
     for dropped in words:

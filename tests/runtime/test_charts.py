@@ -21,6 +21,8 @@ from rlhf_cli.runtime.output.plots import (
     calibration_chart,
     make_charts,
 )
+from rlhf_cli.schema import STAGES
+from tests.support import ROOT
 from tests.support.report_cases import PPO, RAFT, SFT, parsed
 
 
@@ -98,10 +100,10 @@ def test_each_stage_leaves_a_picture(tmp_path: Path) -> None:
 
 def test_the_stages_log_what_is_drawn() -> None:
     """A metric that is renamed where it is logged must be renamed here."""
-    modules = [path for path in Path(plots.__file__).parent.parent.rglob("*.py") if path.name != "plots.py"]
-    texts = [path.read_text(encoding="utf-8") for path in modules if path.parent.name != "report"]
+    modules = [path for path in (ROOT / "rlhf_cli").rglob("*.py") if path.name != "plots.py"]
+    texts = [path.read_text(encoding="utf-8") for path in modules if not {"report", "schema"} & {*path.parts[-3:]}]
     logged = {name for text in texts for name in re.findall(r'"([\w/]+)', text)}
-    names = {name for panel in plots.PANELS for name in (*panel.training, *panel.held_out)}
+    names = {name for stage in STAGES.values() for panel in stage.panels for name in (*panel.training, *panel.held_out)}
     names |= {"eval_perplexity", "eval_ece", "eval_longer_wins", "num_tokens", "episode", "seconds", "perf/mfu"}
     # evaluations put eval_ before a metric's name, the clock perf/ and _s around a phase
     assert not {name for name in names if not {name, name.removeprefix("eval_")} & logged}

@@ -21,31 +21,12 @@ from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
-from rlhf_cli.schema import flatten
+from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten
+from rlhf_cli.schema.stages.info import applying
 
-METHODS = {
-    "sft": "supervised fine-tuning",
-    "rm": "reward modeling",
-    "dpo": "DPO",
-    "kto": "KTO",
-    "ppo": "PPO",
-    "grpo": "GRPO",
-    "rloo": "RLOO",
-    "reinforce++": "REINFORCE++",
-    "raft": "RAFT",
-    "distill": "distillation",
-    "merge-lora": "LoRA merge",
-}
-DPO_VARIANTS = {"ipo": "IPO", "simpo": "SimPO", "orpo": "ORPO"}
-# Only numbers and fixed choices, which cannot hold a path or a secret.
-SETTINGS = (
-    "optim.lr optim.schedule train.global_batch_size train.seed data.max_length dpo.loss dpo.beta ppo.kl_coef"
-    " ppo.kl_controller ppo.rollout_batch_size ppo.samples_per_prompt raft.batch_size raft.top_fraction"
-    " raft.soft_temperature distill.divergence distill.temperature distill.responses distill.batch_size"
-    " kto.beta kto.desirable_weight kto.undesirable_weight"
-)
+# Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
+SETTINGS = "optim.lr optim.schedule train.global_batch_size train.epochs train.seed data.max_length"
 LORA_SETTINGS = "lora.r lora.alpha"
-MERGE = "merge-lora"
 ROWS_NOTE = "Row counts are after filtering, and include any rows that were held out or that training did not reach."
 
 
@@ -60,21 +41,20 @@ class Stage(NamedTuple):
     ptx_sources: Sequence[Mapping[str, Any]]
 
     @property
-    def method(self) -> str:
-        advantage = self.settings.get("ppo.advantage")
-        return advantage if advantage in METHODS else str(self.manifest.get("stage"))
+    def info(self) -> StageInfo:
+        """The description of the stage. One that this release does not know is assumed to train."""
+        name = str(self.manifest.get("stage"))
+        return STAGES.get(name) or StageInfo(name, TrainingStageConfig, "")
 
     @property
     def method_name(self) -> str:
         settings = self.settings
-        if settings.get("dpo.loss") in DPO_VARIANTS:
-            return DPO_VARIANTS[settings["dpo.loss"]]
-        if self.method == "rm" and _labels(self.manifest):
+        if self.info.trains and _labels(self.manifest):
             return "classification"
         has_rewards = settings.get("reward.sources") or settings.get("environment.factory")
         if settings.get("ppo.ref") and not has_rewards:
             return "on-policy distillation"
-        return METHODS.get(self.method, self.method)
+        return next(iter(applying(self.info.variants, settings)), self.info.method)
 
     @property
     def is_from_scratch(self) -> bool:
@@ -96,7 +76,7 @@ class Stage(NamedTuple):
         if self.is_from_scratch or not is_hub_id(str(base)):
             return None
         is_pinned = any(name.startswith(f"{base}@") for name in self.manifest.get("commits") or {})
-        is_adapters_base = self.method == MERGE or self.start_adapter is not None  # a local one has a digest
+        is_adapters_base = not self.info.trains or self.start_adapter is not None  # a local one has a digest
         return base if is_pinned or (is_adapters_base and not self.manifest.get("base_digest")) else None
 
     @property
@@ -157,7 +137,7 @@ def _history(run_dir: Path, manifest: Mapping[str, Any]) -> list[Stage]:
             break
         run_dir = Path(parents[0]["run_dir"])
         manifest = _parent_manifest(manifest, parents[0])
-    return [stage for stage in reversed(stages) if stage.method != "export"]  # it trains nothing
+    return [stage for stage in reversed(stages) if stage.info.method]
 
 
 def _parent_manifest(child: Mapping[str, Any], parent: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -176,7 +156,8 @@ def _parent_manifest(child: Mapping[str, Any], parent: Mapping[str, Any]) -> Map
 
 
 def _starts_from(manifest: Mapping[str, Any], parent: Mapping[str, Any]) -> bool:
-    return parent.get("role") in ("policy", "adapter") or manifest.get("stage") == "rm"
+    has_score_head = (manifest.get("output") or {}).get("task") == "sequence_classification"
+    return parent.get("role") in ("policy", "adapter") or has_score_head
 
 
 def _settings(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
@@ -231,7 +212,7 @@ def _metadata(stages: Sequence[Stage]) -> dict[str, Any]:
     sources = [source for stage in stages for source in (*stage.sources[0], *stage.ptx_sources)]
     if datasets := [source["path"].partition(":")[0] for source in sources if source.get("commit")]:
         metadata["datasets"] = list(dict.fromkeys(datasets))
-    metadata["tags"] = list(dict.fromkeys(["rlhf", *(stage.method for stage in stages)]))
+    metadata["tags"] = list(dict.fromkeys(["rlhf", *(stage.info.algorithm(stage.settings) for stage in stages)]))
     return metadata
 
 
@@ -245,7 +226,7 @@ def _summary(stages: Sequence[Stage], folder: Path) -> list[str]:
         is_lora = read_settings(folder / ADAPTER).get("peft_type", "LORA") == "LORA"
         kind = f"{'LoRA' if is_lora else 'PEFT'} adapter for a {kind}"
     origin = _describe_start(stages[0])
-    if methods := [stage.method_name for stage in stages if stage.method != MERGE]:
+    if methods := [stage.method_name for stage in stages if stage.info.trains]:
         made = f"trained from {origin} with {', then '.join(methods)}"
     else:
         made = f"merged from {origin}"
@@ -284,23 +265,16 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
         settings = stage.settings
         # A continued adapter keeps its own rank and alpha, whatever the options say.
         has_new_adapter = settings.get("lora.enabled") and stage.start_adapter is None
-        names = SETTINGS.split() + (LORA_SETTINGS.split() if has_new_adapter else [])
-        if stage.manifest.get("stage") == "ppo":
-            names.remove("train.global_batch_size")
-        if settings.get("train.max_steps") is None:
-            names.insert(names.index("train.seed"), "train.epochs")
-        if settings.get("dpo.sft_coef"):
-            names.insert(names.index("dpo.beta") + 1, "dpo.sft_coef")
-        if settings.get("dpo.loss") == "simpo":
-            names.insert(names.index("dpo.beta") + 1, "dpo.simpo_gamma")
-        if settings.get("distill.divergence") == "jsd":
-            names.insert(names.index("distill.divergence") + 1, "distill.jsd_beta")
-        if settings.get("ppo.lag"):
-            names.insert(names.index("ppo.samples_per_prompt") + 1, "ppo.lag")
+        # Early releases stored shared options that their stage did not read.
+        names = [name for name in SETTINGS.split() if name in stage.info.options]
+        if settings.get("train.max_steps") is not None:
+            names = [name for name in names if name != "train.epochs"]
+        names += applying(stage.info.card_settings or (), settings)
+        names += LORA_SETTINGS.split() if has_new_adapter else []
         chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings)]
         if settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")
-        cells = (_data_cell(stage), _rewards_cell(settings), chosen)
+        cells = (_data_cell(stage), _rewards_cell(stage), chosen)
         yield [str(number), stage.method_name, *map(", ".join, cells)]
 
 
@@ -314,14 +288,16 @@ def _data_cell(stage: Stage) -> list[str]:
     return entries
 
 
-def _rewards_cell(settings: Mapping[str, Any]) -> list[str]:
-    if teacher := settings.get("distill.teacher"):  # its rewards are not trained on
+def _rewards_cell(stage: Stage) -> list[str]:
+    settings = stage.settings
+    models = {model.role: settings.get(model.option) for model in stage.info.model_inputs}
+    if teacher := models.get("teacher"):  # its rewards are not trained on
         return [f"teacher {_name(teacher)}"]
     sources = settings.get("reward.sources") or []
     entries = [_describe_reward(source) + (" (weight 0)" if source.get("weight") == 0 else "") for source in sources]
     if settings.get("environment.factory") and not any(source["type"] == "environment" for source in sources):
         entries.append("environment (if it defines a reward)")
-    if reference := settings.get("ppo.ref") or settings.get("raft.ref"):
+    if reference := models.get("reference"):
         entries.append(f"{'KL reference' if entries else 'teacher'} {_name(reference)}")
     return entries
 
@@ -350,7 +326,7 @@ def _describe_reward(source: Mapping[str, Any]) -> str:
 
 
 def _results(stages: Sequence[Stage]) -> list[str]:
-    trained = [number for number, stage in enumerate(stages, start=1) if stage.method != MERGE]
+    trained = [number for number, stage in enumerate(stages, start=1) if stage.info.trains]
     if not trained:
         return []
     metrics = stages[trained[-1] - 1].manifest.get("metrics") or {}

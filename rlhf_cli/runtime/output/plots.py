@@ -11,11 +11,14 @@ import re
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.errors import visible
+from rlhf_cli.schema import STAGES, StageConfig
+from rlhf_cli.schema.stages.info import KL, REWARD, Panel, StageInfo
 
 Row = dict[str, Any]
 LARGEST = 1e100  # larger numbers cannot be drawn to scale
@@ -26,15 +29,6 @@ GRID = "#d8dce1"
 MARKERS = "os^D"
 TOOLTIP = "tooltip:"  # begins the id of a line that has one
 STYLE = {"svg.fonttype": "none", "svg.hashsalt": "rlhf", "text.parse_math": False, "font.size": 9}
-
-SUPERVISED = ("sft", "rm", "dpo", "kto")
-ITERATED = ("ppo", "raft", "distill")  # the stages that count iterations, not steps
-# Names of one metric in ppo and in raft.
-REWARD = ("objective/scores", "raft/reward_policy")
-EVAL_REWARD = ("eval_reward", "raft/reward_eval")
-KL = ("objective/kl", "raft/kl")
-DISTINCT_2 = ("text/distinct_2", "raft/distinct_2")
-LENGTH = ("text/length", "raft/length")
 
 
 class Point(NamedTuple):
@@ -52,6 +46,15 @@ class RunMetrics:
     name: str
     stage: str
     lines: list[Row]
+
+    @cached_property
+    def info(self) -> StageInfo:
+        """The description of the stage; an empty one if this release does not know the stage."""
+        return STAGES.get(self.stage) or StageInfo(self.stage, StageConfig, "")
+
+    @property
+    def panels(self) -> tuple[Panel, ...]:
+        return self.info.panels
 
     def series(self, *names: str, against: str = "step") -> list[Point]:
         """The finite values of the first of these metrics that was logged, over another one."""
@@ -97,55 +100,6 @@ class Chart(NamedTuple):
     diagonal: bool = False
 
 
-class Panel(NamedTuple):
-    """Describes a chart: names of its metric in training and on held-out data, and the stages that log it."""
-
-    title: str
-    y_label: str
-    training: tuple[str, ...] = ()
-    held_out: tuple[str, ...] = ()
-    stages: tuple[str, ...] = ITERATED
-    against: str = "step"
-
-
-PANELS = (
-    Panel("Fine-tuning: loss", "nats per token", ("loss",), ("eval_loss",), ("sft",)),
-    Panel("Reward model: loss", "loss", ("loss",), ("eval_loss",), ("rm",)),
-    Panel("Reward model: accuracy", "accuracy", ("accuracy",), ("eval_accuracy",), ("rm",)),
-    Panel("Reward model: margin", "chosen − rejected", ("margin",), ("eval_margin",), ("rm",)),
-    Panel("DPO: loss", "loss", ("loss",), ("eval_loss",), ("dpo",)),
-    Panel("DPO: accuracy", "accuracy", ("rewards/accuracies",), ("eval_rewards/accuracies",), ("dpo",)),
-    Panel("DPO: margin", "chosen − rejected", ("rewards/margins",), ("eval_rewards/margins",), ("dpo",)),
-    Panel("DPO: chosen responses", "log-probability", ("logps/chosen",), stages=("dpo",)),
-    Panel("KTO: loss", "loss", ("loss",), ("eval_loss",), ("kto",)),
-    Panel("KTO: margin", "desirable − undesirable", ("rewards/margins",), ("eval_rewards/margins",), ("kto",)),
-    Panel("KTO: separation of the labels", "AUC", held_out=("eval_rewards/auc",), stages=("kto",)),
-    Panel("KTO: desirable responses", "implicit reward", ("rewards/chosen",), ("eval_rewards/chosen",), ("kto",)),
-    Panel("KTO: KL estimate", "nats per response", ("kl",), ("eval_kl",), ("kto",)),
-    Panel("Learning rate", "learning rate", ("learning_rate",), stages=SUPERVISED),
-    Panel("Distillation: divergence", "nats per token", ("loss",), ("eval_divergence",), ("distill",)),
-    Panel("KL to the teacher", "nats per token", ("distill/reverse_kl",), ("eval_kl_per_token",), ("distill",)),
-    Panel("Reward", "reward", REWARD, EVAL_REWARD),
-    Panel("Reward over time", "reward", REWARD, EVAL_REWARD, against="seconds"),
-    Panel("KL to the reference", "nats per response", KL),
-    Panel("distinct-2", "distinct bigrams / all bigrams", DISTINCT_2, ("eval_distinct_2",)),
-    Panel("Length", "tokens", LENGTH, ("eval_length",)),
-    Panel("Responses that end with EOS", "fraction", ("text/eos_rate",)),
-    Panel("Spaces, commas, periods", "fraction of tokens", ("text/separator_ratio",)),
-    Panel("Loss on held-out text", "nats per token", held_out=("eval_loss",)),
-    Panel("Policy entropy", "nats per token", ("policy/entropy_avg",), stages=("ppo", "distill")),
-    Panel("Clip fraction", "fraction of tokens", ("policy/clipfrac_avg",), stages=("ppo",)),
-    Panel("Lag: oldest token", "iterations", ("rollout/max_lag",), stages=("ppo",)),
-    Panel("Lag: truncated importance weights", "fraction of tokens", ("rollout/capped_weights",), stages=("ppo",)),
-    Panel("Policy loss", "loss", ("loss/policy_avg",), stages=("ppo",)),
-    Panel("PPO: value loss", "loss", ("loss/value_avg",), stages=("ppo",)),
-    Panel("Pretraining loss", "nats per token", ("loss/ptx",), stages=("ppo",)),
-    Panel("RAFT: reward of selected responses", "reward", ("raft/reward_selected",), stages=("raft",)),
-    Panel("RAFT: discarded by rules", "fraction", ("raft/discarded",), stages=("raft",)),
-    Panel("RAFT: loss", "nats per token", ("loss",), stages=("raft",)),
-)
-
-
 def as_number(value: object) -> float | None:
     """A finite number, or None for whatever else a file may hold."""
     if isinstance(value, bool) or not isinstance(value, int | float):
@@ -155,20 +109,36 @@ def as_number(value: object) -> float | None:
 
 def make_charts(runs: Sequence[RunMetrics]) -> list[Chart]:
     """The charts of all runs together; one whose metric is missing or 0 throughout is left out."""
-    charts, raised = [_reward_over_kl(runs)], alarms(runs)
-    for panel in (*PANELS, *_source_panels(runs)):
+    charts = [_reward_over_kl(runs)]
+    raised = alarms(runs)
+    source_panels = list(_source_panels(runs))
+    for panel in (*_merged_panels(runs), *source_panels):
         curves = []
+        x_label = panel.against
         for slot, run in enumerate(runs):
-            if run.stage in panel.stages:
+            if panel in run.panels or (panel in source_panels and run.info.iterates):
                 training = run.series(*panel.training, against=panel.against)
                 held_out = run.series(*panel.held_out, against=panel.against)
                 curves += [Curve(slot, run.name, "training", training), Curve(slot, run.name, "held-out", held_out)]
-        is_rl = panel.stages[0] in ITERATED
-        x_label = "iteration" if is_rl and panel.against == "step" else panel.against
+                if run.info.iterates and panel.against == "step":
+                    x_label = "iteration"
         slots = {curve.slot for curve in curves}
         marks = [alarm for alarm in raised if alarm.slot in slots] if panel.against == "step" else []
         charts.append(Chart(panel.title, x_label, panel.y_label, [c for c in curves if c.points], marks))
     return [chart for chart in charts if any(point.y for curve in chart.curves for point in curve.points)]
+
+
+def _merged_panels(runs: Sequence[RunMetrics]) -> list[Panel]:
+    """List each panel of the runs once, in the order of the stages, and keep the order within each stage."""
+    merged: list[Panel] = []
+    for panels in (*(stage.panels for stage in STAGES.values()), *(run.panels for run in runs)):
+        position = len(merged)
+        for panel in reversed(panels):
+            if panel in merged:
+                position = merged.index(panel)
+            else:
+                merged.insert(position, panel)
+    return merged
 
 
 def alarms(runs: Sequence[RunMetrics]) -> list[Alarm]:
@@ -201,7 +171,7 @@ def calibration_chart(evaluations: Sequence[tuple[str, Row]]) -> Chart:
 
 
 def plot_run(run_dir: Path, stage: str, lines: Iterable[Row], command: str | None = None) -> Path | None:
-    """Draw all charts of a run: plots/policy.png (ppo), raft.png, or loss.png. None if nothing was logged.
+    """Draw all charts of a run into one file in plots/. None if nothing was logged.
 
     command: for the title, if it is not the stage (grpo).
     """
@@ -210,7 +180,7 @@ def plot_run(run_dir: Path, stage: str, lines: Iterable[Row], command: str | Non
     if not charts:
         return None
     raised = [f"{alarm.text}, first at iteration {alarm.step:.0f}" for alarm in alarms([run])]
-    path = run_dir / "plots" / {"ppo": "policy.png", "raft": "raft.png"}.get(stage, "loss.png")
+    path = run_dir / "plots" / run.info.plot_file
     with _png(path, "\n".join([f"rlhf {command or stage}: {run.name}", *raised]), len(charts)) as panels:
         for axes, chart in zip(panels, charts, strict=True):
             _draw(axes, chart)

@@ -1,7 +1,7 @@
 """The description of a stage, which help, resuming, the manifest, the model card, plots and the report read."""
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import Field, dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, get_origin
 
@@ -139,9 +139,9 @@ class StageInfo:
 
     def __post_init__(self) -> None:
         self.most_used = self.most_used or self._default_most_used()
-        if self.card_settings is None:
-            self.card_settings = self._default_card_settings()
         if self.trains:
+            if self.card_settings is None:
+                self.card_settings = self._default_card_settings()
             self.method = self.method or self.name
             self.panels = self.panels or self._default_panels()
 
@@ -175,6 +175,16 @@ class StageInfo:
         """Whether a run counts iterations of generating and training, rather than optimizer steps."""
         return issubclass(self.config, RlConfig)
 
+    @property
+    def has_teacher(self) -> bool:
+        """Whether a run imitates a teacher, rather than maximizing a reward."""
+        return any(model.role == "teacher" for model in self.model_inputs)
+
+    @cached_property
+    def options(self) -> dict[str, Field[Any]]:
+        """All options by full key. The result must not be changed."""
+        return known_keys(self.config)
+
     @cached_property
     def model_inputs(self) -> tuple[ModelInput, ...]:
         """The reference or teacher, if an option names it, followed by `inputs`."""
@@ -183,16 +193,21 @@ class StageInfo:
         models = self.config().models
         return (ModelInput(models.reference_key, models.reference_role), *self.inputs)
 
+    def algorithm(self, settings: Mapping[str, Any]) -> str:
+        """The name of a run's algorithm, such as sft, ppo or rloo, given its settings by full key."""
+        option = self.algorithm_option
+        if option is None or settings.get(option) in (None, self.options[option].default):
+            return self.name
+        return str(settings[option])
+
     def _own_options(self) -> dict[str, Any]:
         """The types of the options in the section that has the stage's name, by full key."""
-        options = known_keys(self.config)
-        return {key: field.type for key, field in options.items() if key.rpartition(".")[0] == self.key}
+        return {key: field.type for key, field in self.options.items() if key.rpartition(".")[0] == self.key}
 
     def _default_most_used(self) -> str:
         usual = RL_OPTIONS if self.iterates else SUPERVISED_OPTIONS
         keys = [*INPUT_OPTIONS.split(), "reward.sources", *self._own_options(), *usual.split()]
-        options = known_keys(self.config)
-        return " ".join(key for key in keys if key in options)
+        return " ".join(key for key in keys if key in self.options)
 
     def _default_card_settings(self) -> tuple[str, ...]:
         numbers = (bool, int, float, IntOrAuto, FloatOrAuto)

@@ -36,5 +36,6 @@ SFT = StageInfo(
     "supervised fine-tuning (full, LoRA, QLoRA, LISA), or pretraining from scratch",
     most_used=f"{INPUT_OPTIONS} {SUPERVISED_OPTIONS} data.packing",
     method="supervised fine-tuning",
+    card_settings=(),
     panels=(Panel("Fine-tuning: loss", "nats per token", ("loss",), ("eval_loss",)), LEARNING_RATE_PANEL),
 )
