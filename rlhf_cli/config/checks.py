@@ -173,8 +173,7 @@ def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool
 
 
 def _check_supervised(problems: Problems, config: schema.SupervisedConfig, weights_needed: bool) -> None:
-    kinds = ("policy", "reward") if isinstance(config, schema.RmConfig) else ("policy",)
-    problems.ask("model.path", artifacts.find_readable, config.model.path, *kinds, weights=weights_needed)
+    problems.ask("model.path", artifacts.find_readable, config.model.path, *config.start_kinds, weights=weights_needed)
     found = problems.ask("model.tokenizer.path", artifacts.find, config.model.tokenizer.path, "policy", "reward")
     if found and found.is_local and not artifacts.has_tokenizer(Path(found.path)):
         problems.add("model.tokenizer.path", f"{found.named} has no tokenizer (tokenizer.json)")
