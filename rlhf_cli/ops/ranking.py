@@ -100,6 +100,14 @@ class Bin(NamedTuple):
     accuracy: float
 
 
+def equal_groups(rewards: Tensor, groups: Tensor) -> Tensor:
+    """(R,) bool: whether all responses to the same prompt got the same reward, so that nothing can be learnt from them:
+    DAPO (Yu et al., arXiv 2503.14476, section 3.2). rewards, groups (R,)."""
+    _, numbers = torch.unique(groups, return_inverse=True)
+    extreme = lambda reduce: torch.zeros_like(rewards).scatter_reduce(0, numbers, rewards, reduce, include_self=False)
+    return (extreme("amax") == extreme("amin"))[numbers]
+
+
 def pairwise_accuracy(differences: Any) -> Any:
     """r_better - r_worse (N,) -> (N,): 1 where the better side scores higher, ½ where both score the same, else 0.
 

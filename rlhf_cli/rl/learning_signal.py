@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from rlhf_cli.ops.advantages import equal_groups
+from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.reward.rewards import source_names
 from rlhf_cli.rl.scoring import ScoredResponses
 from rlhf_cli.rollout.sample import Sample

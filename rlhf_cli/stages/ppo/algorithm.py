@@ -16,7 +16,6 @@ from torch import Tensor
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.memory.block_sizes import recurrent_state
-from rlhf_cli.ops import advantages as estimators
 from rlhf_cli.ops.defaults import RL_RATE
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.ops.schedule import rate_for_size
@@ -33,13 +32,15 @@ from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DataConfig, PpoConfig, PpoMethodConfig
+from rlhf_cli.stages.ppo import advantages as estimators
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import IN_FLIGHT, Flight
 from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, planned_work
 from rlhf_cli.stages.ppo.metrics import ENGINE_GAP, engine_gap, lag_metrics, objective_metrics, write_samples
+from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.ppo.rollout import Rollout, produce_rollout
-from rlhf_cli.stages.ppo.update import PtxTerm, Updater
+from rlhf_cli.stages.ppo.update import Updater
 
 LAST = "last_policy"  # directory of the last weights where model/ has the best or the averaged ones
 SUMMARY = (

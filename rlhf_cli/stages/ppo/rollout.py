@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.prepare.prompts import Prompt
-from rlhf_cli.ops import advantages as estimators
+from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
@@ -191,4 +191,4 @@ def _awake(loop: IterationLoop) -> AbstractContextManager[object]:
 def _has_equal_rewards(samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:
     """(R,) bool: the responses whose whole group has the same reward."""
     groups = torch.tensor([sample.group for sample in samples])
-    return estimators.equal_groups(scored.with_rules(scored.reward), groups)
+    return equal_groups(scored.with_rules(scored.reward), groups)

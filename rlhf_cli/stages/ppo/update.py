@@ -17,22 +17,20 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models import router
-from rlhf_cli.ops import advantages as estimators
 from rlhf_cli.ops.kl import kl_estimate
-from rlhf_cli.ops.losses import PolicyStats, ppo_policy_loss, ppo_value_loss, response_ratio
 from rlhf_cli.ops.masks import masked_variance
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import PpoConfig, PtxConfig
+from rlhf_cli.schema import PpoConfig
+from rlhf_cli.stages.ppo import advantages as estimators
 from rlhf_cli.stages.ppo.batch import RolloutBatch
-from rlhf_cli.supervised.text import TextReader
+from rlhf_cli.stages.ppo.losses import PolicyStats, ppo_policy_loss, ppo_value_loss, response_ratio
+from rlhf_cli.stages.ppo.ptx import PtxTerm
 
 # What a step sums over its micro-batches and ranks: means over the kept tokens of its mini-batch.
 POLICY_MEANS = (
@@ -40,35 +38,6 @@ POLICY_MEANS = (
 )  # fmt: skip
 VALUE_MEANS = ("loss/value_avg", "val/clipfrac_avg")
 PTX = "loss/ptx"
-
-
-class PtxTerm:
-    """coef x the loss of some rows of pretraining text, which are a function of (seed, step) (PPO-ptx, InstructGPT
-    arXiv 2203.02155, eq. 2)."""
-
-    def __init__(self, rows: TokenRows, settings: PtxConfig, seed: int, flatten: bool = False):
-        """flatten: see data.batches.collate."""
-        self.rows, self.settings, self.flatten = rows, settings, flatten
-        self.schedule = BatchSchedule(rows.repeats, settings.batch_size, seed)
-
-    def backward(self, engine: Engine, step: int, micro_batch_size: int, pad_id: int) -> Tensor:
-        """Add the gradient of coef x loss of step `step` (0 is the first) to the engine's, on every rank.
-
-        Returns this rank's share of the loss without coef, a scalar: summed over ranks, the mean over all trained
-        tokens of the step (token_mean), or over its rows of the sum of their token losses (row_mean).
-        """
-        data, ranks, rows = self.settings.data, engine.ranks, self.schedule.rows(step)
-        pack_length = data.max_length if data.packing else None
-        text = TextReader(self.rows, pad_id, micro_batch_size, pack_length, self.flatten)
-        by_tokens = self.settings.reduction == "token_mean"
-        normaliser = max(1, self.rows.num_trained(rows)) if by_tokens else len(rows)
-        total = torch.zeros((), device=ranks.device, dtype=torch.float64)
-        for micro_batch in text.micro_batches(rows, ranks):
-            loss = text.loss(engine, micro_batch)
-            router.take_router_loss(engine.module)  # experts are balanced on the responses only
-            engine.backward(loss * (self.settings.coef / normaliser))
-            total += loss.detach().double() / normaliser
-        return total
 
 
 class StepResult(NamedTuple):

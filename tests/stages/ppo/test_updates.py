@@ -32,7 +32,8 @@ from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.stages.ppo.batch import RolloutBatch
-from rlhf_cli.stages.ppo.update import PtxTerm, Updater, check_finite
+from rlhf_cli.stages.ppo.ptx import PtxTerm
+from rlhf_cli.stages.ppo.update import Updater, check_finite
 from rlhf_cli.stages.raft.algorithm import tune_on_selected
 from rlhf_cli.stages.raft.state import RaftState
 from tests.support.dist_cases import first_moments

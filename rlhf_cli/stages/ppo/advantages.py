@@ -98,14 +98,6 @@ def group_relative(rewards: Tensor, groups: Tensor, divide_by_std: bool = True) 
     return deviations / (variance.sqrt() + GROUP_STD_FLOOR)
 
 
-def equal_groups(rewards: Tensor, groups: Tensor) -> Tensor:
-    """(R,) bool: whether all responses to the same prompt got the same reward, so that nothing can be learnt from them:
-    DAPO (Yu et al., arXiv 2503.14476, section 3.2). rewards, groups (R,)."""
-    _, numbers = torch.unique(groups, return_inverse=True)
-    extreme = lambda reduce: torch.zeros_like(rewards).scatter_reduce(0, numbers, rewards, reduce, include_self=False)
-    return (extreme("amax") == extreme("amin"))[numbers]
-
-
 def overlong_penalty(lengths: Tensor, longest: int, num_tokens: int) -> Tensor:
     """(R,) from 0 to 1, growing over the last num_tokens before `longest`: DAPO (arXiv 2503.14476, eq. 13).
 

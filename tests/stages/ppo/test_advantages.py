@@ -9,17 +9,10 @@ import pytest
 import torch
 from torch import Tensor
 
-from rlhf_cli.ops.advantages import (
-    compute_advantages,
-    equal_groups,
-    explained_variance,
-    initial_value_scale,
-    overlong_penalty,
-    token_rewards,
-)
 from rlhf_cli.ops.gae import compute_gae
 from rlhf_cli.ops.kl import kl_estimate, next_kl_coef
 from rlhf_cli.ops.masks import masked_mean, masked_sum, masked_variance, whiten
+from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.rl.alarms import (
     DISTINCT_2,
     ENDED,
@@ -31,6 +24,13 @@ from rlhf_cli.rl.alarms import (
     keep_watched,
 )
 from rlhf_cli.schema import AlarmConfig, PpoMethodConfig
+from rlhf_cli.stages.ppo.advantages import (
+    compute_advantages,
+    explained_variance,
+    initial_value_scale,
+    overlong_penalty,
+    token_rewards,
+)
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 
