@@ -81,16 +81,18 @@ def linear_logprobs(
     chunk_size: int | None = None,
     transform: LogitTransform = IDENTITY,
     replaced: ReplacedRows | None = None,
+    entropy_gradient: bool = False,
 ) -> tuple[Tensor, Tensor]:
-    """(log softmax(logits)[targets], entropy of softmax(logits) in nats), each (N,) fp32; the second has no gradient.
+    """(log softmax(logits)[targets], entropy of softmax(logits) in nats), each (N,) fp32.
 
     hidden (N, H), weight (V, H), bias (V,) or None, targets (N,) in [0, V); N may be 0. The backward computes each
-    chunk's logits again from hidden and the saved log-normaliser.
+    chunk's logits again from hidden and the saved log-normaliser. The entropy has a gradient only with
+    `entropy_gradient`.
     """
     assert targets.shape == hidden.shape[:1], (hidden.shape, targets.shape)
     rows = chunk_size or chunk_rows(weight.shape[0], hidden.device.type == "cpu")
     ids, values = replaced or (None, None)
-    return _Logprobs.apply(hidden, weight, bias, values, ids, targets, rows, transform)
+    return _Logprobs.apply(hidden, weight, bias, values, ids, targets, rows, transform, entropy_gradient)
 
 
 def entropy_of(log_p: Tensor) -> Tensor:
@@ -99,6 +101,12 @@ def entropy_of(log_p: Tensor) -> Tensor:
     # 0 · log 0 = 0: a logit of -inf, from a model that masks part of its vocabulary. torch.special.entr says the same,
     # but takes the logarithms again, which is three times slower.
     return p.mul_(log_p.clamp_(min=torch.finfo(log_p.dtype).min)).sum(-1).neg_()
+
+
+def entropy_backward(log_p: Tensor, entropy: Tensor, upstream: Tensor) -> Tensor:
+    """The gradient of the logits, −p (log p + H) x upstream, (C, V). entropy H and upstream: (C,)."""
+    finite_log_p = log_p.clamp(min=torch.finfo(log_p.dtype).min)  # 0 · log 0 = 0
+    return finite_log_p.add_(entropy[:, None]).mul_(log_p.exp()).mul_(-upstream[:, None])
 
 
 class _CrossEntropy(torch.autograd.Function):
@@ -152,6 +160,7 @@ class _Logprobs(torch.autograd.Function):
         targets: Tensor,
         rows: int,
         transform: LogitTransform,
+        entropy_gradient: bool,
     ) -> tuple[Tensor, Tensor]:
         wide = softmax_dtype(hidden.dtype)
         replaced = replaced_rows(ids, values)
@@ -167,14 +176,18 @@ class _Logprobs(torch.autograd.Function):
             del logits  # so that two tensors (C, V) exist at a time, not three
             entropy[chunk] = entropy_of(log_p)
             del log_p
-        ctx.save_for_backward(hidden, weight, bias, values, ids, targets, normaliser)
+        ctx.save_for_backward(
+            hidden, weight, bias, values, ids, targets, normaliser, entropy if entropy_gradient else None
+        )
         ctx.rows, ctx.transform = rows, transform
-        ctx.mark_non_differentiable(entropy)
+        if not entropy_gradient:
+            ctx.mark_non_differentiable(entropy)
         return picked, entropy
 
     @staticmethod
     def backward(ctx: Any, *upstream: Tensor) -> Any:
-        hidden, weight, bias, values, ids, targets, normaliser = ctx.saved_tensors
+        hidden, weight, bias, values, ids, targets, normaliser, entropy = ctx.saved_tensors
+        uses_entropy = entropy is not None and bool(upstream[1].any())
         replaced = replaced_rows(ids, values)
         grads = HeadGradients(hidden, weight, bias, replaced, ctx.needs_input_grad[:4])
         for start in range(0, len(hidden), ctx.rows):
@@ -182,11 +195,15 @@ class _Logprobs(torch.autograd.Function):
             logits = chunk_logits(hidden[chunk], weight, bias, replaced, ctx.transform)
             # d log p[target] / d logits = onehot − p
             grad = logits.to(normaliser.dtype, copy=ctx.transform.softcap is not None)  # a softcap reads them again
-            grad.sub_(normaliser[chunk, None]).exp_().neg_()
+            grad.sub_(normaliser[chunk, None])
+            of_entropy = entropy_backward(grad, entropy[chunk], upstream[1][chunk]) if uses_entropy else None
+            grad.exp_().neg_()
             index = targets[chunk, None]
             grad.scatter_add_(-1, index, grad.new_ones(index.shape)).mul_(upstream[0][chunk, None])
+            if of_entropy is not None:
+                grad.add_(of_entropy)
             grads.add(transform_backward(grad, logits, ctx.transform), start, hidden, weight, replaced)
-        return *grads.sums, *(None,) * 4
+        return *grads.sums, *(None,) * 5
 
 
 class HeadGradients:

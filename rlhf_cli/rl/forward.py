@@ -160,10 +160,19 @@ def _model_inputs(batch: ResponseBatch | Batch) -> dict[str, Any]:
     return inputs
 
 
-def predict_tokens(call: Callable[..., Any], batch: ResponseBatch | Batch, temperature: float) -> Any:
-    """logprobs and entropy, (N,) each, of the targets under softmax(logits / temperature). call: a causal LM after
-    enable_loss, or Engine.forward of one."""
-    return call(**_model_inputs(batch), targets=batch.targets, temperature=temperature, logprobs=True)
+def predict_tokens(
+    call: Callable[..., Any], batch: ResponseBatch | Batch, temperature: float, entropy_gradient: bool = False
+) -> Any:
+    """Return the `logprobs` and the `entropy` of the targets under softmax(logits / temperature), (N,) each.
+
+    Args:
+        call: A causal LM after `enable_loss`, or the `Engine.forward` of one.
+        entropy_gradient: Make the entropy differentiable too.
+    """
+    inputs = _model_inputs(batch)
+    return call(
+        **inputs, targets=batch.targets, temperature=temperature, logprobs=True, entropy_gradient=entropy_gradient
+    )
 
 
 def token_values(call: Callable[..., Any], batch: ResponseBatch) -> Tensor:

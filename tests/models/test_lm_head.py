@@ -16,7 +16,7 @@ from rlhf_cli.models.heads import lm_head
 from rlhf_cli.models.heads.lm_head import IGNORED, enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, new_model
 from rlhf_cli.models.lora.adapter import add_lora, plain_model
-from rlhf_cli.ops.logprobs import IDENTITY, LogitTransform
+from rlhf_cli.ops.logprobs import IDENTITY, LogitTransform, linear_logprobs
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import LoraConfig
 from tests.support.dist_cases import first_moments
@@ -125,7 +125,7 @@ def grads(model: nn.Module, loss: Tensor) -> dict[str, Tensor]:
 
 @pytest.mark.parametrize("name", CASES)
 def test_losses_logprobs_and_gradients_are_those_of_the_logits(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("models.lm_head", "ops.logprobs"):
+    for module in ("models.heads.lm_head", "ops.logprobs"):
         monkeypatch.setattr(f"rlhf_cli.{module}.chunk_rows", lambda *_: 3)  # several chunks
     build, path, transform = CASES[name]
     model = build().eval()
@@ -157,6 +157,31 @@ def test_losses_logprobs_and_gradients_are_those_of_the_logits(name: str, monkey
     for nothing in (model(input_ids=ids, targets=none), model(input_ids=ids, targets=none, logprobs=True)[0].sum()):
         assert nothing == 0
         assert set(grads(model, nothing)) == set(expected[0])
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_the_entropy_has_the_gradient_of_the_logits_on_request(name, monkeypatch):
+    for module in ("models.heads.lm_head", "ops.logprobs"):
+        monkeypatch.setattr(f"rlhf_cli.{module}.chunk_rows", lambda *_: 3)
+    model = CASES[name][0]().eval()
+    ids, targets = micro_batches(1, model.config.vocab_size)[0]
+    kept = targets != IGNORED
+    distribution = torch.distributions.Categorical(logits=model(input_ids=ids, use_cache=False).logits[kept] / 0.7)
+    upstream = coefficients(int(kept.sum()))
+    expected = grads(model, (distribution.log_prob(targets[kept]) + upstream * distribution.entropy()).sum())
+    enable_loss(model)
+    output = model(input_ids=ids, targets=targets, logprobs=True, temperature=0.7, entropy_gradient=True)
+    gradients = grads(model, (output.logprobs + upstream * output.entropy).sum())
+    torch.testing.assert_close(gradients, expected, atol=1e-5, rtol=1e-4)
+
+
+def test_a_suppressed_token_does_not_reach_the_gradient_of_the_entropy():
+    hidden = torch.tensor([[1.0, -2.0]], requires_grad=True)
+    weight = torch.tensor([[0.5, 1.0], [-1.0, 0.3], [2.0, 2.0]])
+    transform = LogitTransform(suppressed=(2,))
+    _, entropy = linear_logprobs(hidden, weight, None, torch.tensor([0]), transform=transform, entropy_gradient=True)
+    expected = torch.distributions.Categorical(logits=hidden @ weight[:2].T).entropy()
+    torch.testing.assert_close(torch.autograd.grad(entropy, hidden), torch.autograd.grad(expected, hidden))
 
 
 def test_a_deep_copy_uses_its_own_weights() -> None:

@@ -68,7 +68,8 @@ CPU_HEAD_BLOCK = 2048
 
 
 class LogprobOutput(NamedTuple):
-    """logprobs: log softmax(logits/τ)[target], with gradient; entropy: of softmax(logits/τ) in nats, without.
+    """logprobs: log softmax(logits/τ)[target], with gradient; entropy: of softmax(logits/τ) in nats, with one only
+    if it was asked for (`entropy_gradient=True`).
 
     Each (N,) fp32, for the positions with a target, row by row.
     """
@@ -143,6 +144,7 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         temperature: float = 1.0,
         teacher: Target | None = None,
         sequence_group: SequenceGroup | None = None,
+        entropy_gradient: bool = False,
         **kwargs: Any,
     ) -> Any:
         if targets is None:
@@ -174,9 +176,11 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
                 return Divergence(*head(hidden, teacher=teacher, transform=transform))
             return module_divergence(head, hidden, teacher, transform, vocab_size(base))
         if how.path == "fused":
-            out = head(hidden, targets=targets[kept], transform=transform, logprobs=logprobs)
+            out = head(
+                hidden, targets=targets[kept], transform=transform, logprobs=logprobs, entropy_gradient=entropy_gradient
+            )
         else:
-            out = _through_module(head, hidden, targets[kept], transform, logprobs, vocab_size(base))
+            out = _through_module(head, hidden, targets[kept], transform, logprobs, vocab_size(base), entropy_gradient)
         return LogprobOutput(*(columns.join_marked(part, all_kept) for part in out)) if logprobs else columns.sum(out)
 
     return forward
@@ -189,6 +193,7 @@ def _linear_forward(
     transform: LogitTransform = IDENTITY,
     logprobs: bool = False,
     teacher: Target | None = None,
+    entropy_gradient: bool = False,
 ) -> Tensor | tuple[Tensor, ...]:
     """A head's forward: logits (..., V) of hidden (..., H).
 
@@ -200,7 +205,9 @@ def _linear_forward(
         return tuple(found)
     if targets is None:
         return _logits(self, hidden)
-    compute = linear_logprobs if logprobs else linear_cross_entropy
+    compute = (
+        functools.partial(linear_logprobs, entropy_gradient=entropy_gradient) if logprobs else linear_cross_entropy
+    )
     return compute(hidden, self.weight, self.bias, targets, transform=transform, replaced=rows_of(self))
 
 
@@ -220,6 +227,7 @@ def _through_module(
     transform: LogitTransform,
     logprobs: bool,
     num_logits: int,
+    entropy_gradient: bool = False,
 ) -> Tensor | tuple[Tensor, Tensor]:
     """What _linear_forward gives, through any head module: one chunk's logits at a time, recomputed in the backward."""
 
@@ -234,7 +242,11 @@ def _through_module(
         if not logprobs:
             return F.cross_entropy(logits, t, reduction="none").sum()
         log_p = torch.log_softmax(logits, -1)
-        return log_p.gather(-1, t[:, None]).squeeze(-1), entropy_of(log_p.detach().clone())
+        if entropy_gradient:
+            entropy = -(log_p.exp() * log_p.masked_fill(log_p.isinf(), 0.0)).sum(-1)  # 0 · log 0 = 0
+        else:
+            entropy = entropy_of(log_p.detach().clone())
+        return log_p.gather(-1, t[:, None]).squeeze(-1), entropy
 
     # Sharded weights are gathered by all ranks together at each call: the number of calls may not depend on N.
     sharded = any(hasattr(p, "ds_id") for p in head.parameters())
