@@ -91,6 +91,16 @@ def take_router_loss(model: nn.Module) -> RouterLoss | None:
     return vars(plain_model(model)).pop("router_loss", None)
 
 
+def take_router_term(model: nn.Module, has_rows: bool, num_sequences: int) -> RouterLoss | None:
+    """As `take_router_loss`, but as a micro-batch's part of the mean over the `num_sequences` of a step.
+
+    Args:
+        has_rows: False for an empty micro-batch, which only keeps its rank in step with the others.
+    """
+    loss = take_router_loss(model)
+    return None if loss is None else loss._replace(total=loss.total * has_rows / max(1, num_sequences))
+
+
 def router_arguments(model: nn.Module) -> dict[str, bool]:
     """The arguments that make this forward pass return router logits; empty if it needs none."""
     is_needed = has_router_loss(model) and model.training and torch.is_grad_enabled()

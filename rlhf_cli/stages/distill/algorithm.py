@@ -42,7 +42,11 @@ SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "pe
 
 @dataclass
 class DistillState(RlState):
-    """lr: the peak learning rate, where optim.lr=0 left it to the student's size."""
+    """What a checkpoint stores beside the loop's own state.
+
+    Attributes:
+        lr: The peak learning rate that was chosen for optim.lr=0.
+    """
 
     lr: float = 0.0
 
@@ -76,7 +80,7 @@ class DistillLoop(IterationLoop[DistillState]):
 
 
 def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
-    """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted."""
+    """Run all iterations and save the student. Returns the final metrics, or {} if the run was interrupted."""
     text = None
     if config.distill.responses == "student":
         bundle, prompts = open_prompts(config, run)
@@ -120,7 +124,7 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
     steps = []
     for number, states in enumerate(mini_batches, start=state.steps):
         lr = learning_rate(config.optim, number, settings.total_steps)
-        steps.append(loop.distiller.step(states, lr))
+        steps.append(loop.distiller.step(states, number, lr))
     loop.clock.lap("train")
 
     state.cursor += len(samples)

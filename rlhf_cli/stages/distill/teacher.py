@@ -41,15 +41,15 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle, say: Callable[
     named = str(config.distill.teacher)
     with at_key(TEACHER):
         teacher = find_start(named, None)
-        found = find(named)
-        tokenizer = tokenizer_of(found, None, config.model.trust_remote_code)
+        artifact = find(named)
+        tokenizer = tokenizer_of(artifact, None, config.model.trust_remote_code)
         if difference := _vocabulary_difference(bundle.tokenizer, tokenizer):
             raise ModelError(
                 f"{named} has a different tokenizer from the student ({difference}), but their distributions are"
                 " compared token by token; use a teacher of the student's family, or run `rlhf sft` on responses"
                 " from `rlhf generate`"
             )
-        template = resolve_template("auto", found.manifest or None, tokenizer)
+        template = resolve_template("auto", artifact.manifest or None, tokenizer)
         template = template._replace(arguments=bundle.template.arguments)
         if enable_loss(meta_model(policy_config(teacher, config.model))).path == "logits":
             raise ModelError(

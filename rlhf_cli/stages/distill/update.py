@@ -7,7 +7,6 @@ while the student trains. Shapes: R responses, T trained tokens of the longest, 
 from __future__ import annotations
 
 import copy
-import math
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -16,7 +15,6 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.errors import RunFailed
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
 from rlhf_cli.models.heads.divergence_head import TeacherHead
@@ -26,6 +24,7 @@ from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import sum_over_ranks
+from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.schema import DistillMethodConfig
 from rlhf_cli.stages.distill.teacher import EndTokens
 
@@ -33,7 +32,7 @@ STEP_MEANS = ("loss", "distill/reverse_kl", "policy/entropy_avg", router.METRIC)
 
 
 class TeacherStates(NamedTuple):
-    """What the teacher made of some responses.
+    """The teacher's last hidden states for some responses, and the head that turns them into logits.
 
     Attributes:
         batches: This rank's micro-batches, each with the hidden states (N, H) of its targets in CPU memory.
@@ -70,7 +69,7 @@ class Distiller:
             if self.teacher.placement != "keep":  # its weights are released when this block ends
                 module = copy.deepcopy(module)
             head = TeacherHead(module, self.transform, self.num_tokens, *self.ends)
-            found = []
+            states = []
             for rows in parts:
                 batches = []
                 for batch in response_batches(samples, rows, self.pad_id, self.batching, self.run.ranks):
@@ -78,54 +77,52 @@ class Distiller:
                     input_ids = batch.input_ids.where(batch.input_ids < self.num_tokens, self.pad_id)
                     output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
                     batches.append((batch, output.last_hidden_state[batch.targets != IGNORED].cpu()))
-                found.append(TeacherStates(head, batches, len(rows), sum(samples[row].num_sampled for row in rows)))
+                states.append(TeacherStates(head, batches, len(rows), sum(samples[row].num_sampled for row in rows)))
         self.run.raise_if_stop_requested()
-        return found
+        return states
 
-    def step(self, states: TeacherStates, lr: float) -> dict[str, float]:
-        """One optimizer step on the mean divergence per token. Returns its metrics, the same on every rank.
+    def step(self, states: TeacherStates, step: int, lr: float) -> dict[str, float]:
+        """Take the run's optimizer step `step` (0 is the first) on the mean divergence per token.
+
+        Returns:
+            Its metrics, the same on every rank.
 
         Raises:
             RunFailed: The loss or the gradient is not finite.
         """
         sums = torch.zeros(len(STEP_MEANS), dtype=torch.float64, device=self.run.ranks.device)
         for batch, hidden in states.batches:
-            found = self._compare(states.head, batch, hidden, self.settings.temperature)
-            loss = found.total / max(1, states.num_tokens)
-            per_token = torch.stack([found.per_token, found.reverse_kl, found.entropy])
+            divergence = self._compare(states.head, batch, hidden, self.settings.temperature)
+            loss = divergence.total / max(1, states.num_tokens)
+            per_token = torch.stack([divergence.per_token, divergence.reverse_kl, divergence.entropy])
             sums[:3] += per_token.double().sum(1) / max(1, states.num_tokens)
-            if (balancing := router.take_router_loss(self.student.module)) is not None:
-                router_loss = balancing.total * bool(len(hidden)) / states.num_responses
-                loss = loss + balancing.coef * router_loss
-                sums[3] += router_loss.detach()
+            if router_term := router.take_router_term(self.student.module, bool(len(hidden)), states.num_responses):
+                loss = loss + router_term.coef * router_term.total
+                sums[3] += router_term.total.detach()
             self.student.backward(loss)
-        grad_norm = self.student.step(lr)
+        norms = {"grad_norm": self.student.step(lr)}
         means = dict(zip(STEP_MEANS, sum_over_ranks(sums).tolist(), strict=True))
         if not router.has_router_loss(self.student.module):
             del means[router.METRIC]
-        if not math.isfinite(means["loss"]) or not (math.isfinite(grad_norm) or self.student.scales_loss):
-            raise RunFailed(
-                f"the loss became {means['loss']} and the gradient norm {grad_norm}. Earlier checkpoints are kept."
-                " Lower optim.lr, or use model.dtype=bf16 or fp32."
-            )
-        return means | ({"skipped": 1.0} if self.student.skipped else {"grad_norm": grad_norm})
+        check_finite(step + 1, {"loss": means["loss"]}, norms, self.student.scales_loss, "check the teacher")
+        return means | ({"skipped": 1.0} if self.student.skipped else norms)
 
     @torch.no_grad()
     def measure(self, samples: Sequence[Sample], temperature: float) -> tuple[Tensor, Tensor]:
         """The divergence and the reverse KL of each response, (R,) each in nats. Raises StopRequested."""
         (states,) = self.read(samples, [range(len(samples))])
         results = [(batch, self._compare(states.head, batch, hidden, temperature)) for batch, hidden in states.batches]
-        divergence = gather_tokens([(batch, found.per_token) for batch, found in results], samples, self.run.ranks)
-        reverse_kl = gather_tokens([(batch, found.reverse_kl) for batch, found in results], samples, self.run.ranks)
+        divergence = gather_tokens([(batch, result.per_token) for batch, result in results], samples, self.run.ranks)
+        reverse_kl = gather_tokens([(batch, result.reverse_kl) for batch, result in results], samples, self.run.ranks)
         return divergence.double().sum(1), reverse_kl.double().sum(1)
 
     def _compare(self, head: TeacherHead, batch: ResponseBatch, hidden: Tensor, temperature: float) -> Divergence:
         head = replace(head, transform=head.transform._replace(temperature=temperature))
-        found: Divergence = self.student.forward(
+        divergence: Divergence = self.student.forward(
             input_ids=batch.input_ids,
             position_ids=batch.position_ids,
             targets=batch.targets,
             teacher=head.target(hidden.to(batch.input_ids.device, non_blocking=True), self.settings.beta),
             temperature=temperature,
         )
-        return found
+        return divergence
