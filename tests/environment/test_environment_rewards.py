@@ -19,7 +19,8 @@ from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.stages.evaluate import rank_crashes_last
-from rlhf_cli.stages.ppo.algorithm import PpoState, final_scores
+from rlhf_cli.stages.ppo.rewards import final_scores
+from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.raft.selection import select
 from tests.support.ppo_models import ppo_config
 from tests.support.raft_config import config as raft_config
@@ -117,7 +118,7 @@ def test_other_sources_and_penalties_do_not_lift_a_crash(root):
 
     config = ppo_config(Path("policy"), [{"type": "math"}], missing_eos="set:0.5")
     rules = RuleHits({}, torch.tensor([torch.nan, -1.0, torch.nan]), torch.zeros(3, dtype=torch.bool))
-    _, scores = final_scores(config, samples, ScoredResponses(scored(samples), rules, {}), PpoState(""))
+    _, scores = final_scores(config, samples, ScoredResponses(scored(samples), rules, {}), None)
     assert scores.tolist() == [2, -1, -1]
 
 

@@ -5,13 +5,13 @@ import re
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from typing import Literal
+from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.model import (
     LoraConfig,
 )
-from rlhf_cli.schema.options import known_length, opt, section, unread
+from rlhf_cli.schema.options import FunctionName, known_length, opt, section, split_function, unread
 from rlhf_cli.schema.stages.base import BatchPlan
 from rlhf_cli.schema.stages.info import (
     ENTROPY_PANEL,
@@ -37,6 +37,7 @@ MISSING_EOS = re.compile(r"none|ignore|(set|subtract):(-?\d+(\.\d*)?(e-?\d+)?)",
 
 
 LAG_CAP = 2.0
+GROUP_ESTIMATORS = ("rloo", "grpo")
 
 
 @dataclass
@@ -45,7 +46,7 @@ class PpoMethodConfig(RlMethodConfig):
 
     rollout_batch_size: int = opt(128, "responses per iteration, over all ranks", ge=1)
     samples_per_prompt: int | None = opt(
-        None, "responses per prompt (group size); null = 1, or 4 for rloo and grpo", ge=1
+        None, "responses per prompt (group size); null = 1 with a critic or reinforce++, otherwise 4", ge=1
     )
     lag: int = opt(
         0,
@@ -78,11 +79,16 @@ class PpoMethodConfig(RlMethodConfig):
         "KL estimator of the penalty; use k1 in the reward (the only one with the right optimum) and k3 in the loss;"
         " all are logged",
     )
-    advantage: Literal["gae", "rloo", "grpo", "reinforce++"] = opt(
+    advantage: Literal["gae", "rloo", "grpo", "reinforce++"] | FunctionName = opt(
         "gae",
         "advantage estimator; gae: with a critic; rloo, grpo: relative to the other responses to the prompt;"
-        " reinforce++: relative to the batch",
+        " reinforce++: relative to the batch; FILE.py:FUNCTION: your own",
     )
+    advantage_kwargs: dict[str, Any] = opt({}, "keyword arguments of your own ppo.advantage")
+    loss: Literal["clip"] | FunctionName = opt(
+        "clip", "policy loss; clip: PPO's clipped surrogate; FILE.py:FUNCTION: your own"
+    )
+    loss_kwargs: dict[str, Any] = opt({}, "keyword arguments of your own ppo.loss")
     gamma: float = opt(1.0, "discount factor per token; 0 uses only each token's immediate reward", ge=0, le=1)
     lam: float = opt(
         1.0,
@@ -143,7 +149,7 @@ class PpoMethodConfig(RlMethodConfig):
     critic: str = opt(
         "auto",
         "initial critic: reward (the first reward model), policy, or a path; auto = reward if it is compatible,"
-        " otherwise policy",
+        " otherwise policy, but no critic for your own ppo.advantage",
     )
     critic_lr: float | None = opt(None, "peak learning rate of the critic; null = optim.lr", gt=0)
     importance_cap: float | None = opt(
@@ -168,18 +174,22 @@ class PpoMethodConfig(RlMethodConfig):
         if not MISSING_EOS.fullmatch(self.missing_eos):
             yield Problem("missing_eos", f"got {self.missing_eos!r}; allowed: none, ignore, set:VALUE, subtract:VALUE")
         yield from self._check_batch_size()
+        yield from self._check_own_functions()
         if self.compares_groups and self.group_size < 2:
             yield Problem(
                 "samples_per_prompt", f"{self.advantage} compares responses to one prompt, so it must be at least 2"
             )
-        if self.compares_groups and self.gamma != 1:
+        if self.advantage in GROUP_ESTIMATORS and self.gamma != 1:
             yield Problem("gamma", f"{self.advantage} rewards whole responses: only 1 is possible")
         if not self.has_critic:
-            yield from unread(self, ("lam", "critic_lr", "value_coef", "value_clip_range"), "ppo.advantage=gae")
+            critic_reader = "ppo.critic=reward, policy or a path" if self.has_own_advantage else "ppo.advantage=gae"
+            yield from unread(self, ("lam", "critic_lr", "value_coef", "value_clip_range"), critic_reader)
         if self.advantage != "grpo":
             yield from unread(self, ("group_std",), "ppo.advantage=grpo")
         if not self.compares_groups:
-            yield from unread(self, ("drop_equal_groups",), "ppo.advantage=rloo or grpo")
+            yield from unread(
+                self, ("drop_equal_groups",), "an advantage that compares groups (ppo.advantage=rloo or grpo)"
+            )
         if self.kl_in == "loss" and self.kl_estimator == "k1":
             yield Problem("kl_estimator", "k1 has zero expected gradient, so it has no effect in the loss; use k3")
         if self.kl_coef > 0:
@@ -192,6 +202,16 @@ class PpoMethodConfig(RlMethodConfig):
                 f"{self.kl_horizon}: one step of {self.rollout_batch_size} responses (ppo.rollout_batch_size) could"
                 " make the coefficient zero or negative; allowed: more than a fifth of that number",
             )
+
+    def _check_own_functions(self) -> Iterator[Problem]:
+        if not self.has_own_advantage:
+            yield from unread(self, ("advantage_kwargs",), "ppo.advantage=FILE.py:FUNCTION")
+        elif not self.has_critic:
+            yield from unread(self, ("gamma",), "a critic or a built-in ppo.advantage (yours gets advantage_kwargs)")
+        if self.loss == "clip":
+            yield from unread(self, ("loss_kwargs",), "ppo.loss=FILE.py:FUNCTION")
+        else:
+            yield from unread(self, ("clip_range", "ratio"), "ppo.loss=clip (your own loss gets loss_kwargs)")
 
     def _check_batch_size(self) -> Iterator[Problem]:
         unit = math.lcm(self.group_size, self.num_mini_batches)
@@ -207,12 +227,16 @@ class PpoMethodConfig(RlMethodConfig):
     @property
     def group_size(self) -> int:
         """Responses to each prompt."""
-        return self.samples_per_prompt or (4 if self.compares_groups else 1)
+        return self.samples_per_prompt or (1 if self.has_critic or self.advantage == "reinforce++" else 4)
 
     @property
     def compares_groups(self) -> bool:
         """Whether advantages compare the responses to one prompt with each other."""
-        return self.advantage in ("rloo", "grpo")
+        return self.advantage in GROUP_ESTIMATORS or (self.has_own_advantage and self.group_size > 1)
+
+    @property
+    def has_own_advantage(self) -> bool:
+        return split_function(self.advantage) is not None
 
     @property
     def weight_cap(self) -> float | None:
@@ -221,8 +245,8 @@ class PpoMethodConfig(RlMethodConfig):
 
     @property
     def has_critic(self) -> bool:
-        """Whether values are learnt."""
-        return self.advantage == "gae"
+        """Whether a critic is trained. A user's estimator gets one only if ppo.critic names it."""
+        return self.advantage == "gae" or (self.has_own_advantage and self.critic != "auto")
 
     @property
     def whitens(self) -> bool:

@@ -13,15 +13,19 @@ LARGEST_GAP = 0.5  # nats a token; rounding in bf16 makes 0.05 to 0.1
 
 
 def find_ppo_alarms(batch: RolloutBatch, watched: Sequence[Mapping[str, float]], gap: float) -> dict[str, str]:
-    """Alarm -> what is wrong in an iteration of ppo, beside find_alarms: KL is negative beyond chance, values were
-    worse than one number for all in each of the newest iterations, or vLLM wrote with other weights (gap)."""
+    """Return a message by alarm name for a negative KL, a misleading critic, or an engine with other weights.
+
+    Args:
+        watched: The watched metrics of the first iteration and of the latest ones.
+        gap: The mean difference between the engine's and the trainer's log-probabilities.
+    """
     alarms = {}
     *_, keep_mask = batch.kl_sample()
-    found = negative_kl_test(batch.sampled_kl("k1"), keep_mask)
+    kl_test = negative_kl_test(batch.sampled_kl("k1"), keep_mask)
     is_sample = len(keep_mask) < len(batch.keep_mask)
-    if found.alarm and (not is_sample or found.mean + three_sigma(len(keep_mask)) * found.stderr < 0):
+    if kl_test.alarm and (not is_sample or kl_test.mean + three_sigma(len(keep_mask)) * kl_test.stderr < 0):
         alarms["negative_kl"] = (
-            f"KL to the reference is estimated as {found.mean:.3f} ± {found.stderr:.3f} nats per response, but a KL"
+            f"KL to the reference is estimated as {kl_test.mean:.3f} ± {kl_test.stderr:.3f} nats per response, but a KL"
             " cannot be negative: the responses were not sampled from softmax(logits / temperature). Turn off"
             " generation.min_new_tokens (the strongest cause), generation.top_k, generation.top_p and rules with"
             " action: discard"

@@ -15,17 +15,24 @@ from rlhf_cli.rollout.sample import Sample
 
 @dataclass
 class RolloutBatch:
-    """What an iteration learns from: the same on every rank, tensors in fp32 on the CPU.
+    """The data of an update. It is the same on every rank, and its tensors are on the CPU.
 
-    keep_mask (R, T) bool: tokens of the responses; what the other tensors hold elsewhere never matters.
-    logprobs, ref_logprobs (R, T): of the policy before the update and the reference. values (R, T): before a token,
-    None without a critic. scores (R,): of whole responses. groups (R,) int64: responses of the same number answer the
-    same prompt. advantages, returns (R, T): of ops.advantages, set before the update; returns None without a critic.
-    ignored (R,) bool: responses that are not trained on, or None. kl_coef: of a KL penalty in the loss.
+    Log-probabilities are computed only where they are needed, and are 0 elsewhere; see measure.py.
 
-    Log-probabilities are computed only where they are needed, and are 0 elsewhere. has_logprobs, has_reference (R,)
-    bool: the responses that have them so far, None = all. engine_logprobs (R, T): what the engine reported when it
-    sampled, with vLLM or ppo.lag. lags (R, T), with ppo.lag: the iterations since each token was sampled.
+    Attributes:
+        keep_mask: True for sampled tokens, (R, T). The values of other positions never matter.
+        logprobs: Under the old policy, which is the policy before the update; (R, T).
+        ref_logprobs: Under the reference, (R, T).
+        values: The critic's value before each token, (R, T); None without a critic.
+        scores: Of whole responses, (R,).
+        groups: Equal for the responses to one prompt, (R,).
+        advantages: (R, T).
+        returns: The critic's targets, (R, T); None without a critic.
+        ignored: True for responses that are not trained on, (R,); None if there are none.
+        kl_coef: The coefficient of a KL penalty in the loss.
+        has_logprobs, has_reference: True for the responses that have `logprobs` or `ref_logprobs`, (R,); None for all.
+        engine_logprobs: Those that the generation engine reported, with vLLM or ppo.lag; (R, T).
+        lags: With ppo.lag, the number of iterations since each token was sampled; (R, T).
     """
 
     samples: Sequence[Sample]
@@ -82,6 +89,6 @@ class RolloutBatch:
         return self.keep_mask if self.has_logprobs is None else self.keep_mask & self.has_logprobs[:, None]
 
     @property
-    def learnt_mask(self) -> Tensor:
+    def trained_mask(self) -> Tensor:
         """(R, T) bool: tokens that are trained on."""
         return self.keep_mask if self.ignored is None else self.keep_mask & ~self.ignored[:, None]

@@ -79,16 +79,16 @@ class Flight:
 
         jobs = {}
         for key, job in self._own_jobs(priorities).items():
-            found = self.responses.get(ids[key])
-            if isinstance(found, Sample):
-                on_finished(key, found)
+            response = self.responses.get(ids[key])
+            if isinstance(response, Sample):
+                on_finished(key, response)
             else:
-                jobs[key] = job._replace(progress=found)
+                jobs[key] = job._replace(progress=response)
         prompts = {key: self._prompt(response_id) for key, response_id in ids.items()}
         results = self.generator.run_jobs(
             self.workload, jobs, prompts, self.config.generation, on_finished, on_poll, jobs.keys() & indices, iteration
         )
-        self.responses |= {ids[key]: found for key, found in results.items()}
+        self.responses |= {ids[key]: response for key, response in results.items()}
         samples = {index: cast(Sample, self.responses.pop(response_id)) for index, response_id in wanted.items()}
         self.generator.check_tasks(samples.values())
         return samples
@@ -131,8 +131,8 @@ class Flight:
     def _write(self, directory: Path) -> None:
         if self.ranks.is_main:
             rows = [
-                response_id._asdict() | storage.flight_row(found)
-                for response_id, found in sorted(self._committed.items())
+                response_id._asdict() | storage.flight_row(response)
+                for response_id, response in sorted(self._committed.items())
             ]
             (directory / FILE).write_text(json.dumps({"format": FORMAT, "responses": rows}), encoding="utf-8")
 

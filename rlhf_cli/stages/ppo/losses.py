@@ -1,104 +1,112 @@
-"""PPO's policy loss and value loss."""
+"""PPO's policy loss and value loss, per token, and the wrapper through which any policy loss is called.
+
+Shapes: N trained tokens of a micro-batch, one response after the other.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import NamedTuple
+from dataclasses import replace
 
 import torch
 from torch import Tensor
 
+from rlhf_cli.objectives import PolicyLossInputs, policy_loss
+from rlhf_cli.objectives.function import LossOutput, ObjectiveFunction
+from rlhf_cli.objectives.policy import traits_of
+from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.stages.ppo.trials import try_policy_loss
 
-class PolicyStats(NamedTuple):
-    """Detached scalars, each Σ over the kept tokens / num_tokens, so that those of micro-batches add up.
+CLIP_FRACTION = "clipfrac"
 
-    clipfrac: share of the tokens whose loss is clipped; approxkl: ½ (Δ log π)²; ratio: π/π_old; ratio_square:
-    (ratio − 1)².
+
+@policy_loss(scales_with_advantages=True, needs_reference=False)
+def clipped_loss(
+    batch: PolicyLossInputs, clip_range: float, clip_range_high: float | None = None, per_response: bool = False
+) -> tuple[Tensor, dict[str, Tensor]]:
+    """The clipped surrogate, max(−A r, −A clip(r, 1 − ε, 1 + ε)) with r = π / π_old (arXiv 1707.06347, eq. 7).
+
+    Args:
+        clip_range: ε.
+        clip_range_high: Another ε above 1 (DAPO's clip-higher).
+        per_response: Use GSPO's ratio; see `log_ratios`.
+
+    Returns:
+        The loss of each token, and whether it is clipped; (N,) each.
     """
-
-    clipfrac: Tensor
-    approxkl: Tensor
-    ratio: Tensor
-    ratio_square: Tensor
-
-
-class ValueStats(NamedTuple):
-    """Detached scalars that add up like PolicyStats. clipfrac: share of the tokens whose loss is clipped;
-    square_error: (V − R)²."""
-
-    clipfrac: Tensor
-    square_error: Tensor
-
-
-def ppo_policy_loss(
-    logprobs: Tensor,
-    old_logprobs: Tensor,
-    advantages: Tensor,
-    keep_mask: Tensor,
-    clip_range: float,
-    num_tokens: int | None = None,
-    clip_range_high: float | None = None,
-) -> tuple[Tensor, PolicyStats]:
-    """Σ max(−A ρ, −A clip(ρ, 1 ± ε)) / num_tokens over the kept tokens, with ρ = exp(log π − log π_old).
-
-    logprobs, old_logprobs, advantages, keep_mask: (B, T), or any one shape. num_tokens: kept tokens of the global
-    mini-batch, None = of this batch. clip_range_high: ε above 1, None = the same. Gradient reaches logprobs only.
-    arXiv 1707.06347, eq. 7.
-    """
-    assert logprobs.shape == old_logprobs.shape == advantages.shape == keep_mask.shape
-    log_ratio = (_wide(logprobs) - _wide(old_logprobs.detach())).masked_fill(~keep_mask, 0.0)
-    gain = _wide(advantages.detach()).masked_fill(~keep_mask, 0.0)
-    count = max(1, int(keep_mask.sum()) if num_tokens is None else num_tokens)
+    advantages = batch.advantages
+    log_ratio = log_ratios(batch.logprobs, batch.old_logprobs, batch.lengths, per_response)
     with torch.no_grad():
         ratio = log_ratio.exp()
-        clipped = ratio.clamp(1 - clip_range, 1 + (clip_range if clip_range_high is None else clip_range_high))
-        # False also where −A ρ is nan, from A = 0 and a ratio that overflowed
-        unclipped = -gain * ratio >= -gain * clipped
-        stats = PolicyStats(
-            clipfrac=(~unclipped).to(gain.dtype).sum() / count,
-            approxkl=0.5 * log_ratio.square().sum() / count,
-            ratio=ratio.masked_fill(~keep_mask, 0.0).sum() / count,
-            ratio_square=(ratio - 1).square().sum() / count,
-        )
-    # exp of unclipped tokens only: a ratio that overflowed would make the gradient of a clipped one 0 · inf = nan
-    losses = torch.where(unclipped, -gain * log_ratio.masked_fill(~unclipped, 0.0).exp(), -gain * clipped)
-    return losses.sum() / count, stats
+        clipped_ratio = ratio.clamp(1 - clip_range, 1 + (clip_range if clip_range_high is None else clip_range_high))
+        # Also False where A = 0 and the ratio has overflowed, which gives NaN.
+        is_unclipped = -advantages * ratio >= -advantages * clipped_ratio
+    # Clipped tokens stay out of exp, where an overflow would make their gradient 0 · inf = NaN.
+    ratio = log_ratio.masked_fill(~is_unclipped, 0.0).exp()
+    losses = torch.where(is_unclipped, -advantages * ratio, -advantages * clipped_ratio)
+    return losses, {CLIP_FRACTION: ~is_unclipped}
 
 
-def response_ratio(logprobs: Tensor, old_logprobs: Tensor, counts: Sequence[int]) -> Tensor:
-    """(N,) log-probabilities whose ratio to old_logprobs is the same at all tokens of a response, the geometric mean of
-    its tokens' ratios: GSPO (Zheng et al., arXiv 2507.18071, eq. 7).
+def log_ratios(logprobs: Tensor, old_logprobs: Tensor, lengths: Sequence[int], per_response: bool) -> Tensor:
+    """Return log(π / π_old) of each token, (N,).
 
-    logprobs, old_logprobs (N,): of the tokens of several responses, one after the other; counts: tokens of each.
+    Args:
+        lengths: The number of tokens of each response.
+        per_response: Give each token its response's mean (GSPO, arXiv 2507.18071, eq. 7).
     """
-    log_ratios = (logprobs - old_logprobs).split(list(counts))
-    means = [ratios.mean().expand(len(ratios)) for ratios in log_ratios if len(ratios)]
-    return old_logprobs + torch.cat(means) if means else logprobs
+    if per_response and lengths:
+        means = [part.mean().expand(len(part)) for part in (logprobs - old_logprobs).split(list(lengths))]
+        logprobs = old_logprobs + torch.cat(means)
+    return logprobs - old_logprobs
 
 
-def ppo_value_loss(
-    values: Tensor,
-    old_values: Tensor,
-    returns: Tensor,
-    keep_mask: Tensor,
-    clip_range: float,
-    num_tokens: int | None = None,
-) -> tuple[Tensor, ValueStats]:
-    """½ Σ max((V − R)², (clip(V, V_old ± ε) − R)²) / num_tokens over the kept tokens.
+def value_loss(values: Tensor, old_values: Tensor, returns: Tensor, clip_range: float) -> tuple[Tensor, Tensor]:
+    """The clipped value loss, ½ max((V − R)², (clip(V, V_old ± ε) − R)²).
 
-    values, old_values, returns, keep_mask, num_tokens as in ppo_policy_loss. Gradient reaches values only.
+    Args:
+        values, old_values, returns: V with a gradient, V_old and R; (N,) each.
+
+    Returns:
+        The loss of each token, and whether it is clipped; (N,) each.
     """
-    assert values.shape == old_values.shape == returns.shape == keep_mask.shape
-    value, old, target = (
-        _wide(t).masked_fill(~keep_mask, 0.0) for t in (values, old_values.detach(), returns.detach())
-    )
-    count = max(1, int(keep_mask.sum()) if num_tokens is None else num_tokens)
-    unclipped = (value - target).square()
-    clipped = (torch.clamp(value, old - clip_range, old + clip_range) - target).square()
-    with torch.no_grad():
-        stats = ValueStats((clipped > unclipped).to(value.dtype).sum() / count, unclipped.sum() / count)
-    return 0.5 * torch.maximum(unclipped, clipped).sum() / count, stats
+    error = (values - returns).square()
+    clipped_error = (torch.clamp(values, old_values - clip_range, old_values + clip_range) - returns).square()
+    return 0.5 * torch.maximum(error, clipped_error), clipped_error > error
 
 
-def _wide(values: Tensor) -> Tensor:
-    return values if values.dtype == torch.float64 else values.float()
+class PolicyLoss:
+    """The loss that `ppo.loss` names.
+
+    Attributes:
+        traits: The work that it can do without.
+        metric_names: Of the metrics that it returns, sorted.
+
+    Raises:
+        ConfigError: A user's function cannot be loaded, or fails its trial.
+    """
+
+    def __init__(self, ppo: PpoMethodConfig):
+        if ppo.loss == "clip":
+            options = {
+                "clip_range": ppo.clip_range,
+                "clip_range_high": ppo.clip_range_high,
+                "per_response": ppo.ratio == "response",
+            }
+            self.function = ObjectiveFunction("ppo.loss", ppo.loss, clipped_loss, options)
+            self.metric_names: tuple[str, ...] = (CLIP_FRACTION,)
+        else:
+            self.function = ObjectiveFunction.load("ppo.loss", ppo.loss, ppo.loss_kwargs)
+            self.metric_names = try_policy_loss(self.function)
+        self.traits = traits_of(self.function.function)
+
+    def __call__(self, batch: PolicyLossInputs, weights: Tensor, importance: Tensor) -> LossOutput:
+        """Return the losses times `weights` and `importance`, and the unweighted metrics; (N,) each."""
+        if not batch.lengths:  # this rank only keeps in step with the others
+            return LossOutput(batch.logprobs, dict.fromkeys(self.metric_names, weights))
+        if self.traits.scales_with_advantages:
+            batch = replace(batch, advantages=weights * batch.advantages * importance)
+        output = self.function.losses(batch, len(weights), "token")
+        self.function.check_metric_names(output, self.metric_names)
+        if self.traits.scales_with_advantages:
+            return output
+        return output._replace(losses=weights * importance * output.losses)

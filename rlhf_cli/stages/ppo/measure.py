@@ -5,6 +5,7 @@
 | in the loss   | those that are trained only after the first step  | all responses                   |
 | none          | the same, and the rest of the reference's sample  | a sample, for objective/kl only |
 
+A user's loss gets the reference of all responses, as a penalty in the loss does, unless it declares that it needs none.
 Without a penalty, the old log-probabilities are the built-in engine's own where `reuses_logprobs` holds.
 
 Shapes: R responses, T tokens of the longest.
@@ -35,10 +36,12 @@ from rlhf_cli.stages.ppo.update import Updater, mini_batches
 def measure_rollout(
     passes: ForwardPasses, samples: Sequence[Sample], scores: Tensor, kl_in_reward: bool, version: int | None = None
 ) -> RolloutBatch:
-    """The responses with everything that their advantages depend on. Raises StopRequested.
+    """Collect everything that the advantages of these responses depend on. Raises StopRequested.
 
     Args:
-        version: Of the policy, if the samples may be from earlier ones.
+        scores: Of the responses, (R,).
+        kl_in_reward: The advantages depend on the log-probabilities of all responses.
+        version: With ppo.lag, the number of iterations that the policy has been trained for.
     """
     lengths = torch.tensor([sample.num_sampled for sample in samples])
     keep_mask = torch.arange(int(lengths.max())) < lengths[:, None]
@@ -89,26 +92,29 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
     config = updater.config
     models = passes.models
     temperature = config.generation.temperature
-    first, *later = (updater.policy_rows(batch, rows) for rows in mini_batches(config, iteration, len(samples)))
-    sample = np.arange(len(samples))
-    if not batch.kl_coef:
+    first_rows, *later_rows = (
+        updater.policy_rows(batch, rows) for rows in mini_batches(config, iteration, len(samples))
+    )
+    loss_reads_reference = bool(batch.kl_coef) or updater.policy_loss.traits.needs_reference
+    reference_rows = np.arange(len(samples))
+    if not loss_reads_reference:
         # Prompts come in random order, so the first responses to the first prompts are an unbiased sample.
-        across_prompts = sample.reshape(-1, config.ppo.group_size).T.ravel()
-        sample = across_prompts[: num_kl_samples(config, len(samples))]
-    batch.has_reference = torch.from_numpy(np.isin(np.arange(len(samples)), sample))
+        across_prompts = reference_rows.reshape(-1, config.ppo.group_size).T.ravel()
+        reference_rows = across_prompts[: num_kl_samples(config, len(samples))]
+    batch.has_reference = torch.from_numpy(np.isin(np.arange(len(samples)), reference_rows))
 
-    others = np.setdiff1d(np.concatenate([sample, *later]), first)
+    other_rows = np.setdiff1d(np.concatenate([reference_rows, *later_rows]), first_rows)
     if reuses_logprobs(models):
-        others = np.setdiff1d(np.arange(len(samples)), first)
-        batch.add_logprobs(others, _per_token([sample.logprobs for sample in samples], batch.keep_mask))
-    elif len(others):
-        batch.add_logprobs(others, passes.logprobs(models.policy.forward, samples, temperature, others))
+        other_rows = np.setdiff1d(np.arange(len(samples)), first_rows)
+        batch.add_logprobs(other_rows, _per_token([sample.logprobs for sample in samples], batch.keep_mask))
+    elif len(other_rows):
+        batch.add_logprobs(other_rows, passes.logprobs(models.policy.forward, samples, temperature, other_rows))
 
-    if not batch.kl_coef and iteration == 0 and config.ppo.ref is None:
+    if not loss_reads_reference and iteration == 0 and config.ppo.ref is None:
         batch.ref_logprobs = batch.logprobs  # the same model; the first step fills in the rest of both
         return
     # A penalty has to be exactly zero for equal weights, so the reference gets the micro-batches of the policy.
-    parts = [first, others] if batch.kl_coef else [sample]
+    parts = [first_rows, other_rows] if loss_reads_reference else [reference_rows]
     with models.reference.gathered() as call:
         for rows in filter(len, parts):
             batch.ref_logprobs[rows] = passes.logprobs(call, samples, temperature, rows)[rows]

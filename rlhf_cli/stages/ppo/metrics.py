@@ -13,7 +13,7 @@ from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_mean, masked_sum
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.source import ResponseFormat
-from rlhf_cli.rl.metrics import reward_metrics
+from rlhf_cli.rl.metrics import Clock, reward_metrics
 from rlhf_cli.rl.samples import sample_row, show_samples
 from rlhf_cli.rl.scoring import ScoredResponses
 from rlhf_cli.rollout.engine import EngineName
@@ -30,12 +30,14 @@ ENGINE_GAP = "rollout/logprob_gap"
 def objective_metrics(
     batch: RolloutBatch, scored: ScoredResponses, kl_coef: float, rewards: Tensor
 ) -> dict[str, float]:
-    """objective/...: means over the R responses of what the policy is trained on. rewards (R, T): per token.
+    """The objective/... and reward/... metrics, which are means over the responses.
 
-    kl, kl_k2, kl_k3 and entropy are sums over a response's tokens (nats per response); entropy is that of the sampled
-    tokens, -log p; ref_perplexity that of the responses under the reference. non_score_reward is the KL penalty,
-    rlhf_reward what is maximised. Without a penalty, KL and ref_perplexity are estimated from a sample of kl_samples
-    responses, and so is entropy unless all responses have log-probabilities.
+    The KL and the entropy (−log p of the sampled tokens) are in nats per response. Without a KL penalty, the KL and
+    the reference's perplexity are estimated from a sample of the responses, and so is the entropy unless all of them
+    have log-probabilities.
+
+    Args:
+        rewards: Per token, with any KL penalty; (R, T).
     """
     _, reference, keep = batch.kl_sample()
     kl = {kind: masked_sum(batch.sampled_kl(kind), keep, dim=-1).double() for kind in ("k1", "k2", "k3")}
@@ -102,6 +104,17 @@ def lag_metrics(batch: RolloutBatch, cap: float | None) -> dict[str, float]:
     }
 
 
+def progress_line(line: dict[str, float], has_reward: bool, clock: Clock) -> dict[str, str]:
+    """The metrics that the progress bar shows, by label."""
+    return {
+        **({"reward": f"{line['objective/scores']:.3f}"} if has_reward else {}),
+        "KL": f"{line['objective/kl']:.2f}",
+        "length": f"{line['text/length']:.0f}",
+        "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
+        "generate/score/train": clock.shares(),
+    }
+
+
 def write_samples(
     samples: Sequence[Sample],
     format: ResponseFormat,
@@ -111,8 +124,11 @@ def write_samples(
     run: Run[RlConfig],
     log: MetricsLog,
 ) -> None:
-    """samples/iteration_N.jsonl, a table and TensorBoard text. Rank 0 only. iteration: how many the policy had learnt
-    from when it wrote them."""
+    """Write samples/iteration_N.jsonl, and show some responses in the terminal and TensorBoard. Rank 0 only.
+
+    Args:
+        iteration: The number of iterations that the policy had been trained for when it generated them.
+    """
     per_token = kl_estimate(batch.logprobs, batch.ref_logprobs, "k1") * batch.staleness_weights
     kl = masked_sum(per_token, batch.keep_mask, dim=-1)
     if batch.has_reference is not None:

@@ -7,11 +7,15 @@ from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
 from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.schema import PpoConfig, PpoMethodConfig
+from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
+from rlhf_cli.stages.ppo.losses import PolicyLoss
 
 
 def dry_run(config: PpoConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
-    show_plan(config, world_size, describe)
+    AdvantageEstimator(config.ppo)  # tries a user's function
+    own_functions = describe_own_functions(config.ppo, PolicyLoss(config.ppo))
+    show_plan(config, world_size, lambda config, prompts: [*describe(config, prompts), *own_functions])
 
 
 def describe(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
@@ -25,6 +29,22 @@ def describe(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
         *_describe_lag(ppo),
         ("steps", f"{config.iterations.num_steps} per iteration, {ppo.total_steps} in all, {warm_up} of them warm-up"),
     ]
+
+
+def describe_own_functions(ppo: PpoMethodConfig, loss: PolicyLoss) -> Rows:
+    """A line for each function of the user's, which has passed its trial."""
+    rows = []
+    if ppo.has_own_advantage:
+        details = [f"groups of {ppo.group_size}", "with a critic" if ppo.has_critic else "no critic"]
+        details.append("whitened" if ppo.whitens else "not whitened")
+        rows.append(("ppo.advantage", f"{ppo.advantage}; {', '.join(details)}"))
+    if not loss.function.is_builtin:
+        details = ["replaces PPO's clipping"]
+        if ppo.kl_coef and ppo.kl_in == "loss":
+            details.append("the KL penalty is added to it")
+        details += [f"logs policy/{name}_avg" for name in loss.metric_names]
+        rows.append(("ppo.loss", f"{ppo.loss}; {', '.join(details)}"))
+    return rows
 
 
 def _describe_lag(settings: PpoMethodConfig) -> Rows:

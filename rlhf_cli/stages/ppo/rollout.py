@@ -67,7 +67,8 @@ def scored_batch(
     """Generate and score `size` responses, by default rollout_batch_size. Raises StopRequested.
 
     Args:
-        number: Of the call within the iteration.
+        cursor: The number of prompts taken so far.
+        number: Counts the calls within the iteration, so that each samples with other noise.
 
     Returns:
         The samples, their scores, how many prompts are taken by then, and how many responses each rule has discarded.
@@ -147,9 +148,10 @@ def replace_equal_groups(
     scored: ScoredResponses,
     cursor: int,
 ) -> tuple[ScoredResponses, int, dict[str, float]]:
-    """Change samples so that fewer groups have one reward for all, see ppo.drop_equal_groups. Raises StopRequested.
+    """Replace the groups in `samples` whose rewards are all equal (ppo.drop_equal_groups). Raises StopRequested.
 
-    Returns the scores, how many prompts are taken by then, and the share of such groups before and after.
+    Returns:
+        The scores, the number of prompts taken by then, and the fraction of such groups before and after.
     """
     group_size = config.ppo.group_size
     rows = _has_equal_rewards(samples, scored).nonzero()[:, 0]
@@ -159,13 +161,15 @@ def replace_equal_groups(
             break
         count = num_replacements(len(rows) // group_size, 1 - before, len(samples) // group_size)
         loop.clock.lap("score")
-        found, newest, cursor, _ = scored_batch(loop, config, flight, cursor, count * group_size, number)
-        chosen = _has_equal_rewards(found, newest).argsort(stable=True)[: len(rows)]  # whole groups, useful ones first
+        replacements, newest, cursor, _ = scored_batch(loop, config, flight, cursor, count * group_size, number)
+        chosen = _has_equal_rewards(replacements, newest).argsort(stable=True)[
+            : len(rows)
+        ]  # whole groups, useful ones first
         scored.reward[rows] = newest.reward[chosen]
         for name, values in scored.by_source.items():
             values[rows] = newest.by_source[name][chosen]
         for row, source in zip(rows.tolist(), chosen.tolist(), strict=True):
-            samples[row] = replace(found[source], group=samples[row].group)
+            samples[row] = replace(replacements[source], group=samples[row].group)
         scored = scored._replace(rules=rule_hits(config.reward.rules, samples))
         rows = _has_equal_rewards(samples, scored).nonzero()[:, 0]
     return scored, cursor, {"rollout/equal_groups": before, "rollout/equal_groups_kept": len(rows) / len(samples)}

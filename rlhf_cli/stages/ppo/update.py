@@ -1,9 +1,10 @@
-"""The optimizer steps of a PPO or GRPO iteration.
+"""The optimizer steps of an iteration: some epochs over its responses, in mini-batches.
 
-Shapes: R responses of an iteration, T tokens of the longest; B responses of a mini-batch, N tokens of a micro-batch.
+Mini-batches are a function of the seed, the iteration and the epoch. Ranks and micro-batches only divide the work:
+every loss is a sum over tokens, divided by the trained tokens of the whole mini-batch.
 
-Which responses make which optimizer step is a function of (seed, iteration, epoch). Ranks and micro-batches only divide
-a step: every loss is a sum over tokens, divided by the kept tokens of the whole mini-batch on all ranks.
+Shapes: R responses of the iteration, T sampled tokens of the longest; B responses of a mini-batch, N trained tokens of
+a micro-batch.
 """
 
 from __future__ import annotations
@@ -17,259 +18,286 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.errors import RunFailed
 from rlhf_cli.models import router
+from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
-from rlhf_cli.ops.masks import masked_variance
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.schema import PpoConfig
-from rlhf_cli.stages.ppo import advantages as estimators
 from rlhf_cli.stages.ppo.batch import RolloutBatch
-from rlhf_cli.stages.ppo.losses import PolicyStats, ppo_policy_loss, ppo_value_loss, response_ratio
+from rlhf_cli.stages.ppo.critic import value_unit
+from rlhf_cli.stages.ppo.losses import CLIP_FRACTION, PolicyLoss, log_ratios, value_loss
 from rlhf_cli.stages.ppo.ptx import PtxTerm
 
-# What a step sums over its micro-batches and ranks: means over the kept tokens of its mini-batch.
-POLICY_MEANS = (
-    "loss/policy_avg", "policy/clipfrac_avg", "policy/approxkl_avg", "val/ratio", "ratio_square", "policy/entropy_avg"
-)  # fmt: skip
-VALUE_MEANS = ("loss/value_avg", "val/clipfrac_avg")
 PTX = "loss/ptx"
+RATIO_SQUARE = "ratio_square"  # the mean of (ratio − 1)², from which val/ratio_var is computed
+
+Metrics = dict[str, Tensor]  # scalars that add up, over micro-batches and ranks, to a step's means
 
 
 class StepResult(NamedTuple):
-    """means by name, of one mini-batch over all ranks; num_tokens: kept ones in it; norms: of the gradients that were
-    stepped on, by name; skipped: whether fp16's loss scaler left a model alone."""
+    """The result of an optimizer step, the same on every rank.
+
+    Attributes:
+        means: Metrics of the mini-batch.
+        num_tokens: Its trained tokens.
+        grad_norms: By metric name, for the models that were updated.
+        skipped: Whether fp16's loss scaler skipped a model's update.
+    """
 
     means: dict[str, float]
     num_tokens: int
-    norms: dict[str, float]
+    grad_norms: dict[str, float]
     skipped: bool
 
 
 @dataclass
 class Updater:
-    """Trains policy and critic. after_step: called after each optimizer step. batching: None = padded rows of
-    train.micro_batch_size responses."""
+    """Trains the policy and the critic. All ranks call its methods together.
+
+    Attributes:
+        after_step: Called after each optimizer step.
+        batching: The size of micro-batches; None for padded rows of train.micro_batch_size responses.
+    """
 
     policy: Engine
     critic: Engine | None
     config: PpoConfig
+    policy_loss: PolicyLoss
     pad_id: int
     ptx: PtxTerm | None = None
-    after_step: Callable[[], None] = lambda: None
+    after_step: Callable[[], None] | None = None
     batching: Batching | None = None
 
     def update(self, batch: RolloutBatch, iteration: int) -> tuple[dict[str, float], int]:
-        """Train on the responses of iteration `iteration` (0 is the first). All ranks call it.
+        """Take the steps of an iteration (0 is the first), or stop after the one that exceeds ppo.target_kl.
 
-        Exactly ppo_epochs x num_mini_batches steps, unless a step's policy/approxkl_avg is above target_kl, which then
-        is the last one. Returns metrics, the same on every rank, and how many steps the optimizer made. Raises
-        RunFailed when a loss or a gradient is not finite.
+        Returns:
+            The metrics, and the number of steps.
+
+        Raises:
+            RunFailed: A loss or a gradient is not finite, or a user's loss has failed.
         """
-        settings, steps = self.config.ppo, list[StepResult]()
-        planned = settings.ppo_epochs * settings.num_mini_batches
-        first = iteration * planned
+        target_kl = self.config.ppo.target_kl
+        num_planned = self.config.iterations.num_steps
+        first_step = iteration * num_planned
+        steps: list[StepResult] = []
         for rows in mini_batches(self.config, iteration, len(batch.samples)):
             if steps and batch.has_logprobs is not None:
                 assert batch.has_logprobs[self.policy_rows(batch, rows)].all(), "the old policy is gone"
-            steps.append(self._step(batch, rows, first + len(steps)))
-            self.after_step()
-            if settings.target_kl is not None and steps[-1].means["policy/approxkl_avg"] > settings.target_kl:
+            steps.append(self._step(batch, rows, first_step + len(steps)))
+            if self.after_step is not None:
+                self.after_step()
+            if target_kl is not None and steps[-1].means["policy/approxkl_avg"] > target_kl:
                 break
-        rates = learning_rates(self.config, first + len(steps) - 1)
-        return mean_metrics(steps) | rates | {"target_kl_stopped": float(len(steps) < planned)}, len(steps)
+        rates = learning_rates(self.config, first_step + len(steps) - 1)
+        return mean_metrics(steps) | rates | {"target_kl_stopped": float(len(steps) < num_planned)}, len(steps)
 
     def policy_rows(self, batch: RolloutBatch, rows: np.ndarray) -> np.ndarray:
-        """The responses of a mini-batch that the policy is run on: those that can contribute to its gradient."""
-        learnt = batch.learnt_mask[rows]
+        """The responses of the mini-batch `rows` (B,) that can contribute to the policy's gradient."""
+        trained_mask = batch.trained_mask[rows]
         has_other_terms = batch.kl_coef or router.has_router_loss(self.policy.module)
-        contributes = learnt if has_other_terms else learnt & (batch.advantages[rows] != 0)
+        contributes = trained_mask
+        if self.policy_loss.traits.scales_with_advantages and not has_other_terms:
+            contributes = trained_mask & (batch.advantages[rows] != 0)
         if contributes.any():
             return rows[contributes.any(1).numpy()]
-        return rows[learnt.any(1).numpy()][:1]  # one, so that the step still has an entropy and a ratio to report
+        return rows[trained_mask.any(1).numpy()][:1]  # one, so that the step has an entropy and a ratio to report
 
-    def _step(self, batch: RolloutBatch, rows: np.ndarray, number: int) -> StepResult:
-        """One step of policy and critic on the mini-batch `rows` (B,). number: of the step in the run, from 0."""
-        size = self.config.train.micro_batch_size
-        rates = learning_rates(self.config, number)
-        num_tokens = max(1, int(batch.learnt_mask[rows].sum()))
-        names = [*POLICY_MEANS, router.METRIC]
-        sums = [self._backward_policy(batch, rows, num_tokens)]
+    def _step(self, batch: RolloutBatch, rows: np.ndarray, step: int) -> StepResult:
+        """Update the policy and the critic on the mini-batch `rows` (B,). `step` counts from the run's start."""
+        rates = learning_rates(self.config, step)
+        num_tokens = max(1, int(batch.trained_mask[rows].sum()))
+        metrics = self._backward_policy(batch, rows, num_tokens)
         if self.ptx is not None:
-            names.append(PTX)
-            sums.append(self.ptx.backward(self.policy, number, size, self.pad_id)[None])
-        norms = {"grad_norm": self.policy.step(rates["lr"])}
+            metrics[PTX] = self.ptx.backward(self.policy, step, self.config.train.micro_batch_size, self.pad_id)
+        grad_norms = {"grad_norm": self.policy.step(rates["lr"])}
         skipped = self.policy.skipped
         if self.critic is not None:
-            names += VALUE_MEANS
-            sums.append(self._backward_critic(self.critic, batch, rows, num_tokens))
-            norms["critic_grad_norm"] = self.critic.step(rates["critic_lr"])
+            metrics |= self._backward_critic(self.critic, batch, rows, num_tokens)
+            grad_norms["critic_grad_norm"] = self.critic.step(rates["critic_lr"])
             skipped = skipped or self.critic.skipped
-        means = dict(zip(names, sum_over_batches(torch.cat(sums), self.policy.ranks).tolist(), strict=True))
-        if not router.has_router_loss(self.policy.module):
-            del means[router.METRIC]
-        check_finite(number, means, norms, self.policy.scales_loss)
-        return StepResult(means, num_tokens, {n: norm for n, norm in norms.items() if math.isfinite(norm)}, skipped)
 
-    def _micro_batches(self, batch: RolloutBatch, rows: np.ndarray) -> list[ResponseBatch]:
-        batching = self.batching or Batching(self.config.train.micro_batch_size)
-        return list(response_batches(batch.samples, rows, self.pad_id, batching, self.policy.ranks, batch.learnt_mask))
+        totals = sum_over_batches(torch.stack(list(metrics.values())), self.policy.ranks)
+        means = dict(zip(metrics, totals.tolist(), strict=True))
+        losses = {name: mean for name, mean in means.items() if name.startswith("loss/")}
+        check_finite(step + 1, losses, grad_norms, self.policy.scales_loss, self._advice_if_not_finite)
+        finite_norms = {name: norm for name, norm in grad_norms.items() if math.isfinite(norm)}
+        return StepResult(means, num_tokens, finite_norms, skipped)
 
-    def _backward_policy(self, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Tensor:
-        """Add the policy loss's gradient. Returns this rank's share of POLICY_MEANS and the router loss, (7,) fp64.
+    def _backward_policy(self, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Metrics:
+        """Accumulate the policy's gradient over a mini-batch that has `num_tokens` trained tokens.
 
-        Before an iteration's first step the policy is still the old one. If the responses have no log-probabilities
-        yet, those of this forward pass become their old ones.
+        In an iteration's first step, the policy is still the old policy. If `batch` lacks the old log-probabilities,
+        it gets those of this forward pass.
         """
-        settings = self.config.ppo
+        ppo = self.config.ppo
         generation = self.config.generation
-        learnt_mask = batch.learnt_mask
-        trained = self.policy_rows(batch, rows)
-        lacks_old = batch.has_logprobs is not None and not batch.has_logprobs[trained].all()
-        weights = torch.zeros(len(learnt_mask), 1)
-        weights[rows] = estimators.loss_weights(
-            learnt_mask[rows], settings.loss_average, generation.max_new_tokens
-        ).float()
-        num_trained = max(1, int(learnt_mask[trained].sum()))
-        means = torch.zeros(len(POLICY_MEANS) + 1, dtype=torch.float64, device=self.policy.ranks.device)
+        policy_rows = self.policy_rows(batch, rows)
+        lacks_old_logprobs = batch.has_logprobs is not None and not batch.has_logprobs[policy_rows].all()
+        weights = torch.zeros(batch.keep_mask.shape)
+        weights[rows] = loss_weights(batch.trained_mask[rows], ppo.loss_average, generation.max_new_tokens).float()
+        num_computed = max(1, int(batch.trained_mask[policy_rows].sum()))
+        is_builtin = self.policy_loss.function.is_builtin
+
+        metrics: Metrics = {}
         recorded = []
-        for micro_batch in self._micro_batches(batch, trained):
-            out = predict_tokens(self.policy.forward, micro_batch, generation.temperature)
-            old_logprobs = out.logprobs.detach() if lacks_old else micro_batch.at(batch.logprobs)
-            token_weights = micro_batch.at(weights.expand_as(learnt_mask))
-            loss, stats = self._policy_loss(batch, micro_batch, out.logprobs, old_logprobs, token_weights, num_tokens)
-            router_loss = torch.zeros_like(loss)
-            router_coef = 0.0
-            if (balancing := router.take_router_loss(self.policy.module)) is not None:
-                router_loss = balancing.total * bool(len(micro_batch.response_rows)) / max(1, len(trained))
-                router_coef = balancing.coef
-            self.policy.backward(loss + router_coef * router_loss)
-            # A skipped token adds 0 to the loss and is never clipped. The other metrics describe the trained tokens.
-            of_trained = [stats.approxkl, stats.ratio, stats.ratio_square, out.entropy.sum() / num_tokens]
-            rescaled = [mean.double() * (num_tokens / num_trained) for mean in of_trained]
-            means += torch.stack(
-                [loss.detach().double(), stats.clipfrac.double(), *rescaled, router_loss.detach().double()]
+        for micro_batch in self._micro_batches(batch, policy_rows):
+            logprobs, entropy = predict_tokens(
+                self.policy.forward, micro_batch, generation.temperature, entropy_gradient=not is_builtin
             )
-            recorded.append((micro_batch, old_logprobs))
-        if lacks_old:
-            batch.add_logprobs(trained, gather_tokens(recorded, batch.samples, self.policy.ranks))
-        return means
+            inputs = PolicyLossInputs(
+                logprobs=logprobs,
+                old_logprobs=logprobs.detach() if lacks_old_logprobs else micro_batch.at(batch.logprobs),
+                ref_logprobs=micro_batch.at(batch.ref_logprobs) if self.policy_loss.traits.needs_reference else None,
+                advantages=micro_batch.at(batch.advantages),
+                entropy=entropy,
+                lengths=micro_batch.counts,
+            )
+            loss, token_metrics = self._policy_loss(batch, micro_batch, inputs, micro_batch.at(weights), num_tokens)
+            _add(metrics, "loss/policy_avg", loss)
+            for name, values in token_metrics.items():
+                # A skipped token is never clipped. The other metrics describe the tokens that were computed.
+                scale = 1.0 if name == f"policy/{CLIP_FRACTION}_avg" else num_tokens / num_computed
+                _add(metrics, name, (values.sum() / num_tokens).double() * scale)
+            if router_term := router.take_router_term(self.policy.module, bool(inputs.lengths), len(policy_rows)):
+                loss = loss + router_term.coef * router_term.total
+                _add(metrics, router.METRIC, router_term.total)
+            if not is_builtin:
+                # Whichever outputs a user's loss has read, all ranks must run the same backward pass.
+                loss = loss + logprobs[:0].sum() + entropy[:0].sum()
+            self.policy.backward(loss)
+            recorded.append((micro_batch, inputs.old_logprobs))
+        if lacks_old_logprobs:
+            batch.add_logprobs(policy_rows, gather_tokens(recorded, batch.samples, self.policy.ranks))
+        return metrics
 
     def _policy_loss(
         self,
         batch: RolloutBatch,
         micro_batch: ResponseBatch,
-        logprobs: Tensor,
-        old_logprobs: Tensor,
+        inputs: PolicyLossInputs,
         weights: Tensor,
         num_tokens: int,
-    ) -> tuple[Tensor, PolicyStats]:
-        """A micro-batch's share of the loss. logprobs, old_logprobs, weights: (N,) of its targets."""
-        settings = self.config.ppo
-        advantages = weights * micro_batch.at(batch.advantages)
-        if batch.engine_logprobs is not None and settings.weight_cap is not None:
+    ) -> tuple[Tensor, dict[str, Tensor]]:
+        """Return a micro-batch's part of the loss with any KL penalty, and metrics per token, (N,) each.
+
+        Args:
+            weights: Those of `loss_weights`, (N,).
+        """
+        ppo = self.config.ppo
+        importance = torch.ones_like(weights)
+        if batch.engine_logprobs is not None and ppo.weight_cap is not None:
             # Decoupled PPO (Hilton et al., arXiv 2110.00641): the ratio is clipped around the policy before the update,
             # and a truncated importance weight (Ionides 2008) leads from there to the one that sampled the token.
-            importance = (old_logprobs - micro_batch.at(batch.engine_logprobs)).exp().clamp(max=settings.weight_cap)
-            advantages = advantages * importance
-            if batch.lags is not None:
-                weights = weights * importance
-        compared = logprobs
-        if settings.ratio == "response":
-            compared = response_ratio(logprobs, old_logprobs, micro_batch.counts)
-        keep_mask = torch.ones_like(logprobs, dtype=torch.bool)  # targets are kept tokens only
-        loss, stats = ppo_policy_loss(
-            compared, old_logprobs, advantages, keep_mask, settings.clip_range, num_tokens, settings.clip_range_high
-        )
+            importance = (inputs.old_logprobs - micro_batch.at(batch.engine_logprobs)).exp().clamp(max=ppo.weight_cap)
+        output = self.policy_loss(inputs, weights, importance)
+        loss = output.losses.sum() / num_tokens
         if batch.kl_coef:
-            kl = kl_estimate(logprobs, micro_batch.at(batch.ref_logprobs), settings.kl_estimator)
-            loss = loss + batch.kl_coef * (weights * kl).sum() / num_tokens
-        return loss, stats
+            kl = kl_estimate(inputs.logprobs, micro_batch.at(batch.ref_logprobs), ppo.kl_estimator)
+            kl_weights = weights if batch.lags is None else weights * importance
+            loss = loss + batch.kl_coef * (kl_weights * kl).sum() / num_tokens
 
-    def _backward_critic(self, critic: Engine, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Tensor:
-        """Add the gradient of value_coef x the value loss. Returns this rank's share of VALUE_MEANS, (2,) fp64."""
-        settings, old_values, returns = self.config.ppo, batch.values, batch.returns
-        assert old_values is not None
-        assert returns is not None
-        unit = value_unit(old_values, returns, batch.keep_mask)
-        means = torch.zeros(len(VALUE_MEANS), dtype=torch.float64, device=critic.ranks.device)
-        for micro_batch in self._micro_batches(batch, rows[batch.learnt_mask[rows].any(1).numpy()]):
+        log_ratio = log_ratios(inputs.logprobs.detach(), inputs.old_logprobs, inputs.lengths, ppo.ratio == "response")
+        return loss, {
+            **{f"policy/{name}_avg": values for name, values in output.metrics.items()},
+            "policy/approxkl_avg": 0.5 * log_ratio.square(),
+            "val/ratio": log_ratio.exp(),
+            RATIO_SQUARE: (log_ratio.exp() - 1).square(),
+            "policy/entropy_avg": inputs.entropy.detach(),
+        }
+
+    def _backward_critic(self, critic: Engine, batch: RolloutBatch, rows: np.ndarray, num_tokens: int) -> Metrics:
+        """Accumulate the gradient of ppo.value_coef x the value loss over a mini-batch."""
+        ppo = self.config.ppo
+        assert batch.values is not None
+        assert batch.returns is not None
+        unit = value_unit(batch.values, batch.returns, batch.keep_mask)
+        metrics: Metrics = {}
+        for micro_batch in self._micro_batches(batch, rows[batch.trained_mask[rows].any(1).numpy()]):
             values = token_values(critic.forward, micro_batch)
-            keep_mask = torch.ones_like(values, dtype=torch.bool)
-            loss, stats = ppo_value_loss(
-                values, micro_batch.at(old_values), micro_batch.at(returns), keep_mask,
-                settings.value_clip_range * unit, num_tokens,
-            )  # fmt: skip
-            critic.backward(loss * (settings.value_coef / unit**2))
-            means += torch.stack([loss.detach(), stats.clipfrac]).double()
-        return means
+            losses, is_clipped = value_loss(
+                values, micro_batch.at(batch.values), micro_batch.at(batch.returns), ppo.value_clip_range * unit
+            )
+            loss = losses.sum() / num_tokens
+            critic.backward(loss * (ppo.value_coef / unit**2))
+            _add(metrics, "loss/value_avg", loss)
+            _add(metrics, "val/clipfrac_avg", is_clipped.float().sum() / num_tokens)
+        return metrics
 
+    def _micro_batches(self, batch: RolloutBatch, rows: np.ndarray) -> list[ResponseBatch]:
+        batching = self.batching or Batching(self.config.train.micro_batch_size)
+        return list(response_batches(batch.samples, rows, self.pad_id, batching, self.policy.ranks, batch.trained_mask))
 
-def value_unit(values: Tensor, returns: Tensor, keep_mask: Tensor) -> float:
-    """In which values are clipped and their loss is taken, so that no scale of rewards is special.
-
-    The returns' standard deviation over all tokens, or how far the values are from them if that is more (where all
-    returns are the same, say); 1 where both are nothing.
-    """
-    errors = (returns - values)[keep_mask].double()
-    return max(masked_variance(returns, keep_mask) ** 0.5, float(errors.square().mean()) ** 0.5) or 1.0
+    @property
+    def _advice_if_not_finite(self) -> str:
+        suspects = ["the rewards of this iteration"]
+        if self.critic is not None:
+            suspects.append("ppo.critic_lr")
+        if not self.policy_loss.function.is_builtin:
+            suspects.append(f"ppo.loss={self.policy_loss.function.name}")
+        return f"check {' and '.join(suspects)}"
 
 
 def mini_batches(config: PpoConfig, iteration: int, num_rows: int) -> Iterator[np.ndarray]:
-    """The rows (B,) of every optimizer step of an iteration: each epoch shuffles all responses and cuts them evenly.
+    """Yield the responses (B,) of each optimizer step of an iteration. Every epoch shuffles them and cuts them evenly.
 
-    With ppo.shuffle=groups the responses to a prompt, which are consecutive rows, stay next to each other. A group is
-    split only where the number of groups is not a multiple of the number of mini-batches.
+    With ppo.shuffle=groups, the responses to a prompt stay next to each other. A group is split only if the number of
+    groups is not a multiple of the number of mini-batches.
     """
-    settings = config.ppo
-    unit = settings.group_size if settings.shuffle == "groups" else 1
-    for epoch in range(settings.ppo_epochs):
+    ppo = config.ppo
+    unit = ppo.group_size if ppo.shuffle == "groups" else 1
+    for epoch in range(ppo.ppo_epochs):
         rng = np.random.default_rng([config.train.seed, iteration, epoch])
         units = rng.permutation(num_rows // unit)
         order = rng.permuted(units[:, None] * unit + np.arange(unit), axis=1)
-        yield from np.split(order.ravel(), settings.num_mini_batches)
+        yield from np.split(order.ravel(), ppo.num_mini_batches)
+
+
+def loss_weights(keep_mask: Tensor, average: str, max_length: int) -> Tensor:
+    """Return a weight for each response, (B, 1), that turns the mean over tokens into another average.
+
+    Args:
+        keep_mask: True for trained tokens, (B, T).
+        average: ppo.loss_average. "tokens" is DAPO's (arXiv 2503.14476, eq. 8), "responses" GRPO's (arXiv 2402.03300,
+            eq. 3), and "length" Dr. GRPO's (arXiv 2503.20783), which divides each response's sum by `max_length`.
+    """
+    lengths = keep_mask.sum(1, keepdim=True).double()
+    if average == "tokens":
+        return torch.ones_like(lengths)
+    divisors = lengths.clamp(min=1) if average == "responses" else torch.full_like(lengths, max_length)
+    return lengths.sum() / (lengths > 0).sum() / divisors
 
 
 def learning_rates(config: PpoConfig, step: int) -> dict[str, float]:
-    """lr, and with a critic critic_lr, of optimizer step `step` of the run (0 is the first)."""
-    settings, optim = config.ppo, config.optim
-    assert optim.lr > 0, "the stage sets it where the config leaves it open"
-    rates = {"lr": learning_rate(optim, step, settings.total_steps)}
-    if settings.has_critic:
-        rates["critic_lr"] = learning_rate(
-            replace(optim, lr=settings.critic_lr or optim.lr), step, settings.total_steps
-        )
+    """Return `lr`, and `critic_lr` if there is a critic, for an optimizer step of the run (0 is the first)."""
+    ppo = config.ppo
+    optim = config.optim
+    assert optim.lr > 0, "see with_learning_rates"
+    rates = {"lr": learning_rate(optim, step, ppo.total_steps)}
+    if ppo.has_critic:
+        rates["critic_lr"] = learning_rate(replace(optim, lr=ppo.critic_lr or optim.lr), step, ppo.total_steps)
     return rates
 
 
-def check_finite(number: int, means: dict[str, float], norms: dict[str, float], scales_loss: bool) -> None:
-    """Raise RunFailed for a loss or gradient that is not finite. number: of the step within the run. scales_loss:
-    fp16's scaler is at work, to which infinite gradients are ordinary."""
-    broken = {name: value for name, value in means.items() if name.startswith("loss/") and not math.isfinite(value)}
-    if not scales_loss:
-        broken |= {name: norm for name, norm in norms.items() if not math.isfinite(norm)}
-    if broken:
-        raise RunFailed(
-            f"optimizer step {number + 1}: {', '.join(f'{name} became {value}' for name, value in broken.items())}."
-            " Earlier checkpoints are kept. Lower optim.lr (or ppo.critic_lr), use model.dtype=bf16 or fp32, or check"
-            " the rewards of this iteration."
-        )
-
-
 def mean_metrics(steps: list[StepResult]) -> dict[str, float]:
-    """Means over the kept tokens of all steps; of gradient norms over steps."""
+    """Average the metrics of some steps over their tokens, and their gradient norms over the steps."""
     tokens = [step.num_tokens for step in steps]
     metrics = {name: float(np.average([step.means[name] for step in steps], weights=tokens)) for name in steps[0].means}
     if PTX in metrics:
-        metrics[PTX] = float(np.mean([step.means[PTX] for step in steps]))  # of other tokens
-    # The variance over tokens of all steps; means of the steps' own variances would leave out how steps differ.
-    metrics["val/ratio_var"] = metrics.pop("ratio_square") - (metrics["val/ratio"] - 1) ** 2
-    for name in sorted({name for step in steps for name in step.norms}):
-        metrics[name] = float(np.mean([step.norms[name] for step in steps if name in step.norms]))
+        metrics[PTX] = float(np.mean([step.means[PTX] for step in steps]))  # it has tokens of its own
+    # The variance over all steps' tokens. The mean of the steps' variances would miss how the steps differ.
+    metrics["val/ratio_var"] = metrics.pop(RATIO_SQUARE) - (metrics["val/ratio"] - 1) ** 2
+    for name in sorted({name for step in steps for name in step.grad_norms}):
+        metrics[name] = float(np.mean([step.grad_norms[name] for step in steps if name in step.grad_norms]))
     if any(step.skipped for step in steps):
         metrics["skipped"] = float(sum(step.skipped for step in steps))
     return metrics
+
+
+def _add(metrics: Metrics, name: str, value: Tensor) -> None:
+    metrics[name] = metrics.get(name, 0.0) + value.detach().double()

@@ -24,15 +24,11 @@ from rlhf_cli.rl.alarms import (
     keep_watched,
 )
 from rlhf_cli.schema import AlarmConfig, PpoMethodConfig
-from rlhf_cli.stages.ppo.advantages import (
-    compute_advantages,
-    explained_variance,
-    initial_value_scale,
-    overlong_penalty,
-    token_rewards,
-)
+from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
+from rlhf_cli.stages.ppo.rewards import overlong_penalty, token_rewards
 
 Rows = list[list[float]]
 NAN = math.nan
@@ -45,6 +41,10 @@ def mask_of(lengths: list[int]) -> Tensor:
 
 def config(advantage: str, **other: object) -> PpoMethodConfig:
     return PpoMethodConfig(advantage=advantage, **other)  # type: ignore[arg-type]
+
+
+def compute_advantages(rewards, values, keep_mask, groups, settings):
+    return AdvantageEstimator(settings)(rewards, values, keep_mask, groups)
 
 
 def assert_rows(found: Tensor, expected: Rows) -> None:

@@ -3,21 +3,20 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
-from torch import Tensor
 
-from rlhf_cli.stages.ppo.losses import ppo_policy_loss, ppo_value_loss
-
-NAN = math.nan
-KEPT = torch.ones(1, 1, dtype=torch.bool)
+from rlhf_cli.objectives import PolicyLossInputs
+from rlhf_cli.stages.ppo.losses import clipped_loss, value_loss
 
 
-def one(value: float) -> Tensor:
-    return torch.tensor([[value]], dtype=torch.float64)
+def one(value):
+    return torch.tensor([value], dtype=torch.float64)
+
+
+def tokens(logprobs, old_logprobs, advantages):
+    return PolicyLossInputs(logprobs, old_logprobs, None, advantages, torch.ones_like(logprobs), [len(logprobs)])
 
 
 @pytest.mark.parametrize(
@@ -33,11 +32,10 @@ def one(value: float) -> Tensor:
 )
 def test_policy_by_hand(advantage: float, ratio: float, loss: float, gradient: float, clipfrac: int) -> None:
     logprobs = one(-2 + math.log(ratio)).requires_grad_()
-    found, stats = ppo_policy_loss(logprobs, one(-2.0), one(advantage), KEPT, clip_range=0.2)
-    assert found.item() == pytest.approx(loss)
-    assert torch.autograd.grad(found, logprobs)[0].item() == pytest.approx(gradient)
-    expected = (clipfrac, 0.5 * math.log(ratio) ** 2, ratio, (ratio - 1) ** 2)
-    assert [s.item() for s in stats] == pytest.approx(expected)
+    losses, metrics = clipped_loss(tokens(logprobs, one(-2.0), one(advantage)), clip_range=0.2)
+    assert losses.item() == pytest.approx(loss)
+    assert torch.autograd.grad(losses, logprobs)[0].item() == pytest.approx(gradient)
+    assert metrics["clipfrac"].item() == clipfrac
 
 
 @pytest.mark.parametrize(
@@ -51,32 +49,20 @@ def test_policy_by_hand(advantage: float, ratio: float, loss: float, gradient: f
 )
 def test_value_by_hand(value: float, target: float, loss: float, gradient: float, clipfrac: int) -> None:
     values = one(value).requires_grad_()
-    found, stats = ppo_value_loss(values, one(0.0), one(target), KEPT, clip_range=0.2)
-    assert found.item() == pytest.approx(loss)
-    assert torch.autograd.grad(found, values)[0].item() == pytest.approx(gradient)
-    assert [s.item() for s in stats] == pytest.approx([clipfrac, (value - target) ** 2])
+    losses, is_clipped = value_loss(values, one(0.0), one(target), clip_range=0.2)
+    assert losses.item() == pytest.approx(loss)
+    assert torch.autograd.grad(losses, values)[0].item() == pytest.approx(gradient)
+    assert is_clipped.item() == clipfrac
 
 
-@pytest.mark.parametrize("compute", [ppo_policy_loss, ppo_value_loss])
-def test_kept_tokens_in_micro_batches(compute: Callable[..., Any]) -> None:
-    """Whatever stands where no token is kept; each part is divided by the tokens of all. Only the new model learns."""
-    keep = torch.tensor([[True, True, False], [True, False, False]])
-    given = torch.tensor([[[0.5, -0.1, NAN], [0.3, NAN, 7.0]], [[0.0] * 3] * 2, [[1.0, -2.0, NAN]] * 2])
-    new, old, third = given.requires_grad_()
-    loss, stats = compute(new, old, third, keep, 0.2)
-    parts = [compute(new[i], old[i], third[i], keep[i], 0.2, 3) for i in (0, 1)]
-    assert sum(part.item() for part, _ in parts) == pytest.approx(loss.item())
-    assert [sum(s).item() for s in zip(*(p[1] for p in parts), strict=True)] == pytest.approx([s.item() for s in stats])
-    gradient = torch.autograd.grad(loss, given)[0]
-    torch.testing.assert_close(torch.autograd.grad(parts[0][0] + parts[1][0], given)[0], gradient)
-    assert not gradient[0][~keep].any()
-    assert not gradient[1:].any()
-    assert compute(torch.full_like(new, NAN), old, third, keep, 0.2)[0].isnan(), "a kept nan is not hidden"
+def test_a_nan_is_not_hidden():
+    assert clipped_loss(tokens(one(math.nan), one(0.0), one(1.0)), 0.2)[0].isnan()
+    assert value_loss(one(math.nan), one(0.0), one(1.0), 0.2)[0].isnan()
 
 
 def test_a_ratio_that_overflows_does_not_make_clipped_tokens_nan() -> None:
-    logprobs = torch.zeros(1, 3, requires_grad=True)
-    old = torch.tensor([[-1000.0, -1000.0, 0.0]])
-    loss, _ = ppo_policy_loss(logprobs, old, torch.tensor([[1.0, 0.0, 2.0]]), torch.ones(1, 3, dtype=torch.bool), 0.2)
-    assert loss.item() == pytest.approx((-1.2 - 0 - 2) / 3)
-    assert torch.autograd.grad(loss, logprobs)[0][0].tolist() == pytest.approx([0, 0, -2 / 3])
+    logprobs = torch.zeros(3, requires_grad=True)
+    old = torch.tensor([-1000.0, -1000.0, 0.0])
+    losses, _ = clipped_loss(tokens(logprobs, old, torch.tensor([1.0, 0.0, 2.0])), 0.2)
+    assert losses.tolist() == pytest.approx([-1.2, 0, -2])
+    assert torch.autograd.grad(losses.sum(), logprobs)[0].tolist() == pytest.approx([0, 0, -2])

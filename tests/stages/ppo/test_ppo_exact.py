@@ -22,8 +22,10 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import enable_scores
 from rlhf_cli.rl.forward import measure_tokens, predict_tokens, token_values
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.stages.ppo.advantages import compute_advantages, token_rewards
+from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.losses import PolicyLoss
+from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.update import Updater
 from tests.support.ppo_models import as_samples, ppo_config
 from tests.support.ppo_updates import engine_of, whole_mask
@@ -72,7 +74,8 @@ def solve(ranks: Ranks, advantage: str, lag: int) -> tuple[float, float, float]:
     values_of = lambda batch: token_values(critic.forward, batch)  # type: ignore[union-attr]
     measure = lambda of_batch: measure_tokens(of_batch, SAMPLES, PAD, len(PAIRS), ranks)  # (Y, T)
     scores = torch.from_numpy(np.random.default_rng(SEED).normal(0, 1, len(PAIRS)))
-    updater, reference = Updater(policy, critic, config, PAD), measure(logprobs_of)
+    updater = Updater(policy, critic, config, PolicyLoss(config.ppo), PAD)
+    reference = measure(logprobs_of)
     versions = deque(maxlen=lag + 1)
     for iteration in range(iterations):
         logprobs, values = measure(logprobs_of), None if critic is None else measure(values_of)
@@ -88,8 +91,8 @@ def solve(ranks: Ranks, advantage: str, lag: int) -> tuple[float, float, float]:
             batch.engine_logprobs = versions[0][rows]
             batch.lags = torch.full(batch.keep_mask.shape, len(versions) - 1)
         rewards = token_rewards(batch.scores, batch.logprobs, batch.ref_logprobs, batch.keep_mask, BETA)
-        learnt = compute_advantages(rewards, batch.values, batch.keep_mask, batch.groups, config.ppo)
-        batch.advantages, batch.returns = learnt
+        estimator = AdvantageEstimator(config.ppo)
+        batch.advantages, batch.returns = estimator(rewards, batch.values, batch.keep_mask, batch.groups)
         updater.update(batch, iteration)
     log_policy, log_ref = measure(logprobs_of).double().sum(1), reference.double().sum(1)
     value = lambda log_p: float((log_p.exp() * (scores - BETA * (log_p - log_ref))).sum())

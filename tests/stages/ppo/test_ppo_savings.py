@@ -18,11 +18,13 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, reuses_logprobs
 from rlhf_cli.stages.ppo.metrics import engine_gap, objective_metrics
 from rlhf_cli.stages.ppo.rollout import num_replacements
 from rlhf_cli.stages.ppo.update import Updater, mini_batches
 from tests.support.dist_cases import first_moments
+from tests.support.own_objectives import write_objectives
 from tests.support.ppo_models import as_samples, ppo_config
 from tests.support.ppo_updates import PAD, adam_step, engine_of, grouped_texts, naive_logprobs, new_adam
 from tests.support.ppo_updates import make_policy as make_dense_policy
@@ -107,7 +109,7 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
     batch = measure_rollout(forward, samples, torch.zeros(16), False, iteration if config.ppo.lag else None)
     batch.advantages = ADVANTAGES[:, None] * batch.keep_mask
     batch.kl_coef = config.ppo.kl_coef
-    updater = Updater(models.policy, None, config, PAD, batching=forward.batching)
+    updater = Updater(models.policy, None, config, PolicyLoss(config.ppo), PAD, batching=forward.batching)
     measure_for_update(forward, batch, updater, iteration)
     metrics, _ = updater.update(batch, iteration)
     scored = SimpleNamespace(reward=torch.zeros(16), by_source={}, rules=SimpleNamespace(hits={}))
@@ -129,10 +131,12 @@ def plain_update(kind, checkpointing=False, **options):
         for row in rows:
             prompt, response = EXCHANGES[row]
             logits = policy(input_ids=torch.tensor([[*prompt, *response]])).logits[0, len(prompt) - 1 : -1]
-            new = (logits / TEMPERATURE).log_softmax(-1)[range(len(response)), response]
+            distribution = torch.distributions.Categorical(logits=logits / TEMPERATURE)
+            new = distribution.logits[range(len(response)), response]
             before = old[row, : len(response)]
             gain = ADVANTAGES[row]
             kl_coef = settings.kl_coef
+            importance = 1.0
             if cap := settings.importance_cap or 2.0 * bool(settings.lag):
                 importance = (before - torch.from_numpy(engine_logprobs(row))).exp().clamp(max=cap)
                 gain = gain * importance
@@ -140,6 +144,10 @@ def plain_update(kind, checkpointing=False, **options):
             ratio = (new - before).exp()
             log_r = reference[row, : len(response)] - new
             loss = torch.max(-gain * ratio, -gain * ratio.clamp(0.8, 1.2)) + kl_coef * (log_r.exp() - 1 - log_r)
+            if settings.loss.endswith(":cispo"):
+                loss = -ratio.detach().clamp(max=1.01) * gain * new
+            if settings.loss.endswith(":regularized"):
+                loss = -gain * ratio + importance * (log_r.square() - 0.5 * distribution.entropy())
             divisor = {
                 "tokens": sum(len(EXCHANGES[i][1]) for i in rows),
                 "responses": len(rows) * len(response),
@@ -297,3 +305,38 @@ def test_one_round_of_replacements_is_usually_enough():
     count = num_replacements(missing=32, useful_rate=0.75, limit=128)
     assert 0.8 < (np.random.default_rng(0).binomial(count, 0.75, 1000) >= 32).mean() < 0.95
     assert num_replacements(8, 0.0, 8) == num_replacements(7, 0.125, 8) == 8
+
+
+REGULARIZED = """def regularized(batch):
+    ratio = (batch.logprobs - batch.old_logprobs).exp()
+    distance = (batch.logprobs - batch.ref_logprobs).square()
+    return -batch.advantages * ratio + distance - 0.5 * batch.entropy, {"size": batch.advantages.abs()}
+"""
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(
+    ("world", "options"),
+    [
+        (1, {"is_exact": True, "num_mini_batches": 2}),
+        (2, {"stage": 3, "lag": 1, "loss_average": "responses", "num_mini_batches": 16}),  # one rank is always idle
+    ],
+)
+def test_a_users_loss_is_weighted_by_the_loop_and_gets_every_response(run_on_ranks, tmp_path, world, options):
+    (tmp_path / "own.py").write_text(REGULARIZED)
+    options = options | {"kind": "llama", "loss": f"{tmp_path}/own.py:regularized"}
+    results = run_on_ranks(world, "tests.stages.ppo.test_ppo_savings:update", **options)
+    assert_same_gradients(results, plain_update(**{k: v for k, v in options.items() if k != "is_exact"})[0])
+    assert responses_in(results, "train") == responses_in(results, "reference") == 16
+    lengths = [len(response) for _, response in EXCHANGES]
+    assert results[0][1]["policy/size_avg"] == pytest.approx(np.average(ADVANTAGES.abs(), weights=lengths))
+
+
+@pytest.mark.distributed
+def test_the_manuals_cispo_has_the_gradient_of_the_plain_computation(run_on_ranks, tmp_path):
+    options = {"kind": "llama", "num_mini_batches": 2, "loss_average": "length", "loss_kwargs": {"max_ratio": 1.01}}
+    options["loss"] = f"{write_objectives(tmp_path)}/cispo.py:cispo"
+    results = run_on_ranks(2, "tests.stages.ppo.test_ppo_savings:update", **options)
+    assert_same_gradients(results, plain_update(**options)[0])
+    assert responses_in(results, "train") == 10, "those with an advantage"
+    assert 0 < results[0][1]["policy/capped_avg"] < 1

@@ -28,12 +28,14 @@ from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict
+from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.ptx import PtxTerm
-from rlhf_cli.stages.ppo.update import Updater, check_finite
+from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft.algorithm import tune_on_selected
 from rlhf_cli.stages.raft.state import RaftState
 from tests.support.dist_cases import first_moments
@@ -119,7 +121,16 @@ def train(ranks: Ranks, kind: str = "llama", tokens: int | None = None, **settin
     count = lambda: counted.append(max(int(s["step"]) for s in engines[0].inner.optimizer.optimizer.state.values()))
     assert why_not_shared(engines[0].module, engines[0].forward, CPU) is None
     batching = Batching(config.train.micro_batch_size, tokens, share_prompts=True)
-    updater = Updater(engines[0], engines[1] if config.ppo.has_critic else None, config, PAD, ptx, count, batching)
+    updater = Updater(
+        engines[0],
+        engines[1] if config.ppo.has_critic else None,
+        config,
+        PolicyLoss(config.ppo),
+        PAD,
+        ptx,
+        count,
+        batching,
+    )
     metrics, steps = updater.update(given(config, kind), iteration=1)
     assert counted == list(range(1, steps + 1)), "one step of the optimizer before each call"
     found = [whole_weights(engine) for engine in engines]
@@ -256,10 +267,10 @@ def test_target_kl_ends_the_iteration_after_the_step_that_went_too_far(run_on_ra
 
 
 def test_a_loss_that_is_not_finite() -> None:
-    check_finite(3, {"loss/policy_avg": 1.0}, {"grad_norm": math.inf}, scales_loss=True)  # fp16's scaler finds its way
+    check_finite(4, {"loss/policy_avg": 1.0}, {"grad_norm": math.inf}, scales_loss=True, advice="")
     for loss, norm, told in ((math.nan, 1.0, "loss/policy_avg became nan"), (1.0, math.inf, "grad_norm became inf")):
         with pytest.raises(RunFailed, match=f"optimizer step 4: {told}"):
-            check_finite(3, {"loss/policy_avg": loss}, {"grad_norm": norm}, scales_loss=False)
+            check_finite(4, {"loss/policy_avg": loss}, {"grad_norm": norm}, scales_loss=False, advice="")
 
 
 # --- raft: fine-tuning on selected responses

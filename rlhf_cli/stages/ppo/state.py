@@ -1,0 +1,26 @@
+"""The state of a PPO or GRPO run between iterations."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+from rlhf_cli.rl.loop import RlState
+
+
+@dataclass
+class PpoState(RlState):
+    """What a checkpoint stores beside the loop's own state.
+
+    Attributes:
+        kl_coef: The KL coefficient of the next iteration.
+        moments: The running mean and variance of the rewards, with reward.moments=running.
+        value_scale: The factor and shift of the critic's values, which the first iteration sets.
+        lr, critic_lr: The peak learning rates that were chosen for optim.lr=0.
+    """
+
+    kl_coef: float = 0.0
+    moments: dict[str, Any] | None = None
+    value_scale: list[float] | None = None
+    lr: float = 0.0
+    critic_lr: float | None = None
