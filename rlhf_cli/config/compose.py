@@ -29,7 +29,15 @@ from rlhf_cli.errors import ConfigError, Problem, within
 from rlhf_cli.schema import STAGES, StageInfo, flatten, known_keys, to_dict
 from rlhf_cli.schema.options import collect, filled
 
-FREE_FORM = ("deepspeed.json.", "data.columns.", "data.chat_template_kwargs.", "model.processor_kwargs.")
+FREE_FORM = (
+    "deepspeed.json.",
+    "data.columns.",
+    "data.chat_template_kwargs.",
+    "model.processor_kwargs.",
+    "ppo.advantage_kwargs.",
+    "ppo.loss_kwargs.",
+    "dpo.loss_kwargs.",
+)
 SLOWEST = 20.0  # seconds in which ${...} must be resolved; it takes a quarter of one
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when
 # nothing would read it; a recipe may keep those that another word switches off.
