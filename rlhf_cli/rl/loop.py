@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 import numpy as np
@@ -53,23 +54,34 @@ from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.supervised.text import TextReader
 
 TAX_LENGTH = 1024  # tokens of a row of held-out text that count
-EVALUATION = 1 << 62  # evaluations number their samples from here, so that all of them draw with the same noise
+EVALUATION = 1 << 62  # evaluations number their samples from here, so that all of them sample with the same noise
 
 Results = Mapping[str, Mapping[str, Tensor] | None]
 
 
 @dataclass
 class RlState:
-    """What a checkpoint keeps beside weights and optimizer state, after `iteration` whole iterations.
+    """The state that a checkpoint stores beside the weights and the optimizer. The names are part of its format.
 
-    steps: optimizer steps; cursor: prompts taken; episodes: responses written; tokens: of these. watched: metrics that
-    alarms look at, of the first iteration and the newest. raised: alarms that have been reported. halted: one of them
-    ended the run. line: metrics of the last iteration that still wait for its evaluation. evaluated: the iteration
-    after which the last evaluation was, -1 before the first. best_step: the iteration with the highest eval_reward.
-    symptoms: keys of learning_signal.find_symptoms that every iteration so far has had.
-    lowest_reward: of 0 and all rewards so far; an episode that crashes in an evaluation gets no more.
-    best_lowest_reward: its value at the best evaluation. alarms: name, iteration and message of those in `raised`.
-    probe: see rl/movement.py; first_probe, best_probe: its log-probabilities under the initial and the best policy.
+    Attributes:
+        data_digest: Identifies the data that the run started with.
+        iteration: Finished iterations.
+        steps: Optimizer steps so far.
+        cursor: Prompts taken so far.
+        episodes, tokens: Responses so far, and their sampled tokens.
+        watched: The metrics that alarms compare, for the first iteration and the latest ones.
+        raised: The names of the alarms that have been reported.
+        halted: An alarm has ended the run.
+        line: The last iteration's metrics, while they wait for its evaluation.
+        evaluated: The iteration after which the last evaluation ran; -1 before the first.
+        first_eval, last_eval, best_eval: The metrics of these evaluations.
+        best_step: The iteration with the highest eval_reward.
+        symptoms: The keys of `find_symptoms` that every iteration so far has had.
+        lowest_reward: The lowest reward so far, at most 0. An episode that crashes in an evaluation gets no more.
+        best_lowest_reward: Its value at the best evaluation.
+        alarms: The name, iteration and message of each alarm in `raised`.
+        probe: A few responses on which the policy's movement is measured; see rl/movement.py.
+        first_probe, best_probe: Their log-probabilities under the initial and the best policy.
     """
 
     data_digest: str
@@ -106,7 +118,7 @@ StateT = TypeVar("StateT", bound=RlState)
 
 
 def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
-    """The tokenizer; the prompts, read by rank 0 for all. The manifest gets how many were dropped, and why."""
+    """Load the tokenizer and the prompts, and record them in the manifest. All ranks call it."""
     bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
     toolbox = open_toolbox(config.environment)
     if toolbox is not None:
@@ -119,16 +131,35 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
 
 
 class IterationLoop(Generic[StateT]):
-    """The loop over iterations, and everything that an iteration works with. log: None on other ranks than 0."""
+    """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
+
+    It loads the models, and resumes from the latest checkpoint if there is one.
+
+    Args:
+        state: That of a new run. A checkpoint's state replaces its content.
+        keeps_best: Save the weights of the best evaluation.
+
+    Attributes:
+        log: The writer of metrics; None except on rank 0.
+
+    Raises:
+        CheckpointError: The checkpoint was made with other data.
+    """
 
     def __init__(
-        self, config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPrompts, state: StateT, run: Run[RlConfig],
+        self,
+        config: RlConfig,
+        bundle: TokenizerBundle,
+        prompts: PreparedPrompts,
+        state: StateT,
+        run: Run[RlConfig],
         keeps_best: bool,
-    ):  # fmt: skip
-        """Open the models, and go on from the newest checkpoint if there is one. state: of a new run; keeps_best: the
-        weights of the best evaluation are kept. Raises CheckpointError for a checkpoint of other data."""
+    ):
         checkpoint = run.resume(state)
-        self.config, self.run, self.state, self.keeps_best = config, run, state, keeps_best
+        self.config = config
+        self.run = run
+        self.state = state
+        self.keeps_best = keeps_best
         check_memory(config, bundle, prompts, run)
         run.warn(few_steps(length_in_iterations(config)))
         run.record_alarms(Alarm(*stored) for stored in state.alarms)
@@ -152,9 +183,13 @@ class IterationLoop(Generic[StateT]):
         self.tax_text: TextReader | None = None
         if self.config.eval.tax_path is not None:
             data = DataConfig(
-                path=self.config.eval.tax_path, limit=self.config.eval.tax_rows, template=self.config.data.template,
-                max_length=min(models.positions, TAX_LENGTH), overlong="truncate", images=self.config.data.images,
-            )  # fmt: skip
+                path=self.config.eval.tax_path,
+                limit=self.config.eval.tax_rows,
+                template=self.config.data.template,
+                max_length=min(models.positions, TAX_LENGTH),
+                overlong="truncate",
+                images=self.config.data.images,
+            )
             text = load_text(data, "eval.tax_path", bundle, run)
             self.tax_text = TextReader(text.train, models.pad_id, config.train.micro_batch_size)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
@@ -173,14 +208,20 @@ class IterationLoop(Generic[StateT]):
             part.read(self._checkpoint / name)
 
     def train(self, iterate: Callable[[], None]) -> bool:
-        """From state.iteration to the last one, or to an alarm that stops (state.halted). Returns False when
-        interrupted; a checkpoint is there then.
+        """Run the remaining iterations, or stop at an alarm (`state.halted`).
 
-        iterate: brings the state forward by one iteration with `finish_iteration` and `report`, or raises StopRequested
-        with a state that a checkpoint can go on from.
+        Args:
+            iterate: Runs one iteration and calls `finish_iteration` and `report`. It may raise StopRequested, if the
+                run can resume from the state at that moment.
+
+        Returns:
+            False if the run was interrupted, after a checkpoint has been saved.
         """
-        run, state, save_every = self.run, self.state, self.config.train.save_every
-        total, save = self.config.iterations.num_iterations, lambda: run.save_checkpoint(state, self.parts)
+        run = self.run
+        state = self.state
+        save_every = self.config.train.save_every
+        total = self.config.iterations.num_iterations
+        save = partial(run.save_checkpoint, state, self.parts)
         run.watch.loop_started()
         if run.display is not None:
             run.display.start(state.iteration, total, "iteration")
@@ -248,26 +289,30 @@ class IterationLoop(Generic[StateT]):
             The counters and speeds for its line of metrics.jsonl.
         """
         state = self.state
-        written = sum(sample.num_sampled for sample in samples)
+        num_tokens = sum(sample.num_sampled for sample in samples)
         state.iteration += 1
         state.steps += steps
         state.episodes += len(samples)
-        state.tokens += written
+        state.tokens += num_tokens
         clock = self.clock
         clock.lap("other")
         state.seconds += clock.total
         flops = iteration_flops(self.models, samples, work) / self.run.ranks.world_size
         return self._counters() | {
             "optimizer_steps": state.steps,
-            **clock.metrics(len(samples), written, flops, self.peak, work.has_generated),
+            **clock.metrics(len(samples), num_tokens, flops, self.peak, work.has_generated),
             "perf/peak_memory_gb": peak_memory_gb(self.run.ranks.device),
             **episode_metrics(samples),
-        }  # fmt: skip
+        }
 
     def report(self, line: dict[str, Any], shown: dict[str, str], warnings: Mapping[str, str] = {}) -> None:
-        """Show a finished iteration, and look for alarms. line: its metrics, which are written when the evaluation that
-        may follow has added its own; shown: some of them, for the bar; warnings: alarms of the algorithm's own, name ->
-        what is wrong."""
+        """Check a finished iteration for alarms, and update the progress bar.
+
+        Args:
+            line: Its metrics. They are logged after the evaluation that may follow.
+            shown: The values for the progress bar, by label.
+            warnings: The messages of the algorithm's own alarms, by name. They never stop the run.
+        """
         state = self.state
         line |= self.models.rewards.take_metrics()
         state.line = line
@@ -278,15 +323,15 @@ class IterationLoop(Generic[StateT]):
             self.run.display.step(state.iteration, shown)
 
     def check_learning_signal(self, symptoms: Mapping[str, Symptom]) -> dict[str, str]:
-        """Alarm -> message for the symptoms of the iteration just finished that have been there from the start."""
+        """Return a message by alarm name for those of this iteration's symptoms that every earlier one had too."""
         state = self.state
-        lasting = {key: found for key, found in symptoms.items() if state.iteration == 1 or key in state.symptoms}
+        lasting = {key: symptom for key, symptom in symptoms.items() if state.iteration == 1 or key in state.symptoms}
         state.symptoms = list(lasting)
         return due_alarms(lasting, state.iteration, state.episodes, self.config.iterations.num_iterations)
 
     @property
     def sample_log(self) -> MetricsLog | None:
-        """Where samples of the last iteration are shown; None when it is not time to, and on other ranks than 0."""
+        """The log for the last iteration's sample responses; None if they are not due, and except on rank 0."""
         every = self.config.logging.log_samples_every
         return self.log if every and (self.state.iteration - 1) % every == 0 else None
 
@@ -308,17 +353,24 @@ class IterationLoop(Generic[StateT]):
             state.line["seconds"] = round(state.seconds, 3)
 
     def _counters(self) -> dict[str, Any]:
-        """What every line of metrics.jsonl has."""
+        """The counters that every line of metrics.jsonl has."""
         state = self.state
         return {
-            "step": state.iteration, "episode": state.episodes,
-            "epoch": round(state.cursor / len(self.generator.prompts), 6), "tokens": state.tokens,
-            "num_tokens": state.tokens, "samples": state.episodes, "seconds": round(state.seconds, 3),
-        }  # fmt: skip
+            "step": state.iteration,
+            "episode": state.episodes,
+            "epoch": round(state.cursor / len(self.generator.prompts), 6),
+            "tokens": state.tokens,
+            "num_tokens": state.tokens,
+            "samples": state.episodes,
+            "seconds": round(state.seconds, 3),
+        }
 
     def _note_alarms(self, alarms: Mapping[str, str], line: dict[str, Any], may_stop: bool = False) -> None:
-        """Note alarms in a line of metrics, and tell the user of new ones. may_stop: end the run if
-        alarms.action=stop."""
+        """Add alarms to a line of metrics, and print the new ones.
+
+        Args:
+            may_stop: End the run if alarms.action=stop.
+        """
         for name, what in alarms.items():
             line[f"alarm/{name}"] = 1.0
             if name not in self.state.raised:
@@ -334,7 +386,8 @@ class IterationLoop(Generic[StateT]):
 
     def _evaluate_if_due(self) -> None:
         """Evaluate if it is time to, then log the last iteration. Raises StopRequested; may then be called again."""
-        state, every = self.state, self.config.train.eval_every
+        state = self.state
+        every = self.config.train.eval_every
         last = state.iteration >= self.config.iterations.num_iterations or state.halted
         due = last or state.iteration == 0 or (every > 0 and state.iteration % every == 0)
         if due and (self.eval_prompts or self.tax_text is not None) and state.evaluated != state.iteration:
@@ -349,15 +402,17 @@ class IterationLoop(Generic[StateT]):
             state.line = None
 
     def evaluate(self) -> dict[str, float]:
-        """eval_... of responses to held-out prompts and of held-out text, equal on every rank. Raises StopRequested."""
+        """Return the eval_... metrics of held-out prompts and text, the same on every rank. Raises StopRequested."""
         metrics = self._evaluate_responses() if self.eval_prompts else {}
         if self.tax_text is not None:
             metrics |= self.tax_text.evaluate(self.models.policy, self.run)
         return metrics
 
     def _evaluate_responses(self) -> dict[str, float]:
-        """Rewards only where there is a source. Writes samples/eval_N.jsonl."""
-        config, run, sampling = self.config, self.run, self.config.generation
+        """Generate responses to the held-out prompts, score them, and write samples/eval_N.jsonl."""
+        config = self.config
+        run = self.run
+        sampling = self.config.generation
         if config.eval.temperature is not None:
             sampling = replace(sampling, temperature=config.eval.temperature)
         requests = {
@@ -365,7 +420,8 @@ class IterationLoop(Generic[StateT]):
             for i, prompt in enumerate(self.eval_prompts)
         }
         samples = list(self.generator.generate(self.eval_prompts, requests, sampling).values())
-        scored, count = self.scorer.score(samples), len(samples)
+        scored = self.scorer.score(samples)
+        count = len(samples)
         scores = with_crashes_last(scored.with_rules(scored.reward), crashed(samples), self.state.lowest_reward)
         self.state.lowest_reward = min(self.state.lowest_reward, scores.min().item())
         if run.ranks.is_main:
@@ -395,12 +451,15 @@ class IterationLoop(Generic[StateT]):
         return {}
 
     def _note_evaluation(self, metrics: dict[str, float]) -> None:
-        """Report it, look for alarms, and keep the weights if they are the best so far."""
-        run, state, config = self.run, self.state, self.config
+        """Print an evaluation, check it for alarms, and save the weights if they are the best so far."""
+        run = self.run
+        state = self.state
+        config = self.config
         shown = {name.removeprefix("eval_"): value for name, value in metrics.items() if name.startswith("eval_")}
         line = "  ".join(f"{name} {value:.4f}" for name, value in shown.items())
         run.say(f"evaluation after iteration {state.iteration}: {line}")
-        state.evaluated, state.last_eval = state.iteration, metrics
+        state.evaluated = state.iteration
+        state.last_eval = metrics
         state.first_eval = state.first_eval or metrics
         alarms = {}
         if config.alarms is not None:
@@ -414,7 +473,8 @@ class IterationLoop(Generic[StateT]):
         if alarms and state.best_step:  # an untrained policy is nobody's best one
             run.say(f"the reward is higher but raised an alarm, so iteration {state.best_step} stays best")
         else:
-            state.best_eval, state.best_step = metrics, state.iteration
+            state.best_eval = metrics
+            state.best_step = state.iteration
             state.best_lowest_reward = state.lowest_reward
             state.best_probe = self._measure_probe() if state.probe else []
             run.save_best(self.models.policy, state.iteration, only_trainable=True)
@@ -422,13 +482,19 @@ class IterationLoop(Generic[StateT]):
     # --- the end
 
     def finish(self, results: Results, takes_best: bool, summary: Sequence[str], advice: str) -> dict[str, float]:
-        """Save the policies (see Models.save), draw curves, close the manifest. Returns the final metrics: of the last
-        evaluation, what has changed since the start, and how much was done.
+        """Save the models, plot the metrics and close the manifest.
 
-        takes_best: metrics of the best evaluation, if there is one, not of the last. summary: metrics of the last
-        iteration that the manifest also gets. advice: for a policy that has hardly moved.
+        Args:
+            results: The policies to save; see `Models.save`.
+            takes_best: Report the best evaluation, if there is one, instead of the last.
+            summary: Metrics of the last iteration that the manifest also gets.
+            advice: What to change if the policy has hardly moved.
+
+        Returns:
+            The final metrics.
         """
-        run, state = self.run, self.state
+        run = self.run
+        state = self.state
         metrics = dict(state.last_eval)
         if takes_best and state.best_step is not None:
             metrics = state.best_eval | {"best_iteration": float(state.best_step)}
@@ -441,9 +507,12 @@ class IterationLoop(Generic[StateT]):
         ):
             metrics[f"{name}_before"] = state.first_eval[name]
         metrics |= {
-            "iterations": float(state.iteration), "optimizer_steps": float(state.steps),
-            "episodes": float(state.episodes), "tokens": float(state.tokens), "seconds": round(state.seconds, 3),
-        }  # fmt: skip
+            "iterations": float(state.iteration),
+            "optimizer_steps": float(state.steps),
+            "episodes": float(state.episodes),
+            "tokens": float(state.tokens),
+            "seconds": round(state.seconds, 3),
+        }
         run.stop_progress()
         kept = state.best_step if takes_best and state.best_step is not None else state.iteration
         with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):

@@ -1,8 +1,7 @@
-"""The models of ppo and raft: the policy in an engine of its own, its reference and the rewards; of ppo also a critic,
-in another engine, and an average of the policy's weights.
+"""The models of a run that generates responses: the policy, its reference, the reward models, and any critic.
 
-sharing=separate: each model has its own weights (a LoRA policy's reference is its base without the adapter).
-sharing=hydra: one frozen base for all of them, each with its own adapter, see models/lora/adapter.py.
+With sharing=separate, each model has its own weights, except that a LoRA policy's reference is its own base. With
+sharing=hydra, all are adapters on one frozen base; see models/lora/adapter.py.
 """
 
 from __future__ import annotations
@@ -65,24 +64,35 @@ from rlhf_cli.runtime.zero_state import Ema
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
 
 # Directories in a checkpoint, and in a run beside model/.
-POLICY, CRITIC, AVERAGE = "policy", "critic", "ema"
+POLICY = "policy"
+CRITIC = "critic"
+AVERAGE = "ema"
 
 
 class Models:
-    """All models of a run, loaded, with the policy's tokenizer and template (bundle), which reference and critic share.
+    """The loaded models of a run. All ranks create it together.
 
-    reference: the frozen model that the policy's KL is measured to; its `gathered()` gives what forward.predict_tokens
-    calls. rewards: what scores, to be used inside `scoring()`. positions: the longest sequence that all models have
-    positions for. num_read: parameters of reference and reward models that a token is multiplied with. writers: how
-    policy and critic are saved, by name.
+    Args:
+        checkpoint: The directory from which the caller will load `parts`.
+
+    Attributes:
+        bundle: The policy's tokenizer and template, which the reference and the critic share.
+        reference: Frozen; call it inside its `gathered()`.
+        rewards: The reward sources; use them inside `scoring()`.
+        average: The moving average of the policy's weights, if there is one.
+        positions: The shortest context length of the policy, the critic and the reference.
+        num_read: The parameters of the reference and the reward models that each token is multiplied with.
+        writers: Save the policy and the critic, by name.
+
+    Raises:
+        ModelError: A model is missing, is of the wrong kind, or does not fit the others.
     """
 
     def __init__(self, config: RlConfig, bundle: TokenizerBundle, run: Run, checkpoint: Path | None = None):
-        """checkpoint: the directory that the caller is going to load `parts` from.
-
-        Raises ModelError for models that are missing, of the wrong kind, or do not fit each other.
-        """
-        self.config, self.bundle, self.run, self.num_read = config, bundle, run, 0
+        self.config = config
+        self.bundle = bundle
+        self.run = run
+        self.num_read = 0
         self.processor = bundle.used_processor
         self._handed_over = run.run_dir / ".vllm"
         if run.ranks.is_main:  # a start that was killed may have left it
@@ -182,10 +192,13 @@ class Models:
         return parts
 
     def save(self, run_dir: Path, policies: Mapping[str, Mapping[str, Tensor] | None]) -> None:
-        """Write policies, and the critic if there is one, into a run. All ranks call it.
+        """Save policies, and the critic if there is one. All ranks call it.
 
-        policies: directory -> trained weights by name, or None for those of the engine; on other ranks than 0 only None
-        or not matters. Raises RunFailed, on all ranks, when something cannot be written.
+        Args:
+            policies: Trained weights by directory name, or None for the current ones. Only rank 0 needs the tensors.
+
+        Raises:
+            RunFailed: On all ranks, if a file cannot be written.
         """
         jobs = [(self.policy, self.writers[POLICY], policies)]
         if self.critic is not None:
@@ -207,12 +220,14 @@ class Models:
                 except WRITE_FAILURES as error:
                     failure = f"{run_dir / name} could not be written: {error}"
                     break
-        failures = [found for found in gather_objects(failure) if found is not None]
+        failures = [text for text in gather_objects(failure) if text is not None]
         if failures:
             raise RunFailed(failures[0])
 
     def _load_policy(self) -> Engine:
-        config, start, num_tokens = self.config, self._start, len(self.bundle.tokenizer)
+        config = self.config
+        start = self._start
+        num_tokens = len(self.bundle.tokenizer)
         model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
         if config.lora.enabled:
             self._base = shared_copy(model)
@@ -224,7 +239,8 @@ class Models:
         return self._train(trained, POLICY, config.optim.lr, start.path, str(config.model.path))
 
     def _load_critic(self, origin: CriticSource) -> Engine:
-        config, num_tokens = self.config, len(self.bundle.tokenizer)
+        config = self.config
+        num_tokens = len(self.bundle.tokenizer)
         start = Start(origin.path, origin.revision, origin.adapter)
         if config.models.shares_base:
             assert self._base is not None, "checked by the schema"
@@ -242,7 +258,8 @@ class Models:
 
     def _train(self, model: nn.Module, name: str, lr: float, path: str, about: str) -> Engine:
         """Put POLICY or CRITIC under an engine. path: what an adapter belongs to."""
-        config, ranks = self.config, self.run.ranks
+        config = self.config
+        ranks = self.run.ranks
         if config.model.gradient_checkpointing:
             enable_gradient_checkpointing(plain_model(model))
         if config.model.tiled_mlp:
@@ -262,7 +279,9 @@ class Models:
 
     def _load_reference(self, path: str | None) -> FrozenModel:
         """path: None = the policy's base, with the adapter that the policy starts from if there is one."""
-        settings, start, ranks = self.config.model, self._start, self.run.ranks
+        settings = self.config.model
+        start = self._start
+        ranks = self.run.ranks
         if path is None:
             assert self._initial_policy is not None
             enable_loss(self._initial_policy)
@@ -315,13 +334,13 @@ class Models:
         self.frozen_rewards.append(load_frozen(load, placement, self.run.ranks))
         return self.frozen_rewards[-1].module
 
-    def _check_base(self, source: RewardSourceConfig, found: Artifact) -> None:
+    def _check_base(self, source: RewardSourceConfig, adapter: Artifact) -> None:
         """Raise ModelError when the shared base has changed since a reward adapter was trained on it."""
         now = read_manifest(self.run.run_dir).get("base_digest") if self.run.ranks.is_main else None
-        if found.base_digest not in (None, broadcast_object(now)):
+        if adapter.base_digest not in (None, broadcast_object(now)):
             stage = self.config.stage
             raise ModelError(
-                f"{source.path} is an adapter of {found.base}, but {stage}.sharing=hydra needs one that was trained on"
-                f" the policy's own weights, {self._policy_path} in its current state. Train it on that model (`rlhf"
+                f"{source.path} is an adapter of {adapter.base}, but {stage}.sharing=hydra needs one that was trained"
+                f" on the policy's own weights, {self._policy_path} in its current state. Train it on that model (`rlhf"
                 f" rm` with lora=r16), or merge it (rlhf merge-lora) and use {stage}.sharing=separate"
             )

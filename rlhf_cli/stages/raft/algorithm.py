@@ -1,16 +1,16 @@
-"""`rlhf raft`: a policy learns from the best of what it writes.
+"""Reward-ranked fine-tuning (Dong et al., arXiv 2304.06767): sample responses, keep the best, and train on them as SFT.
 
-Shapes: N responses of an iteration, number i answers prompt i // samples_per_prompt of it; S of them are selected.
+Shapes: N responses of an iteration, of which S are selected. Response i is to prompt i // samples_per_prompt.
 
-They are on disk while they are written and scored, so that a stopped run does nothing twice, and then for people to
-read. All ranks must see the same directory.
+Responses are stored as they are generated and scored, so that a resumed run repeats no work. All ranks must see the
+same directory.
 
-    samples/.iteration_03/   request.json      what is written there, to tell it from another request
-                             written_0.jsonl   responses of rank 0, line by line as they end
-                             scored.jsonl      rewards, a line for each part that was scored
+    samples/.iteration_03/   request.json      identifies the prompts and the number of responses
+                             written_0.jsonl   the responses of rank 0, appended as they finish
+                             scored.jsonl      a line of rewards for each part that has been scored
     samples/iteration_03/    generated.jsonl   all responses with rewards and ranks; replaces the above
-                             selected.jsonl    those that are learnt from
-                             reward_stats.json what the reward sources counted, for the iteration's metrics
+                             selected.jsonl    those that are trained on
+                             reward_stats.json the reward sources' statistics, for the iteration's metrics
 """
 
 from __future__ import annotations
@@ -56,12 +56,25 @@ from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.supervised.loop import Loop, LoopState, StepData
 from rlhf_cli.supervised.text import TextObjective, TextReader
 
-LAST, BEST, ITERATIONS = "last_policy", "best_policy", "models"  # directories of further policies in a run
+LAST = "last_policy"
+BEST = "best_policy"
+ITERATIONS = "models"  # directories of further policies in a run
 SUMMARY = (
-    "raft/reward_policy", "raft/reward_selected", "raft/kl", "raft/length", "raft/distinct_2", "raft/discarded", "loss",
-    "perf/samples_per_s", "perf/rollout_tokens_per_s", "perf/generate_s", "perf/score_s", "perf/train_s",
-    "perf/peak_memory_gb", "perf/mfu",
-)  # fmt: skip
+    "raft/reward_policy",
+    "raft/reward_selected",
+    "raft/kl",
+    "raft/length",
+    "raft/distinct_2",
+    "raft/discarded",
+    "loss",
+    "perf/samples_per_s",
+    "perf/rollout_tokens_per_s",
+    "perf/generate_s",
+    "perf/score_s",
+    "perf/train_s",
+    "perf/peak_memory_gb",
+    "perf/mfu",
+)
 ITERATION_SEED = 1_000_003  # iterations have other orders than their neighbours
 # Metrics of texts that stand among raft's own.
 RENAMED = {"text/length": "raft/length", "text/distinct_1": "raft/distinct_1", "text/distinct_2": "raft/distinct_2"}
@@ -77,7 +90,7 @@ class RaftLoop(IterationLoop[RaftState]):
 
 
 def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
-    """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted."""
+    """Run all iterations and save the policy. Returns the final metrics, or {} if the run was interrupted."""
     bundle, prompts = open_prompts(config, run)
     if not config.reward.sources:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
@@ -107,19 +120,25 @@ def iterate(config: RaftConfig, loop: IterationLoop[RaftState]) -> None:
 
 def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selection: Selection) -> None:
     """Fine-tune on the selected samples, update the state, and log the iteration."""
-    run, models, state, settings, clock = loop.run, loop.models, loop.state, config.raft, loop.clock
+    run = loop.run
+    models = loop.models
+    state = loop.state
+    settings = config.raft
+    clock = loop.clock
     metrics = sample_metrics(selection, config)
-    own = [selection.samples[i] for i in first_responses(config)]
-    text = text_metrics(own, models.bundle.tokenizer, models.vocab_size)
+    unranked = [selection.samples[i] for i in first_responses(config)]
+    text = text_metrics(unranked, models.bundle.tokenizer, models.vocab_size)
     if state.tuning is None:
         loop.note_initial_policy(selection.samples)
     clock.lap("other")
-    num_trained, steps, tuned = 0, 0, dict[str, float]()
+    num_trained = 0
+    steps = 0
+    tuning_metrics = dict[str, float]()
     if len(selection.chosen):
         chosen = [selection.samples[i] for i in selection.chosen.tolist()]
         always_eos = settings.train_eos == "always"
         rows = training_rows(chosen, models.bundle, always_eos, models.positions)
-        steps, tuned = tune_on_selected(models, config, rows, selection.weights, state, run)
+        steps, tuning_metrics = tune_on_selected(models, config, rows, selection.weights, state, run)
         num_trained = int(rows.lengths.sum()) * settings.epochs
     else:
         run.say(
@@ -136,7 +155,7 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
     work = Work(num_read, num_read, num_trained)
     loop.note_rewards(selection.scored.reward, watched)
     line = loop.finish_iteration(selection.samples, steps, work)
-    line |= metrics | tuned
+    line |= metrics | tuning_metrics
     line |= {RENAMED.get(name, name): value for name, value in text.items()}
     shown = {
         "reward": f"{line['raft/reward_policy']:.3f}",
@@ -171,15 +190,19 @@ class SelectedText(TextReader):
 
 
 class SelectedObjective(TextObjective):
-    """That of the selected responses. Weights (S,) multiply all tokens of a row. total_steps: of this iteration.
+    """The SFT loss of the selected responses.
 
-    A step is divided by its tokens times the mean weight of all tokens of the iteration, not by its own weights: one
-    that happens to have light rows only moves the policy little.
+    A step's loss is divided by its tokens times the mean weight of the whole iteration's tokens, not by its own
+    weights, so that a step with only low weights moves the policy little.
+
+    Args:
+        weights: Multiply the losses of each response's tokens, (S,); None for equal weights.
     """
 
     def __init__(self, text: TextReader, weights: Tensor | None, train: TrainConfig, run: Run[RlConfig]):
         super().__init__(text, train, run)
-        self.weights, self.mean_weight = weights, 1.0
+        self.weights = weights
+        self.mean_weight = 1.0
         if weights is not None:
             tokens = [text.rows.num_trained([row]) for row in range(len(text.rows))]
             self.mean_weight = sum(n * float(weights[row]) for row, n in enumerate(tokens)) / sum(tokens)
@@ -191,7 +214,8 @@ class SelectedObjective(TextObjective):
     def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, Tensor]:
         if self.weights is None:
             return super().loss(engine, batch)
-        read, device = collate(self.text.rows, batch, self.text.pad_id), engine.ranks.device
+        read = collate(self.text.rows, batch, self.text.pad_id)
+        device = engine.ranks.device
         lines = (read.targets != IGNORED).nonzero(as_tuple=True)[0]  # (N,) the row of each target
         weights = torch.tensor([float(self.weights[row]) for (row,) in batch] or [0.0])[lines].to(device)
         return {"loss": -(predict_tokens(engine.forward, read.to(device), 1.0).logprobs * weights).sum()}
@@ -200,20 +224,29 @@ class SelectedObjective(TextObjective):
 def tune_on_selected(
     models: Models, config: RaftConfig, rows: TokenRows, weights: Tensor | None, state: RaftState, run: Run[RlConfig]
 ) -> tuple[int, dict[str, float]]:
-    """Train the policy on the selected rows of iteration state.iteration; weights (S,) as of Selection.
+    """Train the policy on the selected responses of the current iteration.
 
-    Returns the number of optimizer steps, and loss, grad_norm and learning_rate of the iteration. When it is
-    interrupted, `state` knows where it is, and StopRequested is raised.
+    Args:
+        weights: As in `Selection`.
+
+    Returns:
+        The number of optimizer steps, and the iteration's loss, grad_norm and learning_rate.
+
+    Raises:
+        StopRequested: After `state.tuning` has recorded where to resume.
     """
-    size, seed = config.train.global_batch_size, config.train.seed * ITERATION_SEED + state.iteration
+    size = config.train.global_batch_size
+    seed = config.train.seed * ITERATION_SEED + state.iteration
     settings = TrainConfig(epochs=config.raft.epochs, global_batch_size=size, seed=seed)
     text = SelectedText(rows, models.pad_id, config.train.micro_batch_size, max_tokens=config.train.micro_batch_tokens)
     objective = SelectedObjective(text, weights, settings, run)
     if state.tuning is None and config.raft.optimizer == "fresh":
         zero_state.forget_moments(models.policy)
-    begun = state.tuning or {"loop": {}, "losses": [], "grad_norms": []}
-    loop_state, losses, grad_norms = LoopState(**begun["loop"]), begun["losses"], begun["grad_norms"]
-    router_losses = begun.get("router_losses", [])
+    progress = state.tuning or {"loop": {}, "losses": [], "grad_norms": []}
+    loop_state = LoopState(**progress["loop"])
+    losses = progress["losses"]
+    grad_norms = progress["grad_norms"]
+    router_losses = progress.get("router_losses", [])
 
     def write_line(line: dict[str, Any]) -> None:
         if router.METRIC in line:
@@ -222,10 +255,14 @@ def tune_on_selected(
         grad_norms.append(line["grad_norm"])
         run.phase(f"training {line['step']}/{objective.total_steps}  loss {line['loss']:.4f}")
 
-    first, total = 0, objective.total_steps  # a schedule for each iteration
+    first = 0
+    total = objective.total_steps  # a schedule for each iteration
     if config.raft.optimizer == "continue":  # one for all; each has its place, however many responses were discarded
         first, total = (n * config.steps_per_iteration for n in (state.iteration, config.raft.num_iterations))
-    rate = lambda step: learning_rate(config.optim, first + step, total)
+
+    def rate(step: int) -> float:
+        return learning_rate(config.optim, first + step, total)
+
     quiet = replace(run, display=None, saved_at=math.inf)
     loop = Loop(quiet, models.policy, objective, loop_state, settings, rate, write_line)
     if loop.train() == "interrupted":
@@ -245,17 +282,21 @@ def tune_on_selected(
 
 
 def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos: bool, max_length: int) -> TokenRows:
-    """Prompts with their responses; the responses are trained, and end as they do in SFT.
+    """Join prompts and responses into SFT rows, in which the response is trained and ends as it does in SFT.
 
-    The response's own tokens, without a stop string; where that begins inside a token, the text is tokenised again.
-    always_eos: also end a response that reached its maximum length.
+    A response keeps its sampled tokens, without a stop string. If that begins inside a token, the text is
+    tokenized again.
+
+    Args:
+        always_eos: Also end a truncated response.
     """
     encoder = make_encoder(bundle.tokenizer)
     end = response_end(encoder, bundle.template, "sft")
     added = bundle.tokenizer.get_added_vocab()
     # A tool call may end with another token than a response does.
     call_ends = {added[mark] for mark in bundle.template.stop if mark in added} - set(end.tolist())
-    sequences, trained = [], []
+    sequences = []
+    trained = []
     for sample in samples:
         tokens = sample.text_ids
         if sample.num_text_tokens is None:
@@ -273,6 +314,7 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
         sequences.append(np.concatenate([context, tokens]).astype(np.int32)[:max_length])
         trained.append(np.concatenate([is_trained, np.ones(len(tokens), np.bool_)])[:max_length])
     offsets = np.concatenate([[0], np.cumsum([len(s) for s in sequences])]).astype(np.int64)
-    digests, repeats = np.zeros(len(sequences), np.uint64), np.ones(len(sequences), np.int64)
+    digests = np.zeros(len(sequences), np.uint64)
+    repeats = np.ones(len(sequences), np.int64)
     images = [sample.prompt.images for sample in samples]
     return TokenRows(np.concatenate(sequences), np.concatenate(trained), offsets, digests, repeats, images)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
 import torch
@@ -50,8 +50,8 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
     prompts = [p for p in loop.generator.take(state.cursor, settings.num_prompts) for _ in range(group_size)]
     store = ResponseStore(run.run_dir, number, request, prompts)
 
-    def in_groups(found: Mapping[int, Sample]) -> list[Sample]:
-        return [replace(found[i], group=i // group_size) for i in range(len(prompts))]
+    def in_groups(by_index: Mapping[int, Sample]) -> list[Sample]:
+        return [replace(by_index[i], group=i // group_size) for i in range(len(prompts))]
 
     if broadcast_object(store.begin() if run.ranks.is_main else None):
         rows = store.generated()
@@ -135,7 +135,10 @@ def _score(loop: IterationLoop[RaftState], store: ResponseStore, samples: Sequen
         run.phase(f"scoring {min(first + size, len(samples))}/{len(samples)}")
         run.raise_if_stop_requested()
     in_order = [parts[first] for first in sorted(parts)]
-    joined = lambda lists: torch.tensor([value for values in lists for value in values], dtype=torch.float64)
+
+    def joined(lists: Iterable[list[float]]) -> Tensor:
+        return torch.tensor([value for values in lists for value in values], dtype=torch.float64)
+
     by_name = {name: joined(part["by_source"][name] for part in in_order) for name in in_order[0]["by_source"]}
     hits = rule_hits(loop.config.reward.rules, samples)
     return ScoredResponses(joined(part["reward"] for part in in_order), hits, by_name)
@@ -157,7 +160,8 @@ def _measure_kl(loop: IterationLoop[RaftState], config: RaftConfig, samples: Seq
         across_prompts = sorted(measured, key=lambda i: i % config.raft.samples_per_prompt)
         measured = across_prompts[: num_kl_samples(config, len(samples))]
     both = loop.passes.policy_and_reference([samples[i] for i in measured])
-    logprobs, reference = (found.double().sum(1) for found in both)
+    logprobs, reference = (per_token.double().sum(1) for per_token in both)
     kl, ref_logprobs = torch.full((2, len(samples)), torch.nan, dtype=torch.float64)
-    kl[measured], ref_logprobs[measured] = logprobs - reference, reference
+    kl[measured] = logprobs - reference
+    ref_logprobs[measured] = reference
     return kl, ref_logprobs

@@ -31,12 +31,15 @@ COMPARED = 32, 4
 
 
 class Selection(NamedTuple):
-    """The responses of an iteration, and which are trained on; the same on every rank.
+    """The responses of an iteration, and which of them are trained on; the same on every rank.
 
-    kl, ref_logprobs (N,) float64: sums over a response's tokens of log(policy / reference) and log reference at the
-    temperature of the rollout, nan where not measured. scores (N,): what is ranked, -inf for a discarded response;
-    ranks (N,): 1 = best, within its prompt (local) or of all (top); chosen (S,): numbers of the responses that are
-    trained on, ascending; weights (S,): None = equal.
+    Attributes:
+        kl: log(policy / reference) of each response at the sampling temperature, NaN where unmeasured; (N,) fp64.
+        ref_logprobs: Its log-probability under the reference, likewise.
+        scores: The values that are ranked, -inf for a discarded response; (N,).
+        ranks: 1 for the best, within a prompt (strategy local) or overall (top); (N,).
+        chosen: The indices of the responses that are trained on, ascending; (S,).
+        weights: Their weights, (S,); None for equal ones.
     """
 
     samples: list[Sample]
@@ -50,13 +53,14 @@ class Selection(NamedTuple):
 
 
 def first_responses(config: RaftConfig) -> range:
-    """Responses as the policy writes them: the first to each prompt, whatever its rank."""
+    """The indices of an unbiased sample of the policy: the first response to each prompt, whatever its rank."""
     return range(0, config.raft.num_samples, config.raft.samples_per_prompt)
 
 
 def select(config: RaftConfig, samples: list[Sample], scored: ScoredResponses, kl: Tensor, ref: Tensor) -> Selection:
     """Which responses are trained on: a function of rewards, rules and KL. kl, ref (N,): see Selection."""
-    settings, groups = config.raft, torch.tensor([sample.group for sample in samples])
+    settings = config.raft
+    groups = torch.tensor([sample.group for sample in samples])
     scores = scored.with_rules(scored.reward)
     if settings.kl_coef:
         scores = scores - settings.kl_coef * kl
@@ -76,14 +80,19 @@ def select(config: RaftConfig, samples: list[Sample], scored: ScoredResponses, k
 
 def to_rows(selection: Selection, config: RaftConfig, format: ResponseFormat) -> list[Row]:
     """The rows of generated.jsonl: what selection_of needs, and why each response is trained on or not, for people."""
-    scored, rules, rows = selection.scored, config.reward.rules, []
+    scored = selection.scored
+    rules = config.reward.rules
+    rows = []
     discarding = {name for name, rule in zip(rule_names(rules), rules, strict=True) if rule.action == "discard"}
     kept = dict.fromkeys(selection.chosen.tolist())
     if selection.weights is not None:
         kept = dict(zip(kept, selection.weights.tolist(), strict=True))
     for i, sample in enumerate(selection.samples):
-        score, kl, hits = selection.scores[i].item(), selection.kl[i].item(), scored.rules.hits
-        is_discarded, is_measured = score == -math.inf, not math.isnan(kl)
+        score = selection.scores[i].item()
+        kl = selection.kl[i].item()
+        hits = scored.rules.hits
+        is_discarded = score == -math.inf
+        is_measured = not math.isnan(kl)
         of_response = [name for name, hit in hits.items() if hit[i]]
         without_rule = "crash" if sample.ending == "crash" else "unscored"
         why_not = f"discarded: {', '.join(n for n in of_response if n in discarding) or without_rule}"
@@ -120,7 +129,10 @@ def sample_cells(selection: Selection, config: RaftConfig) -> list[list[str]]:
 
 def selection_of(config: RaftConfig, rows: Sequence[Row], samples: list[Sample]) -> Selection:
     """The inverse of to_rows. What is selected follows from the rest."""
-    column = lambda name: torch.from_numpy(np.array([row[name] for row in rows], np.float64))  # None becomes nan
+
+    def column(name: str) -> Tensor:
+        return torch.from_numpy(np.array([row[name] for row in rows], np.float64))  # None becomes NaN
+
     by_source = {name.removeprefix("reward/"): column(name) for name in rows[0] if name.startswith("reward/")}
     hits = rule_hits(config.reward.rules, samples)
     scored = ScoredResponses(column("reward"), hits, by_source)
@@ -128,22 +140,25 @@ def selection_of(config: RaftConfig, rows: Sequence[Row], samples: list[Sample])
 
 
 def sample_metrics(selection: Selection, config: RaftConfig) -> dict[str, float]:
-    """Rewards of the policy and of what is selected, with rules' scores; what is discarded; KL to the reference (nats
-    per response, of those that were measured) and the reference's perplexity on them.
+    """The raft/... metrics of an iteration: rewards, discarded responses, the KL in nats per response, and diversity.
 
-    Diversity is that of the first response to each prompt in tokens without their ends, as the article has it;
-    distinct-2 also of the selected ones, and how alike the responses to a prompt are. nan of nothing.
+    As in the paper, diversity is that of the first response to each prompt, without end tokens. A mean over no
+    responses is NaN.
     """
-    scored, own = selection.scored, list(first_responses(config))
-    rewards, chosen = scored.with_rules(scored.reward), selection.chosen
+    scored = selection.scored
+    own = list(first_responses(config))
+    rewards = scored.with_rules(scored.reward)
+    chosen = selection.chosen
     weights = torch.ones_like(rewards[chosen]) if selection.weights is None else selection.weights
     measured = ~torch.isnan(selection.kl)
-    kl, count = selection.kl[measured], int(measured.sum())
+    kl = selection.kl[measured]
+    count = int(measured.sum())
     lengths = torch.tensor([sample.num_sampled for sample in selection.samples])[measured]
     per_token = selection.ref_logprobs[measured].sum().item() / int(lengths.sum())
     left = {a.group for a, score in zip(selection.samples, selection.scores.tolist(), strict=True) if score > -math.inf}
     texts = [sample.text_ids for sample in selection.samples]
-    tokens, num_compared = [texts[i] for i in own], min(COMPARED[1], config.raft.samples_per_prompt)
+    tokens = [texts[i] for i in own]
+    num_compared = min(COMPARED[1], config.raft.samples_per_prompt)
     compared = [[text.tolist() for text in texts[i : i + num_compared]] for i in own[: COMPARED[0]]]
     return reward_metrics(scored, own) | {
         "raft/reward_policy": rewards[own].mean().item(),

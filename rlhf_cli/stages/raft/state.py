@@ -10,8 +10,12 @@ from rlhf_cli.rl.loop import RlState
 
 @dataclass
 class RaftState(RlState):
-    """tuning: of an iteration that was interrupted during training, whose responses are in samples/: the supervised
-    loop's state ("loop"), and "losses" and "grad_norms" of its steps so far."""
+    """What a checkpoint stores beside the loop's own state.
+
+    Attributes:
+        tuning: For an iteration that was interrupted during training, the supervised loop's state ("loop") and the
+            "losses", "grad_norms" and "router_losses" of its steps so far. Its responses are in samples/.
+    """
 
     tuning: dict[str, Any] | None = None
 

@@ -28,8 +28,11 @@ class ResponseStore:
     """
 
     def __init__(self, run_dir: Path, iteration: int, request: dict[str, Any], prompts: Sequence[Prompt] = ()):
-        samples, name = run_dir / "samples", f"iteration_{iteration:02d}"
-        self.request, self.partial, self.finished = request, samples / f".{name}", samples / name
+        samples = run_dir / "samples"
+        name = f"iteration_{iteration:02d}"
+        self.request = request
+        self.partial = samples / f".{name}"
+        self.finished = samples / name
         self.prompts = prompts
         self.run_dir = run_dir
 
@@ -39,7 +42,8 @@ class ResponseStore:
 
         Raises CheckpointError when that was another request: other prompts, or another number of responses.
         """
-        path, finished = self.partial / "request.json", self.finished.is_dir()
+        path = self.partial / "request.json"
+        finished = self.finished.is_dir()
         if not finished and path.is_file() and any(file.stat().st_size for file in self.partial.glob("*.jsonl")):
             self._check_request(path)
             return False
@@ -107,8 +111,8 @@ class ResponseStore:
 
     def _check_request(self, path: Path) -> None:
         """Raise CheckpointError when what is on disk belongs to another request."""
-        found = json.loads(path.read_text(encoding="utf-8"))
-        differing = [name for name, value in self.request.items() if found.get(name) != value]
+        stored = json.loads(path.read_text(encoding="utf-8"))
+        differing = [name for name, value in self.request.items() if stored.get(name) != value]
         if differing:
             raise CheckpointError(
                 f"{path.parent} holds responses of another run ({', '.join(differing)} differ); restore the data,"
