@@ -13,10 +13,10 @@ from torch import Tensor
 
 from rlhf_cli.objectives import AdvantageInputs
 from rlhf_cli.objectives.function import ObjectiveFunction, describe_value
+from rlhf_cli.objectives.policy_trial import try_estimator
 from rlhf_cli.ops.gae import compute_gae
 from rlhf_cli.ops.masks import whiten
 from rlhf_cli.schema import PpoMethodConfig
-from rlhf_cli.stages.ppo.trials import try_estimator
 
 # Added to a group's standard deviation, as in TRL, so that rounding errors in equal rewards stay small.
 GROUP_STD_FLOOR = 1e-4

@@ -14,8 +14,8 @@ from torch import Tensor
 from rlhf_cli.objectives import PolicyLossInputs, policy_loss
 from rlhf_cli.objectives.function import LossOutput, ObjectiveFunction
 from rlhf_cli.objectives.policy import traits_of
+from rlhf_cli.objectives.policy_trial import try_policy_loss
 from rlhf_cli.schema import PpoMethodConfig
-from rlhf_cli.stages.ppo.trials import try_policy_loss
 
 CLIP_FRACTION = "clipfrac"
 
