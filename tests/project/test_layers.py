@@ -7,6 +7,8 @@ import ast
 import re
 import subprocess
 import sys
+from collections import Counter
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 from tests.support import ROOT
@@ -46,6 +48,23 @@ def test_imports_go_down_only() -> None:
             if upward or (package == "deepspeed" and mine != "runtime"):
                 wrong.append(f"{path.relative_to(PACKAGE)} imports {package}.{name}")
     assert not wrong
+
+
+def test_no_modules_import_each_other_in_a_cycle():
+    """Also through imports that are lazy or only for type checking."""
+    paths = {".".join(path.relative_to(ROOT).with_suffix("").parts): path for path in PACKAGE.rglob("*.py")}
+    paths = {name.removesuffix(".__init__"): path for name, path in paths.items()}
+    graph = {}
+    for module, path in paths.items():
+        targets = {name if name in paths else name.rpartition(".")[0] for name in imported(path)}
+        graph[module] = (targets & paths.keys()) - {module}
+    assert "rlhf_cli.stages.ppo.update" in graph["rlhf_cli.stages.ppo.algorithm"]
+    TopologicalSorter(graph).prepare()  # raises CycleError, which names the modules
+
+
+def test_no_folder_has_more_than_15_modules():
+    counts = Counter(path.parent for path in PACKAGE.rglob("*.py") if path.name != "__init__.py")
+    assert {folder: count for folder, count in counts.items() if count > 15} == {}
 
 
 def test_the_installed_package_has_everything() -> None:
