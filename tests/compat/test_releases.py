@@ -191,8 +191,9 @@ def test_a_stored_adapter_for_images_keeps_its_loss_when_it_is_merged(rlhf, name
 
 
 @pytest.mark.parametrize(("release", "name"), runs("sft", "dolly", "solution", "rm", "dpo"))
-def test_supervised_runs_resume_on_their_original_tokens(rlhf, name):
+def test_supervised_runs_resume_on_their_original_tokens(rlhf, release, name):
     run_dir = Path("runs", name)
+    stored_metrics = read_metrics(run_dir)
     names, expected, tokens = names_in(run_dir), losses(run_dir), read_manifest(run_dir)["data"][0]["tokens"]
     rewind(run_dir)
 
@@ -201,6 +202,8 @@ def test_supervised_runs_resume_on_their_original_tokens(rlhf, name):
     assert "step_00000002" in output
     assert read_manifest(run_dir)["data"][0]["tokens"] == tokens
     assert losses(run_dir) == as_stored(expected)
+    if release not in UNNUMBERED:
+        assert_same_metrics(read_metrics(run_dir), stored_metrics)
     assert names_in(run_dir) >= names
 
 
@@ -211,7 +214,7 @@ def test_dpo_resumes_with_its_cached_reference(rlhf):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("ppo", "grpo", "raft"))
-def test_rl_runs_resume_on_the_same_prompts(rlhf, name):
+def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
     expected = read_metrics(run_dir)[-1]
@@ -225,6 +228,8 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, name):
     # These are measured before the iteration's update, which may differ between releases.
     for metric in expected.keys() & {"objective/scores", "objective/kl", "raft/reward_policy", "raft/kl"}:
         assert read_metrics(run_dir)[-1][metric] == as_stored(expected[metric]), metric
+    if release not in UNNUMBERED:  # today's update is theirs, so it shows whether the optimizer's state was restored
+        assert_same_metrics(read_metrics(run_dir)[-1:], [expected])
     assert names_in(run_dir) >= names
 
 
