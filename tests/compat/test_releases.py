@@ -25,6 +25,7 @@ from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
+from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
@@ -53,8 +54,10 @@ def stored(release, tmp_path, monkeypatch):
 
 
 @pytest.fixture
-def rlhf(release, stored, forked_rank, capfd):
+def rlhf(release, stored, forked_rank, capfd, monkeypatch):
     """rlhf(run name, *overrides) repeats the release's command, and returns all that it printed."""
+    if release != RELEASES[0]:  # the oldest metrics are the ones that today's plots are most likely to misread
+        monkeypatch.setattr("tests.support.ranks._be_only_rank", be_quick_rank)
 
     def run(name: str, *overrides: str, exit_code: int = 0) -> str:
         code = cli.main([*COMMANDS[release][name], *overrides])
