@@ -36,7 +36,8 @@ def as_stored(expected):
     """Equal to numbers that a release computed on another CPU, whose kernels round differently.
 
     A metric's rounding error grows with its size, as for a perplexity, or with the size of the log-probabilities that
-    it is a difference of, as for a KL near 0. So both a relative and an absolute tolerance are needed.
+    it is a difference of, as for a KL near 0. So both a relative and an absolute tolerance are needed. With AVX-512,
+    AVX2 and scalar kernels, the errors are below 2% of this one; lost optimizer moments exceed it.
     """
     return pytest.approx(expected, rel=1e-4, abs=1e-4)
 
