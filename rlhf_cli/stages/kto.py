@@ -24,7 +24,7 @@ from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
 from rlhf_cli.ops import ranking
-from rlhf_cli.ops.losses import kto_losses
+from rlhf_cli.ops.losses import at_least_fp32
 from rlhf_cli.plan import supervised as plan
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
@@ -40,6 +40,20 @@ from rlhf_cli.supervised.train import prepare_run, train_model
 
 TRAIN_MISMATCHES = "train_mismatches"
 EVAL_MISMATCHES = "eval_mismatches"
+
+
+def kto_losses(
+    rewards: Tensor, is_desirable: Tensor, baseline: float, desirable_weight: float, undesirable_weight: float
+) -> Tensor:
+    """(N,) λ_D σ(z − r) for desirable responses and λ_U σ(r − z) for the others (arXiv 2402.01306, eq. 8).
+
+    Args:
+        rewards: r = β (log π − log π_ref), (N,).
+        is_desirable: (N,) bool.
+        baseline: z, which is β times the estimated KL from the reference.
+    """
+    gain = at_least_fp32(rewards) - baseline
+    return torch.where(is_desirable, desirable_weight * torch.sigmoid(-gain), undesirable_weight * torch.sigmoid(gain))
 
 
 def plan_mismatches(config: KtoConfig, data: PreparedComparisons) -> dict[str, Mismatches]:

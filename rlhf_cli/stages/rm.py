@@ -2,13 +2,242 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import Any, NamedTuple
 
+import numpy as np
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from rlhf_cli.compat import padded_prompts
+from rlhf_cli.data.arrays import ComparisonRows
+from rlhf_cli.data.batches import GroupBatch
+from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.ops.losses import (
+    ComparisonStats,
+    at_least_fp32,
+    mean_over_pairs,
+)
+from rlhf_cli.ops.ranking import pairwise_accuracy
 from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.movement import Movement, probe_rows, score_movement
 from rlhf_cli.run.session import Run, as_rank
+from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import RmConfig
-from rlhf_cli.supervised.evaluation import RewardModelObjective
+from rlhf_cli.supervised.evaluation import (
+    RewardEvaluation,
+    evaluate_comparisons,
+    evaluate_labels,
+    record_evaluation,
+    recorded_report,
+)
+from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
+from rlhf_cli.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
 from rlhf_cli.supervised.train import prepare_run, train_model
+
+# Without evaluation data, the mean and standard deviation of the scores come from this many training rows.
+REFERENCE_ROWS = 1000
+
+
+class ClassificationStats(NamedTuple):
+    """Detached. accuracy: share of the rows whose label has the highest logit; num: rows; weight: Σ of theirs."""
+
+    accuracy: Tensor
+    num: int
+    weight: Tensor
+
+
+def pairwise_reward_loss(
+    chosen: Tensor, rejected: Tensor, margin: Tensor | float | None = None, center_coef: float = 0.0
+) -> tuple[Tensor, ComparisonStats]:
+    """Mean of -log σ(chosen - rejected - margin) + center_coef (chosen + rejected)² over the pairs.
+
+    chosen, rejected, margin: (N,), or one margin for all. Bradley & Terry 1952; the margin is that of Llama 2
+    (arXiv 2307.09288, eq. 2), the centring that of Eisenstein et al. (arXiv 2312.09244).
+    """
+    assert chosen.shape == rejected.shape == (len(chosen),), f"{chosen.shape} and {rejected.shape}"
+    chosen, rejected = at_least_fp32(chosen), at_least_fp32(rejected)
+    count = max(1, len(chosen))
+    loss = _pair_losses(chosen, rejected, margin, center_coef).sum() / count
+    difference = (chosen - rejected).detach()
+    accuracy, mean_margin = pairwise_accuracy(difference).sum() / count, difference.sum() / count
+    mean_reward = torch.cat([chosen, rejected]).detach().sum() / (2 * count)
+    return loss, ComparisonStats(accuracy, mean_margin, mean_reward, len(chosen))
+
+
+def kwise_reward_loss(
+    scores: Tensor, ranks: Tensor, prompt_ids: Tensor, center_coef: float = 0.0
+) -> tuple[Tensor, ComparisonStats]:
+    """For each prompt the mean of -log σ(r_better - r_worse) + center_coef (r_better + r_worse)² over all its pairs of
+    different rank, then the mean over the prompts that have such a pair.
+
+    scores, ranks, prompt_ids: (N,); a smaller rank is better, equal ranks make no pair; rows of a prompt may stand
+    anywhere. InstructGPT (arXiv 2203.02155, eq. 1). With two answers to each prompt it is the pairwise loss.
+    """
+    return mean_over_pairs(
+        scores, ranks, prompt_ids, lambda better, worse: _pair_losses(better, worse, None, center_coef)
+    )
+
+
+def classification_loss(
+    logits: Tensor, labels: Tensor, class_weights: Tensor | None = None
+) -> tuple[Tensor, ClassificationStats]:
+    """Σ w_y · -log softmax(logits)[y] / Σ w_y over the rows; w is 1 without class_weights.
+
+    logits (N, C), labels (N,) int64 in [0, C), class_weights (C,).
+    """
+    assert labels.shape == (len(logits),)
+    logits = at_least_fp32(logits)
+    weights = logits.new_ones(len(labels)) if class_weights is None else class_weights.to(logits)[labels]
+    total = weights.sum()
+    losses = functional.cross_entropy(logits, labels, reduction="none")
+    loss = (weights * losses).sum() / total.clamp(min=torch.finfo(total.dtype).tiny)
+    hits = (logits.detach().argmax(-1) == labels).to(logits.dtype)
+    return loss, ClassificationStats(hits.sum() / max(1, len(hits)), len(labels), total)
+
+
+def _pair_losses(better: Tensor, worse: Tensor, margin: Tensor | float | None, center_coef: float) -> Tensor:
+    """The loss of each pair, (P,). better, worse: their scores, (P,)."""
+    difference = better - worse
+    if margin is not None:
+        difference = difference - torch.as_tensor(margin).to(difference)
+    losses = -functional.logsigmoid(difference)
+    return losses if center_coef == 0 else losses + center_coef * (better + worse).square()
+
+
+class RewardModelObjective(Objective):
+    """The Bradley-Terry loss on pairs, its mean over each prompt's pairs on rankings, or cross-entropy on labels."""
+
+    shown: Mapping[str, str] = {"accuracy": "accuracy"}
+
+    def __init__(self, config: RmConfig, data: PreparedComparisons, bundle: TokenizerBundle, run: Run, engine: Engine):
+        """Must be called on all ranks."""
+        self.settings = config.rm
+        self.data = data
+        self.bundle = bundle
+        self.run = run
+        self.schedule, self.total_steps = plan_steps(data.train, config.train)
+        self.reader = self._with_sharing(ResponseReader.of(data, config.train, bundle, run), engine)
+        self.class_weights = class_weights(data) if config.rm.class_weights == "balanced" else None
+
+    def step_data(self, step: int) -> StepData:
+        rows = self.schedule.rows(step)
+        weight = float(len(rows))
+        if self.class_weights is not None:
+            weight = float(self.class_weights[torch.from_numpy(self.data.train.labels[rows])].sum())
+        return self.reader.step_data(self.data.train, rows, weight)
+
+    def loss(self, engine: Engine, rows: Sequence[int]) -> dict[str, Tensor]:
+        scores, batch = self._forward(engine, self.data.train, rows)
+        if self.data.kind == "labels":
+            weights = None if self.class_weights is None else self.class_weights.to(scores.device)
+            loss, label_stats = classification_loss(scores, batch.labels.to(scores.device), weights)
+            return {"loss": loss * label_stats.weight, "accuracy": label_stats.accuracy * label_stats.num}
+        loss, stats = self._comparison_loss(scores[:, 0], batch.ranks, batch.prompt_ids, batch.margins)
+        sums = {name: mean * stats.num for name, mean in stats._asdict().items() if name != "num"}
+        return {"loss": loss * stats.num, **sums}
+
+    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
+        if self.data.eval is None:
+            return {}
+        self.run.announce("evaluating")
+        return record_evaluation(self._evaluate(engine, self.data.eval), step, self.bundle, self.run)
+
+    def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
+        """Return the report of `step`; without evaluation data, only the scores' mean and standard deviation."""
+        if self.data.eval is not None:
+            return recorded_report(step, self.run)
+        self.run.announce("measuring the mean and std of the scores")
+        first_rows = self.data.train.part(0, REFERENCE_ROWS)
+        evaluation = self._evaluate(engine, first_rows, stoppable=False)
+        self.run.say(
+            f"no evaluation data: the mean and std of the scores come from the first {len(first_rows)} training rows,"
+            " and accuracy is not measured"
+        )
+        return {"reward": evaluation.report["reward"]}
+
+    def probe(self, engine: Engine) -> list[float]:
+        rows = probe_rows(self.data.train.repeats)
+        return self.reader.measure(self._scores, engine, self.data.train, rows, stoppable=False).ravel().tolist()
+
+    def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
+        counts = self.data.train.counts[probe_rows(self.data.train.repeats)]
+        change = (after - before).reshape(counts.sum(), -1)
+        return score_movement(np.split(change, counts.cumsum()[:-1]))
+
+    def _with_sharing(self, reader: ResponseReader, engine: Engine) -> ResponseReader:
+        """Let the reader compute the common beginning of a row's sequences once, where that is possible and faster."""
+
+        def common_starts(source: ComparisonRows) -> np.ndarray:
+            return source.common_starts
+
+        data = self.data
+        if self.settings.share_prompts == "never" or data.kind == "labels":
+            return reader
+        if self.settings.layout != "legacy":
+            return reader.sharing_if_faster(engine, data.train, common_starts)
+        splits = [split for split in (data.train, data.eval) if split is not None]
+        shares = (
+            saved_fraction(data.train, common_starts) >= LEAST_SAVED
+            and self.run.ranks.sequence is None
+            and not self.bundle.has_images
+            and padded_prompts.can_share(plain_model(engine.module).config, splits)
+        )
+        return replace(reader, shared_prefixes=common_starts) if shares else reader
+
+    def _forward(self, engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> tuple[Tensor, GroupBatch]:
+        """Return the scores (S, C) of a micro-batch, and its batch. The model also runs if there are no rows."""
+        reader = self.reader
+        batch = reader.collate(source, rows)
+        if reader.shared_prefixes is not None and self.settings.layout == "legacy" and len(rows):
+            model = plain_model(engine.module)
+            inputs = padded_prompts.padded_inputs(source, rows, reader.pad_id, model, self.run.ranks.device)
+        else:
+            inputs = reader.model_inputs(batch, "last", "rows")
+        return engine.forward(**inputs)[: len(batch.ranks)], batch
+
+    def _scores(self, engine: Engine, source: ComparisonRows, rows: Sequence[int]) -> Tensor:
+        return self._forward(engine, source, rows)[0]
+
+    def _comparison_loss(
+        self, scores: Tensor, ranks: Tensor, prompt_ids: Tensor, margins: Tensor
+    ) -> tuple[Tensor, ComparisonStats]:
+        """Return the mean loss of pairs or rankings, and their statistics.
+
+        Args:
+            scores: Shape (S,), like `ranks` and `prompt_ids`.
+            margins: The target margin of each pair, shape (G,).
+        """
+        center_coef = self.settings.center_coef
+        if self.data.kind == "pairs":
+            return pairwise_reward_loss(scores[0::2], scores[1::2], margins.to(scores.device), center_coef)
+        return kwise_reward_loss(scores, ranks.to(scores.device), prompt_ids.to(scores.device), center_coef)
+
+    def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
+        settings = self.settings
+        scores = self.reader.measure(self._scores, engine, source, stoppable=stoppable)
+        if self.data.kind == "labels":
+            loss, _ = classification_loss(torch.from_numpy(scores), torch.tensor(source.labels), self.class_weights)
+            return evaluate_labels(self.data.labels, source, scores, float(loss), settings.num_worst)
+        ranks, prompt_ids, margins = map(torch.tensor, (source.ranks, source.owners, source.margins))
+        loss, _ = self._comparison_loss(torch.from_numpy(scores[:, 0]), ranks, prompt_ids, margins)
+        return evaluate_comparisons(
+            self.data.kind, source, scores[:, 0], float(loss), settings.num_worst, settings.reference
+        )
+
+
+def class_weights(data: PreparedComparisons) -> Tensor:
+    """Return weights (C,) that give every class the same total weight: rows / (C x rows of the class).
+
+    Repeated rows count each time. If every class has rows, the mean weight of a row is 1.
+    """
+    counts = np.bincount(data.train.labels, data.train.repeats, minlength=len(data.labels))
+    return torch.from_numpy(counts.sum() / (len(counts) * np.maximum(counts, 1))).float()
 
 
 def train(config: RmConfig, run: Run[RmConfig]) -> dict[str, float]:

@@ -19,13 +19,14 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.ops.losses import best_and_worst, kwise_reward_loss, preference_loss
+from rlhf_cli.ops.losses import best_and_worst
 from rlhf_cli.run import resumable_pass
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
-from rlhf_cli.stages.dpo import PreferenceObjective
+from rlhf_cli.stages.dpo import PreferenceObjective, preference_loss
+from rlhf_cli.stages.rm import kwise_reward_loss
 from rlhf_cli.supervised.responses import ResponseReader
 from tests.support.stage_cases import rankings, rm_words, run_stage, words_from, write_rows
 from tests.support.tiny_models import comparison_rows

@@ -17,10 +17,11 @@ from rlhf_cli import api
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
-from rlhf_cli.ops.losses import kto_losses, preference_loss
 from rlhf_cli.ops.ranking import area_under_curve
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES
+from rlhf_cli.stages.dpo import preference_loss
+from rlhf_cli.stages.kto import kto_losses
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.report_cases import texts
