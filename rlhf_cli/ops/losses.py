@@ -1,14 +1,11 @@
-"""Losses of reward models (pairs, rankings, labels), DPO and KTO. Pure functions of one batch.
+"""The pairs of rankings and the mean of a loss over them, which the reward model and DPO share.
 
-Shapes: N scores, pairs or rows; P pairs of a ranking; C classes. Half-precision inputs are computed
-in fp32. An empty batch gives a zero that is connected to its inputs, since every rank takes part in the backward pass.
-Losses of reward models are means over `stats.num` (labels: over `stats.weight`), so loss x num adds up over
-micro-batches.
+Shapes: N responses, P pairs. An empty batch gives a zero that is connected to its inputs, since every rank takes part
+in the backward pass. Means are over `ComparisonStats.num`, so mean x num adds up over micro-batches.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import NamedTuple
 
 import torch
@@ -30,27 +27,26 @@ class ComparisonStats(NamedTuple):
     num: int
 
 
-def mean_over_pairs(
-    scores: Tensor, ranks: Tensor, prompt_ids: Tensor, losses: Callable[[Tensor, Tensor], Tensor]
-) -> tuple[Tensor, ComparisonStats]:
-    """The mean over the pairs of each prompt, then over prompts. losses: scores of both sides (P,), better first ->
-    (P,)."""
-    assert scores.shape == ranks.shape == prompt_ids.shape == (len(scores),)
-    scores = at_least_fp32(scores)
-    pairs = ranked_pairs(ranks, prompt_ids)
-    weights = pairs.weights.to(scores.device, scores.dtype)
-    better, worse = scores[pairs.better.to(scores.device)], scores[pairs.worse.to(scores.device)]
+def mean_over_pairs(losses: Tensor, scores: Tensor, pairs: RankedPairs) -> tuple[Tensor, ComparisonStats]:
+    """Average losses over the pairs of each prompt, and then over the prompts.
+
+    Args:
+        losses: The loss of each of `pairs`, shape (P,).
+        scores: The scores or rewards that the statistics describe, shape (N,), in at least fp32.
+    """
+    scores = scores.detach()
+    weights = pairs.weights.to(scores)
     count = max(1, pairs.num)
-    loss = (weights * losses(better, worse)).sum() / count
-    difference = (better - worse).detach()
-    accuracy, margin = (weights * pairwise_accuracy(difference)).sum() / count, (weights * difference).sum() / count
-    mean_reward = (pairs.shares.to(scores.device, scores.dtype) * scores.detach()).sum() / count
-    return loss, ComparisonStats(accuracy, margin, mean_reward, pairs.num)
+    difference = scores[pairs.better] - scores[pairs.worse]
+    accuracy = (weights * pairwise_accuracy(difference)).sum() / count
+    margin = (weights * difference).sum() / count
+    mean_reward = (pairs.shares.to(scores) * scores).sum() / count
+    return (weights * losses).sum() / count, ComparisonStats(accuracy, margin, mean_reward, pairs.num)
 
 
 def best_and_worst(ranks: Tensor, prompt_ids: Tensor) -> tuple[Tensor, Tensor]:
     """(N,) float64 each: 1 / how many rows share the best (worst) rank of their prompt, 0 for all others. Σ weight x
-    value is a sum over prompts. ranks, prompt_ids (N,) as in kwise_reward_loss."""
+    value is a sum over prompts. ranks, prompt_ids (N,) as in ranked_pairs."""
     prompts, numbers = torch.unique(prompt_ids, return_inverse=True)
 
     def shares(reduce: str) -> Tensor:
@@ -73,7 +69,12 @@ class RankedPairs(NamedTuple):
 
 
 def ranked_pairs(ranks: Tensor, prompt_ids: Tensor) -> RankedPairs:
-    """ranks, prompt_ids (N,) as in kwise_reward_loss. With K rows per prompt the work is Σ K², not N²."""
+    """List the pairs of different rank within each prompt. With K responses per prompt the work is Σ K², not N².
+
+    Args:
+        ranks: Shape (N,). A smaller rank is better, and equal ranks make no pair.
+        prompt_ids: Shape (N,). The responses to a prompt need not be consecutive.
+    """
     order = torch.argsort(prompt_ids, stable=True)
     _, sizes = torch.unique_consecutive(prompt_ids[order], return_counts=True)
     starts = sizes.cumsum(0) - sizes  # of each prompt in `order`

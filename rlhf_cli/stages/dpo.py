@@ -1,14 +1,18 @@
-"""`rlhf dpo`: a policy learns which answers are preferred, from pairs and rankings, without a reward model.
+"""`rlhf dpo`: train a policy on pairs and rankings, without a reward model.
 
-The score of an answer is its implicit reward, β (log π − log π_ref) (Rafailov et al., arXiv 2305.18290). So a policy is
-evaluated on held-out rows as a reward model is (supervised/evaluation.py).
+The score of a response is its implicit reward, β (log π − log π_ref) (Rafailov et al., arXiv 2305.18290), so the policy
+is evaluated like a reward model. `dpo.loss` turns the rewards of each pair into a loss; it is one of `BUILTIN_LOSSES`
+or a user's function.
+
+Shapes: S responses, P pairs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -18,17 +22,21 @@ from torch.nn import functional
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.objectives.function import LossOutput, ObjectiveFunction
+from rlhf_cli.objectives.preference import TRIAL_PAIRS, PreferenceLossInputs, try_preference_loss
 from rlhf_cli.ops.losses import (
     ComparisonStats,
+    RankedPairs,
     best_and_worst,
     mean_over_pairs,
+    ranked_pairs,
 )
-from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.plan import supervised as plan
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import DpoConfig
+from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.supervised.evaluation import RewardEvaluation, evaluate_comparisons, record_evaluation, recorded_report
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
@@ -50,49 +58,61 @@ EVAL_METRICS = {
 }
 
 
-def preference_loss(
-    rewards: Tensor,
-    ranks: Tensor,
-    prompt_ids: Tensor,
-    beta: float,
-    kind: Literal["sigmoid", "ipo", "simpo", "orpo"] = "sigmoid",
-    label_smoothing: float = 0.0,
-    simpo_gamma: float = 0.0,
-) -> tuple[Tensor, ComparisonStats]:
-    """DPO's loss for each pair of different rank, averaged as kwise_reward_loss does. Δ: reward of the better answer
-    minus that of the worse.
+def sigmoid_loss(pairs: PreferenceLossInputs, label_smoothing: float) -> Tensor:
+    """DPO's loss, −log σ(Δ), where Δ is the chosen reward minus the rejected one (arXiv 2305.18290, eq. 7)."""
+    return _logistic_loss(pairs.chosen_rewards - pairs.rejected_rewards, label_smoothing)
 
-    sigmoid: −(1 − ε) log σ(Δ) − ε log σ(−Δ), with ε = label_smoothing (Rafailov et al., arXiv 2305.18290, eq. 7).
-    ipo: (Δ/β − 1/(2β))² (Azar et al., arXiv 2310.12036, eq. 17).
-    simpo: as sigmoid, of Δ − γ (Meng et al., arXiv 2405.14734, eq. 6).
-    orpo: −β log σ(log of the odds ratio), plus the best response's mean token loss (Hong et al., arXiv 2403.07691).
 
-    rewards, ranks, prompt_ids (N,). Rewards are β (log π − log π_ref) of a response's tokens, summed for sigmoid and
-    averaged for ipo, or β log π, averaged, for simpo and orpo.
-    """
+def ipo_loss(pairs: PreferenceLossInputs) -> Tensor:
+    """IPO's loss, (Δ/β − 1/(2β))² (Azar et al., arXiv 2310.12036, eq. 17)."""
+    return ((pairs.chosen_rewards - pairs.rejected_rewards - 0.5) / pairs.beta).square()
 
-    def losses(better: Tensor, worse: Tensor) -> Tensor:
-        difference = better - worse
-        if kind == "ipo":
-            return ((difference - 0.5) / beta).square()
-        if kind == "orpo":
-            return -beta * functional.logsigmoid(_log_odds(better / beta) - _log_odds(worse / beta))
-        if kind == "simpo":
-            difference = difference - simpo_gamma
-        right, wrong = -functional.logsigmoid(difference), -functional.logsigmoid(-difference)
-        return (1 - label_smoothing) * right + label_smoothing * wrong
 
-    loss, stats = mean_over_pairs(rewards, ranks, prompt_ids, losses)
-    if kind == "orpo":
-        best, _ = best_and_worst(ranks, prompt_ids)
-        loss = loss - (best.to(loss.dtype) * rewards).sum() / (beta * max(1, stats.num))
-    return loss, stats
+def simpo_loss(pairs: PreferenceLossInputs, label_smoothing: float, simpo_gamma: float) -> Tensor:
+    """SimPO's loss, −log σ(Δ − γ) (Meng et al., arXiv 2405.14734, eq. 6)."""
+    return _logistic_loss(pairs.chosen_rewards - pairs.rejected_rewards - simpo_gamma, label_smoothing)
+
+
+def orpo_loss(pairs: PreferenceLossInputs) -> Tensor:
+    """ORPO's odds-ratio term, −β log σ(log of the odds ratio) (Hong et al., arXiv 2403.07691)."""
+    log_odds_ratio = _log_odds(pairs.chosen_rewards / pairs.beta) - _log_odds(pairs.rejected_rewards / pairs.beta)
+    return -pairs.beta * functional.logsigmoid(log_odds_ratio)
+
+
+def _logistic_loss(margins: Tensor, label_smoothing: float) -> Tensor:
+    """Return −(1 − ε) log σ(margin) − ε log σ(−margin), shape (P,), where ε is the fraction of flipped labels."""
+    as_labeled = -functional.logsigmoid(margins)
+    flipped = -functional.logsigmoid(-margins)
+    return (1 - label_smoothing) * as_labeled + label_smoothing * flipped
 
 
 def _log_odds(logprobs: Tensor) -> Tensor:
-    """log(p / (1 − p)), finite also where p has been rounded to 1."""
+    """Return log(p / (1 − p)), which stays finite where p has been rounded to 1."""
     logprobs = logprobs.clamp(max=-1e-7)
     return logprobs - (-logprobs.expm1()).log()
+
+
+class BuiltinLoss(NamedTuple):
+    """A loss that `dpo.loss` can name. log π_ref is 0 for those that load no reference (`DpoConfig.loads_reference`).
+
+    Attributes:
+        options: The options of the section `dpo` that it takes as keyword arguments.
+        averages_tokens: Its rewards are divided by the response's length.
+        includes_sft: The mean token loss of each prompt's best responses is part of it, once per prompt.
+    """
+
+    function: Callable[..., Tensor]
+    options: tuple[str, ...] = ()
+    averages_tokens: bool = False
+    includes_sft: bool = False
+
+
+BUILTIN_LOSSES = {
+    "sigmoid": BuiltinLoss(sigmoid_loss, ("label_smoothing",)),
+    "ipo": BuiltinLoss(ipo_loss, averages_tokens=True),
+    "simpo": BuiltinLoss(simpo_loss, ("label_smoothing", "simpo_gamma"), averages_tokens=True),
+    "orpo": BuiltinLoss(orpo_loss, averages_tokens=True, includes_sft=True),
+}
 
 
 class Responses(NamedTuple):
@@ -111,6 +131,76 @@ class Responses(NamedTuple):
     lengths: Tensor
 
 
+@dataclass(frozen=True)
+class PreferenceLoss:
+    """The loss that `dpo.loss` names, applied to all pairs of each prompt.
+
+    Attributes:
+        metric_names: The metrics that the function returns in every call.
+        averages_tokens, includes_sft: See `BuiltinLoss`.
+    """
+
+    function: ObjectiveFunction
+    metric_names: tuple[str, ...] = ()
+    averages_tokens: bool = False
+    includes_sft: bool = False
+
+    @classmethod
+    def load(cls, settings: DpoMethodConfig, report: Callable[[str], None]) -> PreferenceLoss:
+        """Look up a built-in loss, or import a user's function and try it. Raises ConfigError."""
+        if builtin := BUILTIN_LOSSES.get(settings.loss):
+            options = {name: getattr(settings, name) for name in builtin.options}
+            function = ObjectiveFunction("dpo.loss", settings.loss, builtin.function, options)
+            return cls(function, (), builtin.averages_tokens, builtin.includes_sft)
+        function = ObjectiveFunction.load("dpo.loss", settings.loss, settings.loss_kwargs)
+        metric_names = try_preference_loss(function, float(settings.beta))
+        logged = f"; it logs {', '.join(f'loss/{name}' for name in metric_names)}" if metric_names else ""
+        report(f"dpo.loss: {settings.loss} passed a trial on {len(TRIAL_PAIRS)} made-up pairs{logged}")
+        return cls(function, metric_names)
+
+    def __call__(
+        self, responses: Responses, ranks: Tensor, prompt_ids: Tensor, beta: float
+    ) -> tuple[Tensor, ComparisonStats, dict[str, Tensor]]:
+        """Average the loss over each prompt's pairs, and then over the prompts.
+
+        Args:
+            ranks, prompt_ids: Shape (S,); see `ranked_pairs`.
+
+        Returns:
+            The mean loss, the statistics of the rewards, and the means of the function's metrics, named loss/NAME.
+        """
+        pairs = ranked_pairs(ranks, prompt_ids)
+        output = self._pair_losses(responses, pairs, beta)
+        # Every rank must run the model's backward pass, even where its losses are constants or it has no pairs.
+        losses = output.losses + responses.logprobs[:0].sum()
+        loss, stats = mean_over_pairs(losses, responses.rewards, pairs)
+        count = max(1, stats.num)
+        if self.includes_sft:
+            best, _ = best_and_worst(ranks, prompt_ids)
+            loss = loss - (best.to(loss.dtype) * responses.rewards).sum() / (beta * count)
+        metrics = {f"loss/{name}": (pairs.weights * values).sum() / count for name, values in output.metrics.items()}
+        return loss, stats, metrics
+
+    def _pair_losses(self, responses: Responses, pairs: RankedPairs, beta: float) -> LossOutput:
+        if not len(pairs.better):
+            empty = responses.rewards.new_zeros(0)
+            return LossOutput(empty, dict.fromkeys(self.metric_names, empty))
+        inputs = PreferenceLossInputs(
+            chosen_rewards=responses.rewards[pairs.better],
+            rejected_rewards=responses.rewards[pairs.worse],
+            chosen_logprobs=responses.logprobs[pairs.better],
+            rejected_logprobs=responses.logprobs[pairs.worse],
+            ref_chosen_logprobs=responses.ref_logprobs[pairs.better],
+            ref_rejected_logprobs=responses.ref_logprobs[pairs.worse],
+            chosen_lengths=responses.lengths[pairs.better],
+            rejected_lengths=responses.lengths[pairs.worse],
+            beta=beta,
+        )
+        output = self.function.losses(inputs, len(pairs.better), "pair")
+        self.function.check_metric_names(output, self.metric_names)
+        return output
+
+
 class PreferenceObjective(Objective):
     """A preference loss, averaged over each prompt's pairs, plus `dpo.sft_coef` times the best responses' SFT loss."""
 
@@ -119,6 +209,7 @@ class PreferenceObjective(Objective):
     def __init__(
         self,
         config: DpoConfig,
+        preference_loss: PreferenceLoss,
         data: PreparedComparisons,
         reference: Mapping[str, Tensor],
         bundle: TokenizerBundle,
@@ -131,6 +222,7 @@ class PreferenceObjective(Objective):
             reference: The result of `reference_logprobs`; empty for a loss without a reference.
         """
         self.settings = config.dpo
+        self.preference_loss = preference_loss
         self.data = data
         self.reference = reference
         self.bundle = bundle
@@ -149,7 +241,7 @@ class PreferenceObjective(Objective):
         responses = self._responses(engine, batch, "train")
         ranks = batch.ranks.to(responses.rewards.device)
         prompt_ids = batch.prompt_ids.to(responses.rewards.device)
-        loss, stats = self._preference_loss(responses, ranks, prompt_ids)
+        loss, stats, loss_metrics = self.preference_loss(responses, ranks, prompt_ids, self.settings.beta)
         loss_sum = loss * stats.num
         best, worst = best_and_worst(ranks, prompt_ids)
         if self.settings.sft_coef:
@@ -162,6 +254,7 @@ class PreferenceObjective(Objective):
             "rewards/rejected": (worst * responses.rewards).sum(),
             "logps/chosen": (best * responses.logprobs).sum(),
             "logps/rejected": (worst * responses.logprobs).sum(),
+            **{name: mean * stats.num for name, mean in loss_metrics.items()},
         }
 
     def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
@@ -192,18 +285,11 @@ class PreferenceObjective(Objective):
             ref_logprobs = self.reference[split][batch.sequences].to(logprobs.device)
         lengths = torch.tensor(batch.counts, dtype=torch.int64, device=logprobs.device).clamp(min=1)
         rewards = self.settings.beta * (logprobs - ref_logprobs)
-        if self.settings.loss != "sigmoid":
+        if self.preference_loss.averages_tokens:
             rewards = rewards / lengths
         return Responses(rewards, logprobs, ref_logprobs, lengths)
 
-    def _preference_loss(
-        self, responses: Responses, ranks: Tensor, prompt_ids: Tensor
-    ) -> tuple[Tensor, ComparisonStats]:
-        dpo = self.settings
-        return preference_loss(
-            responses.rewards, ranks, prompt_ids, dpo.beta, dpo.loss, dpo.label_smoothing, dpo.simpo_gamma
-        )
-
+    @torch.no_grad()
     def _evaluate(self, engine: Engine, held_out: ComparisonRows) -> RewardEvaluation:
         """Evaluate the implicit rewards as the scores of a reward model. The loss omits `dpo.sft_coef`."""
 
@@ -213,20 +299,33 @@ class PreferenceObjective(Objective):
 
         rewards, logprobs, ref_logprobs, lengths = map(torch.tensor, self.reader.measure(score, engine, held_out).T)
         responses = Responses(rewards, logprobs, ref_logprobs, lengths.long())
-        loss, _ = self._preference_loss(responses, torch.tensor(held_out.ranks), torch.tensor(held_out.owners))
+        ranks = torch.tensor(held_out.ranks)
+        prompt_ids = torch.tensor(held_out.owners)
+        loss, _, loss_metrics = self.preference_loss(responses, ranks, prompt_ids, self.settings.beta)
+        if not loss.isfinite():
+            raise self.preference_loss.function.failed(
+                f"gave the loss {loss.item()} on the evaluation rows; look for an overflow, or a log or a division at 0"
+            )
         num_worst = self.settings.num_worst
         evaluation = evaluate_comparisons(self.data.kind, held_out, rewards.numpy(), loss.item(), num_worst)
         metrics = {logged: evaluation.report["figures"][name] for name, logged in EVAL_METRICS.items()}
+        metrics |= {name: mean.item() for name, mean in loss_metrics.items()}
         return evaluation._replace(report=evaluation.report | {"figures": metrics})
 
 
 def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:
+    preference_loss = PreferenceLoss.load(config.dpo, run.say)
     config, bundle, data = prepare_run(config, run)
-    reference = (
-        reference_logprobs(config, data, config.dpo.share_prompts, bundle, run) if config.loads_reference else {}
-    )
-    make_objective = partial(PreferenceObjective, config, data, reference, bundle, run)
+    reference = {}
+    if config.loads_reference:
+        reference = reference_logprobs(config, data, config.dpo.share_prompts, bundle, run)
+    make_objective = partial(PreferenceObjective, config, preference_loss, data, reference, bundle, run)
     return train_model(config, run, bundle, None, make_objective, data)
+
+
+def dry_run(config: DpoConfig, world_size: int) -> None:
+    PreferenceLoss.load(config.dpo, print)
+    plan.dry_run(config, world_size)
 
 
 run = as_rank(train)

@@ -1,4 +1,8 @@
-"""`rlhf rm`: a reward model from pairs, rankings or labelled texts."""
+"""`rlhf rm`: train a reward model on pairs, rankings or labeled texts.
+
+Shapes: G rows, S sequences, P pairs, C labels. Half-precision scores are computed in fp32. An empty batch gives a zero
+that is connected to its inputs, since every rank takes part in the backward pass.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +25,10 @@ from rlhf_cli.ops.losses import (
     ComparisonStats,
     at_least_fp32,
     mean_over_pairs,
+    ranked_pairs,
 )
 from rlhf_cli.ops.ranking import pairwise_accuracy
-from rlhf_cli.plan.supervised import dry_run as dry_run
+from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import Movement, probe_rows, score_movement
 from rlhf_cli.run.session import Run, as_rank
@@ -40,12 +45,20 @@ from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
 from rlhf_cli.supervised.train import prepare_run, train_model
 
+__all__ = ["dry_run", "run"]
+
 # Without evaluation data, the mean and standard deviation of the scores come from this many training rows.
 REFERENCE_ROWS = 1000
 
 
 class ClassificationStats(NamedTuple):
-    """Detached. accuracy: share of the rows whose label has the highest logit; num: rows; weight: Σ of theirs."""
+    """Detached statistics of a batch of labeled texts.
+
+    Attributes:
+        accuracy: The fraction of rows whose label has the highest logit.
+        num: The number of rows.
+        weight: The sum of their class weights.
+    """
 
     accuracy: Tensor
     num: int
@@ -55,17 +68,23 @@ class ClassificationStats(NamedTuple):
 def pairwise_reward_loss(
     chosen: Tensor, rejected: Tensor, margin: Tensor | float | None = None, center_coef: float = 0.0
 ) -> tuple[Tensor, ComparisonStats]:
-    """Mean of -log σ(chosen - rejected - margin) + center_coef (chosen + rejected)² over the pairs.
+    """Return the mean of −log σ(chosen − rejected − margin) + center_coef (chosen + rejected)² over the pairs.
 
-    chosen, rejected, margin: (N,), or one margin for all. Bradley & Terry 1952; the margin is that of Llama 2
-    (arXiv 2307.09288, eq. 2), the centring that of Eisenstein et al. (arXiv 2312.09244).
+    The loss is that of Bradley & Terry 1952, with the margin of Llama 2 (arXiv 2307.09288, eq. 2) and the centering
+    term of Eisenstein et al. (arXiv 2312.09244).
+
+    Args:
+        chosen, rejected: Scores, shape (P,).
+        margin: Shape (P,), or one margin for all pairs.
     """
     assert chosen.shape == rejected.shape == (len(chosen),), f"{chosen.shape} and {rejected.shape}"
-    chosen, rejected = at_least_fp32(chosen), at_least_fp32(rejected)
+    chosen = at_least_fp32(chosen)
+    rejected = at_least_fp32(rejected)
     count = max(1, len(chosen))
     loss = _pair_losses(chosen, rejected, margin, center_coef).sum() / count
     difference = (chosen - rejected).detach()
-    accuracy, mean_margin = pairwise_accuracy(difference).sum() / count, difference.sum() / count
+    accuracy = pairwise_accuracy(difference).sum() / count
+    mean_margin = difference.sum() / count
     mean_reward = torch.cat([chosen, rejected]).detach().sum() / (2 * count)
     return loss, ComparisonStats(accuracy, mean_margin, mean_reward, len(chosen))
 
@@ -73,23 +92,29 @@ def pairwise_reward_loss(
 def kwise_reward_loss(
     scores: Tensor, ranks: Tensor, prompt_ids: Tensor, center_coef: float = 0.0
 ) -> tuple[Tensor, ComparisonStats]:
-    """For each prompt the mean of -log σ(r_better - r_worse) + center_coef (r_better + r_worse)² over all its pairs of
-    different rank, then the mean over the prompts that have such a pair.
+    """Average the pairwise loss over each prompt's pairs of different rank, then over the prompts that have one.
 
-    scores, ranks, prompt_ids: (N,); a smaller rank is better, equal ranks make no pair; rows of a prompt may stand
-    anywhere. InstructGPT (arXiv 2203.02155, eq. 1). With two answers to each prompt it is the pairwise loss.
+    This is InstructGPT's loss (arXiv 2203.02155, eq. 1). With two responses to each prompt it is the pairwise loss.
+
+    Args:
+        scores: Shape (S,).
+        ranks, prompt_ids: Shape (S,); see `ranked_pairs`.
     """
-    return mean_over_pairs(
-        scores, ranks, prompt_ids, lambda better, worse: _pair_losses(better, worse, None, center_coef)
-    )
+    assert scores.shape == ranks.shape == prompt_ids.shape == (len(scores),)
+    scores = at_least_fp32(scores)
+    pairs = ranked_pairs(ranks, prompt_ids)
+    return mean_over_pairs(_pair_losses(scores[pairs.better], scores[pairs.worse], None, center_coef), scores, pairs)
 
 
 def classification_loss(
     logits: Tensor, labels: Tensor, class_weights: Tensor | None = None
 ) -> tuple[Tensor, ClassificationStats]:
-    """Σ w_y · -log softmax(logits)[y] / Σ w_y over the rows; w is 1 without class_weights.
+    """Return the weighted mean of the rows' cross-entropy.
 
-    logits (N, C), labels (N,) int64 in [0, C), class_weights (C,).
+    Args:
+        logits: Shape (G, C).
+        labels: Shape (G,), int64 in [0, C).
+        class_weights: Shape (C,); None gives every row the weight 1.
     """
     assert labels.shape == (len(logits),)
     logits = at_least_fp32(logits)
@@ -102,7 +127,7 @@ def classification_loss(
 
 
 def _pair_losses(better: Tensor, worse: Tensor, margin: Tensor | float | None, center_coef: float) -> Tensor:
-    """The loss of each pair, (P,). better, worse: their scores, (P,)."""
+    """Return the loss (P,) of each pair from the scores (P,) of its better and worse response."""
     difference = better - worse
     if margin is not None:
         difference = difference - torch.as_tensor(margin).to(difference)

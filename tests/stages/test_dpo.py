@@ -25,9 +25,10 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
-from rlhf_cli.stages.dpo import PreferenceObjective, preference_loss
+from rlhf_cli.stages.dpo import PreferenceLoss, PreferenceObjective
 from rlhf_cli.stages.rm import kwise_reward_loss
 from rlhf_cli.supervised.responses import ResponseReader
+from tests.support.preference_losses import preference_loss
 from tests.support.stage_cases import rankings, rm_words, run_stage, words_from, write_rows
 from tests.support.tiny_models import comparison_rows
 
@@ -67,9 +68,13 @@ def test_the_losses_of_given_log_probabilities() -> None:
     bundle: Any = SimpleNamespace(tokenizer=SimpleNamespace(pad_token_id=0), used_processor=None)
     run: Any = SimpleNamespace(ranks=Ranks(0, 0, 1, torch.device("cpu")), say=lambda text: None)
     data = PreparedComparisons(rows, None, [], "", "pairs", (), True)
-    objective: Any = PreferenceObjective(config, data, {"train": theirs}, bundle, run, None)
-    objective.reader = SimpleNamespace(collate=objective.reader.collate, logprobs=lambda *_: logprobs)
-    loss = lambda: objective.loss(None, [1, 0])["loss"].item()
+
+    def loss() -> float:
+        pair_loss = PreferenceLoss.load(config.dpo, print)
+        objective: Any = PreferenceObjective(config, pair_loss, data, {"train": theirs}, bundle, run, None)
+        objective.reader = SimpleNamespace(collate=objective.reader.collate, logprobs=lambda *_: logprobs)
+        return objective.loss(None, [1, 0])["loss"].item()
+
     # log π − log π_ref of the pairs: 0 and 2, 1 and -3
     assert loss() == pytest.approx(math.log1p(math.exp(beta * 2)) + math.log1p(math.exp(-beta * 4)))
     config.dpo.loss = "ipo"

@@ -20,10 +20,10 @@ from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.ops.ranking import area_under_curve
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES
-from rlhf_cli.stages.dpo import preference_loss
 from rlhf_cli.stages.kto import kto_losses
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
+from tests.support.preference_losses import preference_loss
 from tests.support.report_cases import texts
 from tests.support.stage_cases import write_rows
 

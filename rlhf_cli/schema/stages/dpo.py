@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal
+from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, Unset, UnsetFloat, opt, section, unread
+from rlhf_cli.schema.options import FloatOrAuto, FunctionName, Unset, UnsetFloat, opt, section, split_function, unread
 from rlhf_cli.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -29,25 +29,33 @@ class DpoMethodConfig:
         f"{STRENGTH_HELP}; simpo: scale of the reward; orpo: weight of the odds-ratio loss; auto = 0.1, or 2 for simpo",
         gt=0,
     )
-    loss: Literal["sigmoid", "ipo", "simpo", "orpo"] = opt(
+    loss: Literal["sigmoid", "ipo", "simpo", "orpo"] | FunctionName = opt(
         "sigmoid",
         "sigmoid: the DPO loss; ipo: regress to a fixed margin, for noise-free labels (arXiv 2310.12036); simpo (arXiv"
-        " 2405.14734) and orpo (arXiv 2403.07691): on mean token log-probabilities, without a reference",
+        " 2405.14734) and orpo (arXiv 2403.07691): on mean token log-probabilities, without a reference;"
+        " FILE.py:FUNCTION: your own loss of each pair",
     )
+    loss_kwargs: dict[str, Any] = opt({}, "keyword arguments of your own dpo.loss")
     label_smoothing: float = opt(0.0, "sigmoid, simpo: assumed fraction of flipped preference labels", ge=0, lt=0.5)
     simpo_gamma: float = opt(0.5, "simpo: target margin between the rewards of a pair", ge=0)
     sft_coef: FloatOrAuto = opt(
         UnsetFloat(0.0),
         "weight of an added SFT loss on the chosen responses (arXiv 2404.19733); auto = up to 1 where optim.lr=auto"
-        " raises the rate for few rows and the loss is sigmoid, otherwise 0",
+        " raises the rate for few rows and the loss is sigmoid or your own, otherwise 0",
         before=0.0,
         ge=0,
     )
     share_prompts: Literal["auto", "never"] = opt("auto", SHARING_HELP)
     num_worst: int = opt(20, "number of worst-ranked evaluation rows saved to samples/ at each evaluation", ge=0)
 
+    @property
+    def has_user_loss(self) -> bool:
+        return split_function(self.loss) is not None
+
     def check(self) -> Iterator[Problem]:
-        if self.loss in ("ipo", "orpo"):
+        if not self.has_user_loss:
+            yield from unread(self, ("loss_kwargs",), "dpo.loss=FILE.py:FUNCTION")
+        if self.loss not in ("sigmoid", "simpo"):
             yield from unread(self, ("label_smoothing",), "dpo.loss=sigmoid or simpo")
         if self.loss != "simpo":
             yield from unread(self, ("simpo_gamma",), "dpo.loss=simpo")
@@ -73,7 +81,9 @@ class DpoConfig(PreferenceConfig):
         if isinstance(self.dpo.sft_coef, Unset):
             # At a short run's rate, the DPO loss alone drifts away from both responses, to text that does not end.
             # The full weight of 1 is that of Pang et al., arXiv 2404.19733.
-            derived["dpo.sft_coef"] = round(shortness, 1) if self.dpo.loss == "sigmoid" else 0.0
+            # A user's loss gets the same rate, and so the same weight.
+            may_drift = self.dpo.loss == "sigmoid" or self.dpo.has_user_loss
+            derived["dpo.sft_coef"] = round(shortness, 1) if may_drift else 0.0
         if isinstance(self.dpo.beta, Unset):
             derived["dpo.beta"] = SIMPO_BETA if self.dpo.loss == "simpo" else float(self.dpo.beta)
         return derived
@@ -82,6 +92,11 @@ class DpoConfig(PreferenceConfig):
         lines = []
         if "dpo.beta" in derived and self.dpo.beta != DpoMethodConfig.beta:
             lines.append(f"dpo.beta: {self.dpo.beta:g}, the usual value for dpo.loss={self.dpo.loss}")
+        if self.dpo.has_user_loss and self.dpo.sft_coef:
+            lines.append(
+                f"dpo.sft_coef: an SFT loss of weight {self.dpo.sft_coef:g} on the chosen responses is added to"
+                f" {self.dpo.loss}; set dpo.sft_coef=0 to train on your loss alone"
+            )
         return lines
 
     @property
