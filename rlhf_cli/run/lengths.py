@@ -25,7 +25,7 @@ PROMPT = "data.max_prompt_length"
 RESPONSE = "generation.max_new_tokens"
 NEW_MODEL_CONTEXT = 1024  # of model.init=scratch without model.arch.max_positions
 
-ConfigT = TypeVar("ConfigT")
+ConfigT = TypeVar("ConfigT", bound=schema.StageConfig)
 
 
 def resolve_lengths(config: ConfigT, report: Callable[[str], None] = print) -> ConfigT:
@@ -39,7 +39,7 @@ def resolve_run_lengths(config: ConfigT, run_dir: Path, report: Callable[[str], 
 
     def choose() -> dict[str, int]:
         stored = artifacts.read_manifest(run_dir).get("lengths") or {}
-        if isinstance(config, schema.TrainingStageConfig) and stored.keys() == set(keys):
+        if schema.STAGES[config.stage].trains and stored.keys() == set(keys):
             return dict(stored)
         chosen = choose_lengths(config)
         artifacts.update_manifest(run_dir, lengths=chosen)
@@ -51,7 +51,7 @@ def resolve_run_lengths(config: ConfigT, run_dir: Path, report: Callable[[str], 
 def choose_lengths(config: Any) -> dict[str, int]:
     """Return a number for each length option that is set to "auto"."""
     context = _shortest_context(config)
-    if isinstance(config, schema.SupervisedConfig):
+    if SEQUENCE in _auto_keys(config):
         return {SEQUENCE: min(MAX_SEQUENCE_LENGTH, context)}
     prompt = config.data.max_prompt_length
     response = config.generation.max_new_tokens
@@ -85,32 +85,13 @@ def _apply(config: Any, lengths: dict[str, int], report: Callable[[str], None]) 
 
 def _shortest_context(config: Any) -> int:
     """Return the shortest context length among the models that read whole sequences."""
-    model = config.model
-    trusted = model.trust_remote_code
-    if isinstance(config, schema.EvaluateConfig):
-        return min(_context_of(path, None, trusted) for path in config.evaluate.policies)
-    if isinstance(config, schema.SupervisedConfig) and model.init == "scratch":
-        return int(model.arch.max_positions or NEW_MODEL_CONTEXT)
-    contexts = [_context_of(model.path, model.revision, trusted)]
-    if isinstance(config, schema.RlConfig):
-        if config.models.reference is not None:
-            contexts.append(_context_of(config.models.reference, None, trusted))
-        contexts += _critic_contexts(config)
-    return min(contexts)
-
-
-def _critic_contexts(config: schema.RlConfig) -> list[int]:
-    """Return the context length of each model that the critic may be initialized from."""
-    critic = config.models.critic
-    if critic is None or critic == "policy":
-        return []
-    if critic not in (AUTO, "reward"):
-        return [_context_of(critic, None, config.model.trust_remote_code)]
-    return [
-        _context_of(str(source.path), source.revision, source.trust_remote_code)
-        for source in config.reward.sources
-        if source.type == "model" and source.weight > 0 and _shares_tokenizer(str(source.path), config)
-    ]
+    if not config.context_models:
+        return int(config.model.arch.max_positions or NEW_MODEL_CONTEXT)
+    return min(
+        _context_of(model.path, model.revision, model.trust_remote_code)
+        for model in config.context_models
+        if not model.needs_same_tokenizer or _shares_tokenizer(model.path, config)
+    )
 
 
 def _shares_tokenizer(reward_model: str, config: schema.RlConfig) -> bool:

@@ -40,7 +40,8 @@ from rlhf_cli.runtime.output.plots import plot_run, plot_scores
 from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
-from rlhf_cli.schema import EvaluateConfig, RlConfig, StageConfig, SupervisedConfig, to_dict
+from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, to_dict
+from rlhf_cli.schema.options import Unset
 
 ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
 TrainingConfig = SupervisedConfig | RlConfig
@@ -318,8 +319,9 @@ def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, P
 
 def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> Run[Any]:
     """Seed this rank and start the manifest. config: of any stage."""
-    seed_everything(config.train.seed if hasattr(config, "train") else 0, ranks.rank)
-    if isinstance(config, SupervisedConfig | RlConfig):
+    trains = hasattr(config, "train")
+    seed_everything(config.train.seed if trains else 0, ranks.rank)
+    if trains:
         ranks = with_sequence_groups(ranks, config.train.sequence_parallel)
     display = Display(process.terminal, config.logging.progress, command_name(config)) if ranks.is_main else None
     if display is not None:
@@ -330,9 +332,9 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     set_template_time(datetime.fromisoformat(template_time))
     run = Run(with_commits(config, run_dir, ranks), run_dir, ranks, process.watch, display)
     run.config = resolve_run_lengths(run.config, run_dir, run.say)
-    if isinstance(run.config, RlConfig):
+    if trains and not isinstance(config.batch.size, Unset):  # otherwise it has to wait for the data
         run.config = with_micro_batch(run.config, ranks.world_size)
-    if isinstance(run.config, RlConfig | EvaluateConfig):
+    if hasattr(config, "environment") and hasattr(config, "reward"):
         run.config = with_environment_reward(run.config)
     return run
 

@@ -38,6 +38,19 @@ class BatchPlan(NamedTuple):
         return self.size if self.num_mini_batches == 1 else self.size // self.num_mini_batches  # keeps `Unset`
 
 
+class ContextModel(NamedTuple):
+    """A model that reads whole sequences, so that its context length limits the lengths that are set to "auto".
+
+    Attributes:
+        needs_same_tokenizer: It reads them only if its tokenizer is the policy's.
+    """
+
+    path: str
+    revision: str | None
+    trust_remote_code: bool
+    needs_same_tokenizer: bool = False
+
+
 @dataclass
 class StageConfig:
     """What every stage has."""
@@ -60,6 +73,11 @@ class StageConfig:
     def frozen_policies(self) -> dict[str, str | None]:
         """The policies that the stage reads without training any, by the option that names each."""
         return {}
+
+    @property
+    def context_models(self) -> list[ContextModel]:
+        """The existing models that read whole sequences; none if the model is trained from scratch."""
+        return []
 
 
 @dataclass

@@ -22,7 +22,7 @@ from rlhf_cli.schema.sections import (
     LaunchConfig,
     ProgressConfig,
 )
-from rlhf_cli.schema.stages.base import StageConfig
+from rlhf_cli.schema.stages.base import ContextModel, StageConfig
 from rlhf_cli.schema.stages.info import INPUT_OPTIONS, ModelInput, StageInfo
 from rlhf_cli.schema.stages.rl import check_engine
 
@@ -78,6 +78,10 @@ class GenerateConfig(StageConfig):
         """How many responses each policy generates."""
         return self.generate
 
+    @property
+    def context_models(self) -> list[ContextModel]:
+        return [ContextModel(str(self.model.path), self.model.revision, self.model.trust_remote_code)]
+
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)
 
@@ -102,6 +106,10 @@ class EvaluateConfig(StageConfig):
     def responses(self) -> ResponsesConfig:
         """How many responses each policy generates."""
         return self.evaluate
+
+    @property
+    def context_models(self) -> list[ContextModel]:
+        return [ContextModel(path, None, self.model.trust_remote_code) for path in self.evaluate.policies]
 
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)

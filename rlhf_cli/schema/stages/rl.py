@@ -22,7 +22,7 @@ from rlhf_cli.schema.sections import (
     OptimConfig,
     ParallelConfig,
 )
-from rlhf_cli.schema.stages.base import TrainingStageConfig
+from rlhf_cli.schema.stages.base import ContextModel, TrainingStageConfig
 
 UNSCORED = ("normalize", "clip", "moments", "batch_size")  # options of reward that nothing reads without sources
 
@@ -272,6 +272,24 @@ class RlConfig(TrainingStageConfig):
     def may_have_reward(self) -> bool:
         """An environment can bring its own reward, which shows only when its class is imported."""
         return bool(self.reward.sources or self.environment.factory)
+
+    @property
+    def context_models(self) -> list[ContextModel]:
+        """The policy, the reference, and every model that the critic may start from."""
+        trusted = self.model.trust_remote_code
+        readers = [ContextModel(str(self.model.path), self.model.revision, trusted)]
+        if self.models.reference is not None:
+            readers.append(ContextModel(self.models.reference, None, trusted))
+        critic = self.models.critic
+        if critic in ("auto", "reward"):
+            readers += [
+                ContextModel(str(source.path), source.revision, source.trust_remote_code, needs_same_tokenizer=True)
+                for source in self.reward.sources
+                if source.type == "model" and source.weight > 0
+            ]
+        elif critic is not None and critic != "policy":
+            readers.append(ContextModel(critic, None, trusted))
+        return readers
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

@@ -19,7 +19,7 @@ from rlhf_cli.schema.sections import (
     SupervisedOptimConfig,
     TrainConfig,
 )
-from rlhf_cli.schema.stages.base import BatchPlan, TrainingStageConfig
+from rlhf_cli.schema.stages.base import BatchPlan, ContextModel, TrainingStageConfig
 
 SHARING_HELP = "compute a prompt once for all its responses, if supported and faster"
 STRENGTH_HELP = "strength of the KL constraint; smaller values let the policy move further from the reference"
@@ -92,6 +92,12 @@ class SupervisedConfig(TrainingStageConfig):
     def options_against_drift(self) -> dict[str, float]:
         """Values, besides a lower learning rate, that would keep the policy closer to the text of the data."""
         return {}
+
+    @property
+    def context_models(self) -> list[ContextModel]:
+        if self.model.init == "scratch":
+            return []
+        return [ContextModel(str(self.model.path), self.model.revision, self.model.trust_remote_code)]
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
