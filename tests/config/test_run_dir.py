@@ -22,7 +22,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import read_failures, report_failure
-from rlhf_cli.schema import STAGES, ScoreConfig, SftConfig, build, to_dict
+from rlhf_cli.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
 from tests.support import ROOT
 
 GIVEN = {"model": {"path": "m"}, "data": {"path": "d"}, "optim": {"lr": 2e-5}, "train": {"epochs": 1}}
@@ -245,3 +245,13 @@ def test_a_full_disk_is_told_without_a_traceback(tmp_path: Path, monkeypatch: py
     (tmp_path / "x" / "logs").write_text("a file, so that no note can be written into it")
     assert report_failure(tmp_path / "x", ValueError("the cause")) == 1
     assert "ValueError: the cause" in capsys.readouterr().err, "the log still tells"
+
+
+@pytest.mark.parametrize(("lag", "expected"), [(0, "unfinished"), (1, "ppo.importance_cap: was 2.0")])
+def test_the_importance_cap_is_bound_where_it_is_part_of_the_loss(tmp_path: Path, lag: int, expected: str) -> None:
+    values = to_dict(PpoConfig())
+    values["generation"]["engine"] = "vllm"
+    values["ppo"] |= {"lag": lag, "importance_cap": 2.0}
+    begun(tmp_path, values=values)
+    values["ppo"]["importance_cap"] = 3.0
+    assert expected in told(tmp_path, values)

@@ -352,7 +352,7 @@ PPO = StageInfo(
     may_differ=(
         "ppo.kl_samples",
         "ppo.frozen",
-        "ppo.importance_cap",
+        When("ppo.importance_cap", "ppo.lag", 0),  # with a lag it is part of the loss
         "ppo.ptx.data.cache_dir",
         "ppo.ptx.data.max_row_mb",
     ),
