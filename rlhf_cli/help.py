@@ -7,7 +7,6 @@ import json
 import re
 import shutil
 import textwrap
-import typing
 from collections.abc import Mapping
 from typing import Any
 
@@ -17,7 +16,7 @@ from rlhf_cli.config.recipes import default_choices, default_values, examples, o
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, ChatConfig, StageInfo, known_keys
-from rlhf_cli.schema.options import describe_type, item_class
+from rlhf_cli.schema.options import describe_type, fixed_choices, item_class
 
 ALL = "all"  # the topic of --help-all
 EXIT_CODES = (
@@ -255,7 +254,7 @@ def completions(words: list[str]) -> list[str]:
     elif hint is bool:
         values = ["true", "false"]
     else:
-        values = [str(a) for a in typing.get_args(hint)] if typing.get_origin(hint) is typing.Literal else []
+        values = [str(choice) for choice in fixed_choices(hint)]
     return [f"{key}={v}" for v in values if v.startswith(typed)]
 
 

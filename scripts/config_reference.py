@@ -22,7 +22,7 @@ from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import conf_dir, default_choices, default_values, group_config, options, recipes
 from rlhf_cli.help import default_text
 from rlhf_cli.schema import STAGES, ChatConfig, flatten, known_keys
-from rlhf_cli.schema.options import describe_type, item_class
+from rlhf_cli.schema.options import describe_type, fixed_choices, item_class, takes_function
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = ROOT / "docs" / "config.md"
@@ -128,8 +128,9 @@ def allowed(hint: object, limits: dict[str, float]) -> str:
     """A type with its limits; the words of a closed choice as code."""
     if item_class(hint) is not None:
         return "a list of mappings, see below"
-    if typing.get_origin(hint) is Literal:
-        return ", ".join(code(str(a)) for a in typing.get_args(hint))
+    if typing.get_origin(hint) is Literal or takes_function(hint):
+        words = [*fixed_choices(hint), "FILE.py:FUNCTION"] if takes_function(hint) else fixed_choices(hint)
+        return ", ".join(code(str(word)) for word in words)
     return describe_type(hint, limits)
 
 

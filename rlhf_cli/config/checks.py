@@ -80,6 +80,9 @@ def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, we
     for key, field in schema.known_keys(type(config)).items():
         if field.name == "headers_env":
             _check_headers(problems, key.removesuffix(".headers_env"), attrgetter(key)(config))
+    for key, value in schema.STAGES[config.stage].custom_functions(options).items():
+        if function := schema.split_function(value):
+            _check_python_file(problems, key, function.file)
     _check_frozen_policies(problems, config, weights_needed)
     if isinstance(config, schema.MergeLoraConfig):
         _check_merge(problems, config.merge)

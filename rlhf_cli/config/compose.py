@@ -20,7 +20,7 @@ from omegaconf.resolvers import oc
 
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.hints.advice import as_text
-from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
+from rlhf_cli.config.hints.messages import described, misplaced_value, positional, unknown_choice, unknown_option
 from rlhf_cli.config.recipes import LoadedRecipe, default_choices, group_config, load_recipe
 from rlhf_cli.config.run_dir import has_progress
 from rlhf_cli.config.spelling import Spelling, canonical, conflicts
@@ -61,10 +61,13 @@ SWITCHES = {
         lambda c: c.train.early_stopping.patience > 0,
     ),
     "generation.num_prompts": ("generation.prompts=[]", lambda c: not c.generation.prompts),
+    "ppo.clip_range_high": ("ppo.loss=clip", lambda c: c.ppo.loss == "clip" or c.ppo.clip_range_high is None),
     "logging.wandb_project": ("logging.wandb=true", lambda c: c.logging.wandb),
     "logging.mlflow_experiment": ("logging.mlflow=true", lambda c: c.logging.mlflow),
     "logging.trackio_project": ("logging.trackio=true", lambda c: c.logging.trackio),
 }
+# Those that are also rejected in the user's own file, since the user would take them to be part of the loss.
+SWITCHED_IN_FILES = ("ppo.clip_range_high",)
 
 
 class Composed(NamedTuple):
@@ -118,11 +121,15 @@ def compose_stage(stage_name: str, words: list[str], run_dir: Path | None = None
         where = f" (in {recipe.path})" if is_there and problem.key not in typed else ""
         return Problem(problem.key, f"{problem.message}{where}")
 
-    problems += spelling.applied(map(with_origin, unfit))
-    for key in typed:
+    given = {key: as_text(value) for key, value in written.items()}
+    for key, message in spelling.applied(map(with_origin, unfit)):
+        problems.append(Problem(key, message + misplaced_value(stage.name, key, given)))
+    in_own_file = {} if recipe.is_shipped or recipe.frozen else dict(flatten(recipe.values))
+    for key in dict.fromkeys([*typed, *(key for key in SWITCHED_IN_FILES if key in in_own_file)]):
         for options, (setting, is_on) in SWITCHES.items():
             if key.startswith(options) and not setting.startswith(key) and not is_on(config):
-                problems.append(Problem(key, f"is only used with {setting}; set that, or remove this option"))
+                unused = Problem(key, f"is only used with {setting}; set that, or remove this option")
+                problems += spelling.applied([with_origin(unused)])
     wrong = {canonical(stage, problem.key) for problem in problems}
     unmet = spelling.applied(with_origin(problem) for problem in unmet if problem.key not in wrong)
     return Composed(config, to_dict(config), recipe.name, problems, unmet, origin, notes, spelling)
@@ -262,7 +269,7 @@ def _options_in(stage: StageInfo, key: str, value: Any) -> dict[str, Any]:
 def _parse(parser: OverridesParser, key: str, text: str, hint: str) -> Any:
     """A word in Hydra's grammar. A text option takes any text: {prompt}{label}, a=b, 50% ... need no quotes."""
     quoted = '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
-    is_text = "str" in hint and not hint.startswith("dict")
+    is_text = ("str" in hint or "FunctionName" in hint) and not hint.startswith("dict")
     try:
         override = parser.parse_override(f"{key}={text}")
     except HydraException:

@@ -95,7 +95,8 @@ def _shown(value: object) -> object:
 
 
 def _command(run: RunRecord) -> str:
-    return run.algorithm if run.algorithm in STAGES else run.stage
+    algorithm = run.info.algorithm(run.settings)
+    return algorithm if algorithm in STAGES else run.stage
 
 
 def describe_alarms(run: RunRecord) -> list[str]:

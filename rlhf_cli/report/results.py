@@ -54,7 +54,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "responses": _last(",.0f", "episode"),
     }
     supervised = {
-        "stage": lambda run: run.stage,
+        "stage": lambda run: run.algorithm,
         "steps": _progress,
         "held-out loss, before → after": _loss_change,
         "training loss": _last(".4f", "loss"),

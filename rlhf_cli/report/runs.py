@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import json
 import re
 from collections import Counter
@@ -22,6 +23,7 @@ from rlhf_cli.runtime.output.plots import Row, RunMetrics, as_number
 from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.schema import flatten, public
+from rlhf_cli.schema.stages.info import Panel
 
 T = TypeVar("T")
 STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config
@@ -61,8 +63,18 @@ class RunRecord(RunMetrics):
 
     @property
     def algorithm(self) -> str:
-        """The stage, or which of its algorithms the run uses."""
-        return self.info.algorithm(self.settings)
+        """The stage, or which of its algorithms the run uses, and the parts that the user has replaced."""
+        return self.info.qualified(self.info.algorithm(self.settings), self.settings)
+
+    @cached_property
+    def panels(self) -> tuple[Panel, ...]:
+        """The stage's charts, and one for each other metric that a user's function may have logged."""
+        if not self.info.custom_functions(self.settings):
+            return self.info.panels
+        logged = fnmatch.filter({name for line in self.lines for name in line}, self.info.custom_metrics)
+        drawn = {name for panel in self.info.panels for name in panel.training}
+        custom = [Panel(name, "value", (name,), (f"eval_{name}",)) for name in sorted(set(logged) - drawn)]
+        return (*self.info.panels, *custom)
 
     @property
     def group(self) -> Group:

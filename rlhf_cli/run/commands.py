@@ -26,8 +26,10 @@ class NextCommand(NamedTuple):
 
 def command_name(config: StageConfig) -> str:
     """The name under which a run is shown. GRPO is stored as the stage `ppo`."""
-    algorithm = STAGES[config.stage].algorithm(dict(flatten(to_dict(config))))
-    return algorithm if algorithm in STAGES else config.stage
+    stage = STAGES[config.stage]
+    settings = dict(flatten(to_dict(config)))
+    algorithm = stage.algorithm(settings)
+    return stage.qualified(algorithm if algorithm in STAGES else config.stage, settings)
 
 
 def next_commands(config: SupervisedConfig | RlConfig, run_dir: Path, manifest: Mapping[str, Any]) -> list[NextCommand]:

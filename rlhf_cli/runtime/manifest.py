@@ -15,7 +15,7 @@ from rlhf_cli import __version__
 from rlhf_cli.artifacts import MANIFEST, MANIFEST_VERSION, Artifact, find, has_iterations, read_manifest, utc_now
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.schema import STAGES, flatten, public
+from rlhf_cli.schema import STAGES, flatten, public, split_function
 
 SCHEMA_VERSION = MANIFEST_VERSION
 ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary
@@ -124,7 +124,10 @@ def _named_beside(config: dict[str, Any]) -> list[tuple[str, str | None]]:
     """(role, path) of what is read beside the model that is trained."""
     named = [("reward", source["path"]) for source in config.get("reward", {}).get("sources", [])]
     settings = dict(flatten(config))
-    for option, role, keywords in STAGES[config["stage"]].model_inputs:
+    stage = STAGES[config["stage"]]
+    functions = map(split_function, stage.custom_functions(settings).values())
+    named += [("function", function.file) for function in functions if function]
+    for option, role, keywords in stage.model_inputs:
         value = settings.get(option)
         paths = value if isinstance(value, list) else [value]
         named += [(role, path) for path in paths if path not in keywords]

@@ -319,6 +319,18 @@ def item_class(hint: Any) -> type | None:
     return typing.cast(type, args[0]) if is_list else None
 
 
+def fixed_choices(hint: Any) -> list[Any]:
+    """The fixed values that a type allows, also as one alternative among others."""
+    if typing.get_origin(hint) in UNIONS:
+        return [choice for alternative in typing.get_args(hint) for choice in fixed_choices(alternative)]
+    return list(typing.get_args(hint)) if typing.get_origin(hint) is Literal else []
+
+
+def takes_function(hint: Any) -> bool:
+    """Whether an option of this type takes FILE.py:FUNCTION in addition to its built-in choices."""
+    return FunctionName in typing.get_args(hint)
+
+
 def describe_type(hint: Any, limits: Mapping[str, float]) -> str:
     """A type, and its limits, as a user would say it: "integer >= 1 or null", "one of a, b"."""
     origin, args, item = typing.get_origin(hint), typing.get_args(hint), item_class(hint)

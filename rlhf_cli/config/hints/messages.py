@@ -9,7 +9,7 @@ from pathlib import PurePath
 from rlhf_cli.config.hints.advice import Advice, arguments, command_named, is_typo
 from rlhf_cli.config.hints.lookup import advise, listed, stages_with
 from rlhf_cli.config.recipes import options, recipes, wrong_choice
-from rlhf_cli.config.spelling import aliased
+from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.schema import STAGES
 
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
@@ -67,6 +67,19 @@ def unknown_option(command: str, key: str, given: Mapping[str, str | None], quot
     if command in STAGES and any(option.startswith(f"{section}.") for option in known):
         return f"{wrong}; see `rlhf {command} --help {section}`{got}"
     return f"{wrong}; see `rlhf {command} {'--help-all' if command in STAGES else '--help'}`{got}"
+
+
+def misplaced_value(command: str, key: str, given: Mapping[str, str | None]) -> str:
+    """The end of the message about a value that `key` rejects but that another option takes; otherwise "".
+
+    What TRL calls the loss type of GRPO, such as dapo, is ppo.loss_average here.
+    """
+    if canonical(STAGES[command], key) != "ppo.loss" or key not in given:
+        return ""
+    advice = advise(command, "loss_type", {"loss_type": given[key]})
+    if advice is None or not advice.complete_settings:
+        return ""
+    return f"; for {given[key]}, use {described(spelled(command, advice, given))}"
 
 
 def unknown_choice(command: str, group: str, choice: str) -> str | None:

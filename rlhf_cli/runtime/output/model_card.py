@@ -21,7 +21,7 @@ from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
-from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten
+from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
 from rlhf_cli.schema.stages.info import applying
 
 # Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
@@ -47,7 +47,23 @@ class Stage(NamedTuple):
         return STAGES.get(name) or StageInfo(name, TrainingStageConfig, "")
 
     @property
+    def tag(self) -> str:
+        """The algorithm as a tag on the Hub: grpo, or grpo-custom-loss."""
+        name = self.info.qualified(self.info.algorithm(self.settings), self.settings)
+        return re.sub(r"[()]", "", name).replace(" ", "-")
+
+    @property
     def method_name(self) -> str:
+        """The method, with the names of the user's functions, but not their files."""
+        parts = []
+        for option, value in self.info.custom_functions(self.settings).items():
+            function = split_function(value)
+            part = f"custom {option.rpartition('.')[2]}"
+            parts.append(f"{part} {_code(function.function)}" if function else part)
+        return f"{self._builtin_name} ({', '.join(parts)})" if parts else self._builtin_name
+
+    @property
+    def _builtin_name(self) -> str:
         settings = self.settings
         if self.info.trains and _labels(self.manifest):
             return "classification"
@@ -212,7 +228,7 @@ def _metadata(stages: Sequence[Stage]) -> dict[str, Any]:
     sources = [source for stage in stages for source in (*stage.sources[0], *stage.ptx_sources)]
     if datasets := [source["path"].partition(":")[0] for source in sources if source.get("commit")]:
         metadata["datasets"] = list(dict.fromkeys(datasets))
-    metadata["tags"] = list(dict.fromkeys(["rlhf", *(stage.info.algorithm(stage.settings) for stage in stages)]))
+    metadata["tags"] = list(dict.fromkeys(["rlhf", *(stage.tag for stage in stages)]))
     return metadata
 
 
@@ -271,7 +287,8 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
             names = [name for name in names if name != "train.epochs"]
         names += applying(stage.info.card_settings or (), settings)
         names += LORA_SETTINGS.split() if has_new_adapter else []
-        chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings)]
+        custom = stage.info.custom_functions(settings)  # their values hold paths
+        chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings) and name not in custom]
         if settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")
         cells = (_data_cell(stage), _rewards_cell(stage), chosen)

@@ -129,5 +129,6 @@ DPO = StageInfo(
         Panel("DPO: chosen responses", "log-probability", ("logps/chosen",)),
         LEARNING_RATE_PANEL,
     ),
+    custom_metrics="loss/*",
     accuracy="eval_rewards/accuracies",
 )

@@ -5,7 +5,7 @@ from dataclasses import Field, dataclass
 from functools import cached_property
 from typing import Any, Literal, NamedTuple, get_origin
 
-from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, known_keys
+from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, known_keys, takes_function
 from rlhf_cli.schema.stages.base import StageConfig, TrainingStageConfig
 from rlhf_cli.schema.stages.rl import RlConfig
 
@@ -116,6 +116,7 @@ class StageInfo:
             is public, so none may hold a path or a secret.
         panels: The charts of a run; by default the loss and the usual charts of its training loop.
         plot_file: Their file in plots/.
+        custom_metrics: A pattern, as for file names, of the metrics that a user's function logs. The report draws them.
         accuracy: The metric that the report shows as the run's accuracy.
     """
 
@@ -135,6 +136,7 @@ class StageInfo:
     card_settings: tuple[str | When, ...] | None = None
     panels: tuple[Panel, ...] = ()
     plot_file: str = "loss.png"
+    custom_metrics: str = ""
     accuracy: str = "eval_accuracy"
 
     def __post_init__(self) -> None:
@@ -193,12 +195,25 @@ class StageInfo:
         models = self.config().models
         return (ModelInput(models.reference_key, models.reference_role), *self.inputs)
 
+    def custom_functions(self, settings: Mapping[str, Any]) -> dict[str, str]:
+        """The options that name a user's function in a run, with their values.
+
+        A value is FILE.py:FUNCTION; in a stored config it may also be ${oc.env:NAME}.
+        """
+        keys = [key for key, field in self.options.items() if takes_function(field.type)]
+        return {key: settings[key] for key in keys if ":" in str(settings.get(key))}
+
     def algorithm(self, settings: Mapping[str, Any]) -> str:
-        """The name of a run's algorithm, such as sft, ppo or rloo, given its settings by full key."""
+        """The built-in algorithm that a run uses or modifies, such as sft, ppo or rloo."""
         option = self.algorithm_option
-        if option is None or settings.get(option) in (None, self.options[option].default):
+        if option is None or option in self.custom_functions(settings):
             return self.name
-        return str(settings[option])
+        return self.name if settings.get(option) in (None, self.options[option].default) else str(settings[option])
+
+    def qualified(self, name: str, settings: Mapping[str, Any]) -> str:
+        """Add to a run's name which parts the user has replaced: "grpo (custom loss)"."""
+        parts = [key.rpartition(".")[2] for key in self.custom_functions(settings)]
+        return f"{name} (custom {' and '.join(parts)})" if parts else name
 
     def _own_options(self) -> dict[str, Any]:
         """The types of the options in the section that has the stage's name, by full key."""

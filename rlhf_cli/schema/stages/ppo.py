@@ -382,6 +382,7 @@ PPO = StageInfo(
         Panel("Pretraining loss", "nats per token", ("loss/ptx",)),
     ),
     plot_file="policy.png",
+    custom_metrics="policy/*_avg",
 )
 GRPO = replace(
     PPO,
