@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
 from rlhf_cli.data.mismatches import Mismatches
@@ -89,6 +90,9 @@ def _cache_entry(
     if start.adapter is not None:
         content += [digest_tree(Path(start.adapter)), not config.lora.enabled]
     content += [rows.digest for rows in mismatches.values()]
+    # Kernels round differently, which would count as a reward. Older runs resume with the entry that they began with.
+    if not broadcast_object(started_before(run.run_dir, "0.5.0") if run.ranks.is_main else None):
+        content.append(settings.attn_implementation)
     return cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
 
 

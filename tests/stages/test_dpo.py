@@ -28,6 +28,7 @@ from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceLoss, PreferenceObjective
 from rlhf_cli.stages.rm import kwise_reward_loss
 from rlhf_cli.supervised.responses import ResponseReader
+from tests.support.families import write_family
 from tests.support.preference_losses import preference_loss
 from tests.support.stage_cases import rankings, rm_words, run_stage, words_from, write_rows
 from tests.support.tiny_models import comparison_rows
@@ -212,3 +213,16 @@ def test_labels_are_refused(run_on_ranks: Any, policy: Path, tmp_path: Path) -> 
     data = write_rows(tmp_path / "labels.jsonl", [{"text": "the king", "label": "calm"}] * 4)
     case = {"run_dir": str(tmp_path / "run"), "overrides": given(policy, data), "refused": True}
     assert "labels.jsonl:1: is a labelled text" in run_on_ranks(1, RUN, **case)[0]
+
+
+def test_the_cached_reference_is_not_used_with_another_attention_kernel(train, tmp_path):
+    """The kernels round differently in bf16, and the difference would count as a reward."""
+    model = write_family(tmp_path / "model", "llama")
+    data = write_rows(tmp_path / "rows.jsonl", [{"prompt": "Speak.", "chosen": "We are all.", "rejected": "No."}])
+    words = f"""model.path={model} data.path={data} data.cache_dir={tmp_path / "cache"} train.max_steps=1
+        model.dtype=bf16 generation.num_prompts=0 logging.tensorboard=false logging.progress=none""".split()
+    first = {}
+    for kernel in ("eager", "sdpa"):
+        (first[kernel],) = read_metrics(train(kernel, [*words, f"model.attn_implementation={kernel}"]))
+    assert first["eager"]["logps/chosen"] != first["sdpa"]["logps/chosen"]
+    assert [line["rewards/chosen"] for line in first.values()] == [0, 0]
