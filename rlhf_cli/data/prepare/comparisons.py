@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -108,7 +108,7 @@ def prepare_comparisons(
         )
         encoder = make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, purpose)
-        chunks = tokenization.chunks(examples, partial(_fit, data))
+        chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
         return {
             "kind": _kind(first),
@@ -131,17 +131,30 @@ def prepare_comparisons(
     )
 
 
-def _fit(data: PreferenceDataConfig, example: Example) -> list[Tokens] | str:
+def fit_sequences(
+    data: PreferenceDataConfig, why_useless: Callable[[Example, list[Tokens]], str | None], example: Example
+) -> list[Tokens] | str:
+    """Return the example's sequences within the maximum length, or the reason to drop it.
+
+    Args:
+        why_useless: Gives a reason to drop an example with these fitted sequences, or None.
+    """
     limit = sequence_limit(data)
     is_long = exceeds(example, limit)
     if is_long and (data.overlong == "drop" or cuts_images(example, limit)):
         return OVERLONG
     fitted = [Tokens(ids[:limit], trained[:limit]) for ids, trained in example.sequences]
-    if example.label is None and _are_identical(fitted):
-        return IDENTICAL if _are_identical(example.sequences) else OVERLONG
+    if reason := why_useless(example, fitted):
+        return reason
     if is_long:
         example.source.stats.overlong["truncate"] += 1
     return fitted
+
+
+def _why_useless(example: Example, fitted: list[Tokens]) -> str | None:
+    if example.label is None and _are_identical(fitted):
+        return IDENTICAL if _are_identical(example.sequences) else OVERLONG
+    return None
 
 
 def _are_identical(sequences: list[Tokens]) -> bool:

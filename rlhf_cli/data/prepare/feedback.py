@@ -25,12 +25,13 @@ from rlhf_cli.data.prepare.comparisons import (
     PreparedComparisons,
     comparison_columns,
     comparison_rows,
+    fit_sequences,
 )
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples
 from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
-from rlhf_cli.data.prepare.parallel import Tokenization, cuts_images, exceeds
+from rlhf_cli.data.prepare.parallel import Tokenization
 from rlhf_cli.data.prepare.summary import Report
-from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
+from rlhf_cli.data.prepare.text import load_tokens, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
@@ -73,7 +74,7 @@ def prepare_feedback(
         examples = both_sides(_with_sides(_examples(data, sources), held_out), _examples(data, eval_sources))
         encoder = make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "dpo")
-        chunks = tokenization.chunks(examples, partial(_fit, data))
+        chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
         return {"train_rows": write_tokens(folder, chunks, partial(comparison_columns, {}, has_images), percentage)}
 
     identity = {"feedback": CACHE_VERSION, "tokenizer": tokenizer_digest}
@@ -211,16 +212,12 @@ def _last_turn(row: DialogueRow) -> DialogueRow:
     return replace(trimmed, num_context=roles.index("assistant", last_user) if roles else 0)
 
 
-def _fit(data: FeedbackDataConfig, example: Example) -> list[Tokens] | str:
-    limit = sequence_limit(data)
-    is_long = exceeds(example, limit)
-    if is_long and (data.overlong == "drop" or cuts_images(example, limit)):
-        return OVERLONG
-    fitted = [Tokens(ids[:limit], trained[:limit]) for ids, trained in example.sequences]
+def _why_useless(example: Example, fitted: list[Tokens]) -> str | None:
     if not all(trained[1:].any() for _, trained in fitted):
         return NOTHING_TRAINED
     if len({ids.tobytes() for ids, _ in fitted}) < len(fitted):
-        return OVERLONG if is_long else IDENTICAL
-    if is_long:
-        example.source.stats.overlong["truncate"] += 1
-    return fitted
+        is_truncated = any(
+            len(ids) < len(whole) for (ids, _), (whole, _) in zip(fitted, example.sequences, strict=True)
+        )
+        return OVERLONG if is_truncated else IDENTICAL
+    return None
