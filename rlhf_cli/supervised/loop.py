@@ -18,12 +18,12 @@ import torch
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.batches import BatchSchedule, num_steps
-from rlhf_cli.errors import RunFailed
 from rlhf_cli.models import router
 from rlhf_cli.run.movement import Movement
 from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.runtime.output.metrics import PeakFlops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import TrainConfig
@@ -216,11 +216,10 @@ class Loop:
         for batch in data.micro_batches:
             found = self.objective.loss(self.engine, batch)
             loss = found["loss"] / data.normaliser
-            if (balancing := router.take_router_loss(self.engine.module)) is not None:
-                # An empty micro-batch only keeps this rank in step with the others.
-                share = balancing.total * bool(len(batch)) / (data.sequences or data.samples)
-                loss = loss + balancing.coef * share
-                found[router.METRIC] = share * data.samples  # metrics are logged as means over the samples
+            num_sequences = data.sequences or data.samples
+            if (balancing := router.take_router_term(self.engine.module, bool(len(batch)), num_sequences)) is not None:
+                loss = loss + balancing.coef * balancing.total
+                found[router.METRIC] = balancing.total * data.samples  # metrics are logged as means over the samples
             self.engine.backward(loss)
             for name, value in found.items():
                 sums[name] = sums.get(name, 0.0) + value.detach().float()
@@ -237,11 +236,8 @@ class Loop:
         state.step += 1
         state.tokens += data.tokens
         state.samples += data.samples
-        if not math.isfinite(mean_loss) or (not math.isfinite(grad_norm) and not self.engine.scales_loss):
-            raise RunFailed(
-                f"step {state.step}: the loss is {mean_loss}, the gradient norm {grad_norm}. Earlier checkpoints"
-                " are kept. Lower optim.lr, use model.dtype=bf16 or fp32, or inspect the data of this step."
-            )
+        advice = "inspect the data of this step"
+        check_finite(state.step, {"loss": mean_loss}, {"grad_norm": grad_norm}, self.engine.scales_loss, advice)
         line = {
             "step": state.step, "epoch": round(self.objective.schedule.epoch(state.step), 6), "loss": mean_loss,
             **{name: total / data.samples for name, total in totals.items()}, "grad_norm": grad_norm,

@@ -94,7 +94,7 @@ def test_what_ends_a_run(run_on_ranks: Any, tmp_path: Path) -> None:
     data, case = write_dialogues(tmp_path / "d.jsonl"), {"run_dir": str(tmp_path / "r"), "refused": True}
     overrides = words(data, train__save_every=1, optim__lr=1e30, optim__max_grad_norm=0)
     (told,) = run_on_ranks(1, RUN, overrides=overrides, **case)
-    assert "the gradient norm inf" in told
+    assert "grad_norm became inf" in told
     write_dialogues(data, seed=1)
     (told,) = run_on_ranks(1, RUN, overrides=overrides, **case)
     assert f"the data has changed since {tmp_path / 'r'} was started" in told
