@@ -45,12 +45,12 @@ EVAL_MISMATCHES = "eval_mismatches"
 def kto_losses(
     rewards: Tensor, is_desirable: Tensor, baseline: float, desirable_weight: float, undesirable_weight: float
 ) -> Tensor:
-    """(N,) λ_D σ(z − r) for desirable responses and λ_U σ(r − z) for the others (arXiv 2402.01306, eq. 8).
+    """Return λ_D σ(z − r) for desirable responses and λ_U σ(r − z) for the others, shape (S,) (eq. 8 of the paper).
 
     Args:
-        rewards: r = β (log π − log π_ref), (N,).
-        is_desirable: (N,) bool.
-        baseline: z, which is β times the estimated KL from the reference.
+        rewards: r = β (log π − log π_ref), shape (S,).
+        is_desirable: Shape (S,), bool.
+        baseline: z, which is β times the estimated KL divergence from the reference.
     """
     gain = at_least_fp32(rewards) - baseline
     return torch.where(is_desirable, desirable_weight * torch.sigmoid(-gain), undesirable_weight * torch.sigmoid(gain))

@@ -1,8 +1,7 @@
-"""A supervised training from its model to its results: what sft, rm and dpo do alike once their data is there.
-raft uses the loop alone.
+"""The training loop of the supervised stages and of RAFT, and the interface through which a stage supplies its loss.
 
-A step is a pure function of its number: which rows, in which order, at which learning rate. So a checkpoint needs the
-step, the engine's state and every rank's random generators, and a resumed run repeats the uninterrupted one.
+A step's rows, their order and its learning rate depend only on the step's number. A checkpoint therefore needs just
+that number, the engine's state and each rank's random generators for a resumed run to repeat an uninterrupted one.
 """
 
 from __future__ import annotations
@@ -43,11 +42,14 @@ Ending = Literal["finished", "early_stopped", "interrupted"]
 
 
 class StepData(NamedTuple):
-    """What one optimizer step trains on.
+    """The data of one optimizer step. All counts are for the whole step, over all ranks.
 
-    micro_batches: this rank's; as many on every rank. normaliser: loss terms of the whole step over all ranks, the
-    denominator of the loss. tokens, samples: of the whole step over all ranks. sequences: likewise, where a sample has
-    several (pairs, rankings). shared_tokens: repetitions of prompts, which count as tokens but are not computed.
+    Attributes:
+        micro_batches: This rank's micro-batches. Every rank has the same number of them.
+        normaliser: The denominator of the loss, such as the number of trained tokens.
+        samples: The number of rows.
+        sequences: The number of sequences, if a row has several (pairs, rankings).
+        shared_tokens: Repeated prompt tokens, which are included in `tokens` but not computed.
     """
 
     micro_batches: Sequence[Any]
@@ -59,11 +61,15 @@ class StepData(NamedTuple):
 
 
 class Objective(Protocol):
-    """What the loop asks of a stage: its batches, loss and evaluation.
+    """A stage's batches, loss and evaluation. Every method is called on all ranks.
 
-    total_steps: the steps after which it ends; evaluates_first: also before the first step, so that the gain is known.
-    False where nothing is known then: a new head only guesses, dpo's rewards are 0. samples: of a model that generates.
-    shown: label -> metric of a step, for the progress line.
+    Attributes:
+        schedule: The rows of each step.
+        total_steps: The number of steps after which training ends.
+        evaluates_first: Also evaluate before the first step. False if the result is known: a new head only guesses,
+            and DPO's rewards are 0.
+        samples: Generates sample responses; None for a model that does not generate.
+        shown: The metrics in the progress line, by their label.
     """
 
     schedule: BatchSchedule
@@ -73,49 +79,66 @@ class Objective(Protocol):
     shown: Mapping[str, str] = {}
 
     def step_data(self, step: int) -> StepData:
-        """Rows of step `step` (0 is the first) as this rank's micro-batches."""
+        """Return the data of a step; the first is number 0."""
 
     def begin_step(self, engine: Engine, step: int) -> Metrics:
-        """Called on all ranks before a step's micro-batches, for what their losses share. Returns metrics to log."""
+        """Compute values that all micro-batches of a step need, and return metrics to log."""
         return {}
 
     def loss(self, engine: Engine, batch: Any, /) -> dict[str, torch.Tensor]:
-        """Sums over one micro-batch: its `loss` with the graph, and further metrics, which are logged as means over the
-        samples of the step."""
+        """Run the model on one micro-batch, even an empty one.
+
+        Returns:
+            Scalar sums over the micro-batch, with the same keys in the same order on every rank. `loss` has a graph and
+            is divided by `StepData.normaliser`. The other metrics are divided by `StepData.samples`.
+        """
 
     def evaluate(self, engine: Engine, step: int) -> Metrics:
-        """Metrics after `step` steps, named eval_..., the same on every rank; {} without evaluation data. Beside them
-        perf/generate_s, the seconds that sample texts took.
+        """Evaluate the model after `step` steps.
 
-        Raises StopRequested, and is then called again when the run goes on.
+        Returns:
+            Metrics named eval_..., the same on every rank, or none without evaluation data. If samples were generated,
+            perf/generate_s has the seconds that this took.
+
+        Raises:
+            StopRequested: The run was interrupted. The evaluation is repeated when it resumes.
         """
         return {}
 
     def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
-        """Called on all ranks when the loop has ended. step: the one whose weights are kept. Returns on rank 0 what the
-        evaluation of comparisons or labels says of it (see RewardEvaluation); reward is for the manifest."""
+        """Describe the result after the loop has ended.
+
+        Args:
+            step: The step whose weights are kept.
+
+        Returns:
+            On rank 0, that step's `RewardEvaluation.report`, if the stage has one.
+        """
         return {}
 
     def probe(self, engine: Engine) -> list[float]:
-        """The model's outputs on a few fixed training rows, the same on every rank. See run/movement.py."""
+        """Return the model's outputs on a few fixed training rows, the same on every rank. See run/movement.py."""
 
     def movement(self, before: np.ndarray, after: np.ndarray) -> Movement:
         """Compare two results of `probe`."""
 
 
 def plan_steps(rows: TokenRows | ComparisonRows, config: TrainConfig) -> tuple[BatchSchedule, int]:
-    """Which rows each step trains on, and how many steps there are."""
+    """Return the rows of each step, and the number of steps."""
     schedule = BatchSchedule(rows.repeats, config.global_batch_size, config.seed)
     return schedule, num_steps(schedule.rows_per_epoch, config.global_batch_size, config.epochs, config.max_steps)
 
 
 @dataclass
 class LoopState:
-    """What a checkpoint keeps of the loop beside engine and random generators.
+    """The loop's part of a checkpoint. The field names are stored, so they must not change.
 
-    first_eval: metrics before the first step; best_eval: those of the evaluation with the lowest eval_loss.
-    unevaluated: the line of the last step when a stop request came before its evaluation, which is then still to do.
-    first_probe, best_probe: Objective.probe before the first step, and of the weights that early stopping keeps.
+    Attributes:
+        first_eval: The metrics before the first step.
+        best_eval: The metrics of the evaluation with the lowest eval_loss, which came after `best_step`.
+        unevaluated: The metrics line of the last step, if a stop request came before its evaluation was done.
+        first_probe: `Objective.probe` before the first step.
+        best_probe: `Objective.probe` of the weights that early stopping keeps.
     """
 
     step: int = 0
@@ -140,11 +163,15 @@ class LoopState:
 
 @dataclass
 class Loop:
-    """Trains `engine` from state.step to the objective's last step.
+    """Trains `engine` from `state.step` to the objective's last step.
 
-    learning_rate: step (0 is the first) -> its rate. write_line: takes the metrics of a logged step. before_step: may
-    replace the engine. save_checkpoint, save_best: called on all ranks when it is time to. flops_per_token, peak
-    (of one rank): for perf/mfu.
+    Attributes:
+        learning_rate: Gives the rate of a step; the first is number 0.
+        write_line: Receives the metrics of each logged step.
+        before_step: Called before each step. It may replace `engine`.
+        save_checkpoint, save_best: Called on all ranks when a checkpoint or the best weights are due.
+        flops_per_token, peak: For perf/mfu; `peak` is that of one rank.
+        tokens, shared_tokens, samples, seconds: Totals since the last logged line.
     """
 
     run: Run[TrainingConfig]
@@ -159,28 +186,33 @@ class Loop:
     save_best: Callable[[], None] = lambda: None
     flops_per_token: float = 0.0
     peak: PeakFlops = field(default_factory=lambda: PeakFlops(lambda: 1.0))
-    # since the last logged line
     tokens: int = 0
     shared_tokens: int = 0
     samples: int = 0
     seconds: float = 0.0
 
     def train(self) -> Ending:
-        """When interrupted, a checkpoint is there. Raises RunFailed for a loss or gradient that is not finite."""
-        state, config, total_steps = self.state, self.config, self.objective.total_steps
+        """Train until the last step, early stopping or an interruption, which leaves a checkpoint.
+
+        Raises:
+            RunFailed: A loss or a gradient is not finite.
+        """
+        state = self.state
+        config = self.config
+        total_steps = self.objective.total_steps
         if self.run.display is not None:
             self.run.display.start(state.step, total_steps)
         if self.objective.evaluates_first and state.step == 0:
             line: dict[str, Any] = {"step": 0, "epoch": 0.0}
             if not self._evaluate(line):
-                return "interrupted"  # nothing is learnt yet that a checkpoint could keep
+                return "interrupted"  # there is nothing to checkpoint yet
             if state.first_eval:
                 self._say_evaluation(line)
                 self.write_line(line | {"seconds": round(state.seconds, 3)})
         if state.unevaluated is not None:
             line = state.unevaluated
             if not self._evaluate(line):
-                return "interrupted"  # all is as the checkpoint has it
+                return "interrupted"  # the checkpoint is still current
             self._show(line)
         if self.run.display is not None:
             self.run.display.restart_clock()
@@ -194,7 +226,7 @@ class Loop:
             if due or state.step % config.log_every == 0:
                 line |= self._speed_and_memory()
             if due:
-                state.unevaluated = line  # an evaluation can take longer than whoever stops us waits
+                state.unevaluated = line  # an evaluation may outlast the grace period of a stop request
                 stop = stop or not self._evaluate(line)
             if state.unevaluated is None:
                 self._show(line)
@@ -208,30 +240,39 @@ class Loop:
         return "finished"
 
     def _step(self) -> tuple[dict[str, Any], bool, bool]:
-        """The metrics of an optimizer step; whether any rank was asked to stop; Run.is_unsaved."""
-        began, state, ranks = time.monotonic(), self.state, self.run.ranks
+        """Run one optimizer step.
+
+        Returns:
+            Its metrics, whether any rank was asked to stop, and whether `Run.is_unsaved` holds on any rank.
+        """
+        began = time.monotonic()
+        state = self.state
+        ranks = self.run.ranks
         data = self.objective.step_data(state.step)
-        of_step = self.objective.begin_step(self.engine, state.step)
+        step_metrics = self.objective.begin_step(self.engine, state.step)
         sums: dict[str, torch.Tensor] = {}
         for batch in data.micro_batches:
-            found = self.objective.loss(self.engine, batch)
-            loss = found["loss"] / data.normaliser
+            batch_sums = self.objective.loss(self.engine, batch)
+            loss = batch_sums["loss"] / data.normaliser
             num_sequences = data.sequences or data.samples
             if (balancing := router.take_router_term(self.engine.module, bool(len(batch)), num_sequences)) is not None:
                 loss = loss + balancing.coef * balancing.total
-                found[router.METRIC] = balancing.total * data.samples  # metrics are logged as means over the samples
+                batch_sums[router.METRIC] = (
+                    balancing.total * data.samples
+                )  # metrics are logged as means over the samples
             self.engine.backward(loss)
-            for name, value in found.items():
+            for name, value in batch_sums.items():
                 sums[name] = sums.get(name, 0.0) + value.detach().float()
         lr = self.learning_rate(state.step)
         grad_norm = self.engine.step(lr)
         if ranks.repeats_batches:
             sums = {name: torch.zeros_like(total) for name, total in sums.items()}
-        # One collective for all metrics, and for what all ranks have to know.
+        # One collective for all metrics, and for the flags that all ranks must agree on.
         sums["stop"] = torch.tensor(float(self.run.watch.requested), device=ranks.device)
         sums["unsaved"] = torch.tensor(float(self.run.is_unsaved), device=ranks.device)
         totals = dict(zip(sums, sum_over_ranks(torch.stack(list(sums.values()))).tolist(), strict=True))
-        stop, is_unsaved = totals.pop("stop") > 0, totals.pop("unsaved") > 0
+        stop = totals.pop("stop") > 0
+        is_unsaved = totals.pop("unsaved") > 0
         mean_loss = totals.pop("loss") / data.normaliser
         state.step += 1
         state.tokens += data.tokens
@@ -239,11 +280,17 @@ class Loop:
         advice = "inspect the data of this step"
         check_finite(state.step, {"loss": mean_loss}, {"grad_norm": grad_norm}, self.engine.scales_loss, advice)
         line = {
-            "step": state.step, "epoch": round(self.objective.schedule.epoch(state.step), 6), "loss": mean_loss,
-            **{name: total / data.samples for name, total in totals.items()}, "grad_norm": grad_norm,
-            "learning_rate": lr, "tokens": state.tokens, "num_tokens": state.tokens, "samples": state.samples,
-            **of_step,
-        }  # fmt: skip
+            "step": state.step,
+            "epoch": round(self.objective.schedule.epoch(state.step), 6),
+            "loss": mean_loss,
+            **{name: total / data.samples for name, total in totals.items()},
+            "grad_norm": grad_norm,
+            "learning_rate": lr,
+            "tokens": state.tokens,
+            "num_tokens": state.tokens,
+            "samples": state.samples,
+            **step_metrics,
+        }
         if self.engine.skipped:
             line["skipped"] = 1
         seconds = time.monotonic() - began
@@ -255,11 +302,13 @@ class Loop:
         return line, stop, is_unsaved
 
     def _evaluate(self, line: dict[str, Any]) -> bool:
-        """Evaluate after state.step steps, add the metrics to that step's line, and keep the best weights.
+        """Evaluate after `state.step` steps, add the metrics to that step's line, and keep the best weights.
 
-        Returns False when it was stopped; nothing has changed then, and state.unevaluated still asks for it.
+        Returns:
+            False if the evaluation was interrupted. The state is then unchanged, so that a resumed run repeats it.
         """
-        began, state = time.monotonic(), self.state
+        began = time.monotonic()
+        state = self.state
         try:
             metrics = self.objective.evaluate(self.engine, state.step)
         except StopRequested:
@@ -276,18 +325,21 @@ class Loop:
         return True
 
     def _compare_with_best(self, metrics: Metrics) -> None:
-        state, stopping = self.state, self.config.early_stopping
+        state = self.state
+        stopping = self.config.early_stopping
         if "eval_loss" not in metrics:
             return
         if metrics["eval_loss"] < state.best_eval.get("eval_loss", math.inf) - stopping.min_delta:
-            state.best_eval, state.best_step, state.evaluations_without_gain = metrics, state.step, 0
+            state.best_eval = metrics
+            state.best_step = state.step
+            state.evaluations_without_gain = 0
             if stopping.patience:
                 self.save_best()
         else:
             state.evaluations_without_gain += 1
 
     def _speed_and_memory(self) -> Metrics:
-        """The perf/... metrics of the steps since the last logged line. Starts counting anew."""
+        """Return the perf/ metrics of the steps since the last logged line, and reset the totals."""
         seconds = max(self.seconds, 1e-9)
         speed = self.tokens / seconds
         flops = (self.tokens - self.shared_tokens) * self.flops_per_token / self.run.ranks.world_size
@@ -295,12 +347,14 @@ class Loop:
             "perf/tokens_per_s": speed,
             "perf/samples_per_s": self.samples / seconds,
             "perf/train_s": self.seconds,
-            "perf/generate_s": 0.0,  # of an evaluation
+            "perf/generate_s": 0.0,  # an evaluation replaces this and the next
             "perf/score_s": 0.0,
             "perf/mfu": self.peak.utilization(flops / seconds),
             "perf/peak_memory_gb": peak_memory_gb(self.run.ranks.device),
         }
-        self.tokens, self.samples, self.seconds = 0, 0, 0.0
+        self.tokens = 0
+        self.samples = 0
+        self.seconds = 0.0
         self.shared_tokens = 0
         return metrics
 

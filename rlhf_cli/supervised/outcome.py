@@ -1,4 +1,4 @@
-"""Whether a finished supervised run has achieved anything, and the advice if it has not."""
+"""Check whether a finished supervised run has achieved anything, and give advice if it has not."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rlhf_cli.supervised.samples import RUNS_ON, Row, has_ended
 
 
 def final_alarms(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]:
-    """Alarms about the weights of `step`, which are the result. All ranks call it; rank 0 gets all of them."""
+    """Return the alarms about the kept weights, those of `step`. Must be called on all ranks; rank 0 gets them all."""
     alarms = _hardly_moved(config, loop, step)
     samples = loop.objective.samples
     if samples is not None and samples.checks_endings and loop.run.ranks.is_main:
@@ -23,7 +23,11 @@ def final_alarms(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]
 
 
 def stopped_ending(config: SupervisedConfig, pairs: list[tuple[Row | None, Row]], step: int) -> list[Alarm]:
-    """The alarm if the number of samples that end has fallen by half or more. pairs: of `SampleWriter.pairs`."""
+    """Return an alarm if the number of samples that end has fallen by half or more.
+
+    Args:
+        pairs: The result of `SampleWriter.pairs`.
+    """
     num_ended = sum(before is not None and has_ended(before) for before, _ in pairs)
     num_lost = sum(bool(after.get(RUNS_ON)) for _, after in pairs)
     num_gained = sum(before is not None and not has_ended(before) and has_ended(after) for before, after in pairs)
@@ -39,11 +43,15 @@ def stopped_ending(config: SupervisedConfig, pairs: list[tuple[Row | None, Row]]
 
 
 def _hardly_moved(config: SupervisedConfig, loop: Loop, step: int) -> list[Alarm]:
-    run, state, objective = loop.run, loop.state, loop.objective
+    """Return an alarm if the weights of `step` give almost the initial outputs on the probe's rows."""
+    run = loop.run
+    state = loop.state
+    objective = loop.objective
     if not state.first_probe:  # an earlier release started the run
         return []
     before = np.array(state.first_probe)
-    kept = last = objective.movement(before, np.array(objective.probe(loop.engine)))
+    last = objective.movement(before, np.array(objective.probe(loop.engine)))
+    kept = last
     if step != state.step:
         kept = objective.movement(before, np.array(state.best_probe))
     if last.is_small:

@@ -1,4 +1,4 @@
-"""The objective of sft: token cross-entropy over the global batch, held-out loss, sample texts."""
+"""Token cross-entropy on rows of text, for SFT, RAFT, and the language-model losses of the RL stages."""
 
 from __future__ import annotations
 
@@ -21,8 +21,12 @@ from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 
 @dataclass(frozen=True)
 class TextReader:
-    """How a model reads `rows` of text. pack_length: several rows in one sequence of so many tokens, None = one row
-    each; flatten: see data.batches.collate."""
+    """Divides rows of text into micro-batches and runs a language model on them.
+
+    Attributes:
+        pack_length: Pack several rows into sequences of this many tokens; None gives each row its own sequence.
+        flatten: Join a micro-batch into one sequence; see `collate`.
+    """
 
     rows: TokenRows
     pad_id: int
@@ -31,23 +35,25 @@ class TextReader:
     flatten: bool = False
 
     def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
-        """This rank's part of these rows (B,)."""
+        """Return this rank's part of `rows`, shape (B,)."""
         lengths = self.rows.lengths[rows]
         split = batches.split_batch(rows, lengths, ranks.data_size, self.micro_batch_size, self.pack_length)
         return split[ranks.data_rank]
 
     def loss(self, engine: Engine, micro_batch: MicroBatch) -> torch.Tensor:
-        """Sum of the losses of all trained tokens, with its graph."""
-        packed, device = self.pack_length is not None, engine.ranks.device
+        """Return the summed loss of all trained tokens, a scalar with a graph."""
+        packed = self.pack_length is not None
+        device = engine.ranks.device
         batch = collate(self.rows, micro_batch, self.pad_id, packed=packed, flatten=self.flatten)
         loss_sum: torch.Tensor = engine.forward(**batch.to(device).model_inputs)
         return loss_sum
 
     @torch.no_grad()
     def evaluate(self, engine: Engine, run: Run) -> dict[str, float]:
-        """Loss and perplexity per token of all rows, the same on every rank. Raises StopRequested."""
+        """Return the loss and perplexity per token of all rows, the same on every rank. Raises StopRequested."""
         run.announce("evaluating")
-        ranks, was_training = run.ranks, engine.module.training
+        ranks = run.ranks
+        was_training = engine.module.training
         engine.module.eval()
         total = torch.zeros((), device=ranks.device, dtype=torch.float64)
         for window in batches.windows(len(self.rows), self.micro_batch_size, ranks.data_size):
@@ -60,31 +66,34 @@ class TextReader:
 
     @torch.no_grad()
     def logprobs(self, engine: Engine, rows: np.ndarray) -> list[list[float]]:
-        """The log-probabilities of the trained tokens of each row, the same on every rank."""
+        """Return the log-probabilities of each row's trained tokens, the same on every rank."""
         was_training = engine.module.training
         engine.module.eval()
-        mine = {}
+        local_logprobs = {}
         for micro_batch in replace(self, pack_length=None).micro_batches(rows, engine.ranks):
             batch = collate(self.rows, micro_batch, self.pad_id)
-            found = engine.forward(**batch.to(engine.ranks.device).model_inputs, logprobs=True)
+            output = engine.forward(**batch.to(engine.ranks.device).model_inputs, logprobs=True)
             counts = [self.rows.num_trained(row) for row in micro_batch]
-            for (row,), values in zip(micro_batch, found.logprobs.split(counts) if counts else (), strict=True):
-                mine[row] = values.tolist()
+            for (row,), values in zip(micro_batch, output.logprobs.split(counts) if counts else (), strict=True):
+                local_logprobs[row] = values.tolist()
         engine.module.train(was_training)
-        by_row = {row: values for part in gather_objects(mine) for row, values in part.items()}
+        by_row = {row: values for part in gather_objects(local_logprobs) for row, values in part.items()}
         return [by_row[row] for row in rows]
 
 
 class TextObjective(Objective):
-    """Token cross-entropy over the global batch."""
+    """Cross-entropy, averaged over the trained tokens of the global batch."""
 
     def __init__(self, text: TextReader, train: TrainConfig, run: Run):
-        self.text, self.run = text, run
+        self.text = text
+        self.run = run
         self.schedule, self.total_steps = plan_steps(text.rows, train)
 
     def step_data(self, step: int) -> StepData:
-        rows, source = self.schedule.rows(step), self.text.rows
-        micro_batches, num_tokens = self.text.micro_batches(rows, self.run.ranks), int(source.lengths[rows].sum())
+        rows = self.schedule.rows(step)
+        source = self.text.rows
+        micro_batches = self.text.micro_batches(rows, self.run.ranks)
+        num_tokens = int(source.lengths[rows].sum())
         return StepData(micro_batches, float(source.num_trained(rows)), num_tokens, len(rows))
 
     def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, torch.Tensor]:

@@ -1,8 +1,12 @@
-"""The first steps of sft, rm and dpo: load the data, derive the unset options from it, and check the memory plan."""
+"""The parts of a supervised stage around its loop: prepare the data, build or resume the model, and save the result.
+
+A stage calls `prepare_run`, and then `train_model` with its `Objective`.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -44,9 +48,11 @@ SUMMARY = (
 
 
 def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT, TokenizerBundle, Any]:
-    """Return the config with numbers for its unset options, the tokenizer and the data. All ranks must call it.
+    """Load the data, derive the unset options from it, and check the memory plan. Must be called on all ranks.
 
-    `run.config` becomes that config too, so that trackers get the numbers.
+    Returns:
+        The config with numbers for its unset options, the tokenizer, and the prepared data. `run.config` is set to the
+        same config, so that trackers get the numbers.
     """
     bundle, data = load_data(config, run)
     bundle = for_data(bundle, data, config)
@@ -66,9 +72,14 @@ def train_model(
     make_objective: Callable[[Engine], Objective],
     data: Dataset,
 ) -> dict[str, float]:
-    """Train as the config says. Returns the final metrics, which are also in the manifest; {} when interrupted.
+    """Build or resume the model, train it, and save it. Must be called on all ranks.
 
-    labels: of a classifier; None = one score (rm).
+    Args:
+        labels: The labels of a classifier; None for any other model.
+        make_objective: Creates the stage's objective once the engine exists.
+
+    Returns:
+        The final metrics, which are also in the manifest; {} if the run was interrupted.
     """
     uses_lisa = config.model.trainable.mode == "lisa"
     dtype = resolve_dtype(config.model.dtype, run.ranks.device)
@@ -93,20 +104,30 @@ def train_model(
     require_splitting(engine.module, engine.forward, run.ranks)
     objective = make_objective(engine)
     loop = Loop(
-        run, engine, objective, state, config.train, lambda s: learning_rate(config.optim, s, objective.total_steps),
+        run,
+        engine,
+        objective,
+        state,
+        config.train,
+        learning_rate=lambda step: learning_rate(config.optim, step, objective.total_steps),
         flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
         peak=PeakFlops(lambda: measured_peak_flops(run.ranks.device, dtype)),
-    )  # fmt: skip
-    parts = lambda: checkpoint_parts(loop.engine, writer, uses_lisa)  # LISA changes the engine
-    loop.save_checkpoint = lambda: run.save_checkpoint(state, parts())
+    )
+
+    def parts() -> Parts:
+        return checkpoint_parts(loop.engine, writer, uses_lisa)  # LISA replaces the engine
+
+    def save_checkpoint() -> None:
+        run.save_checkpoint(state, parts())
 
     def save_best() -> None:
         state.best_probe = objective.probe(loop.engine)
         run.save_best(loop.engine, state.step, only_trainable=not uses_lisa)
 
+    loop.save_checkpoint = save_checkpoint
     loop.save_best = save_best
     if uses_lisa:
-        loop.before_step = lambda: redraw_lisa(loop, config, dtype)
+        loop.before_step = partial(redraw_lisa, loop, config, dtype)
     if state.step == 0:
         state.first_probe = objective.probe(engine)
         if objective.samples is not None and not objective.evaluates_first:
@@ -127,11 +148,14 @@ def train_model(
 
 
 def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Parts) -> dict[str, float]:
-    """Save the model (the best one with early stopping), draw the curves, print the summary, close the manifest.
+    """Save the model (the best one with early stopping), plot the metrics, print the summary and close the manifest.
 
-    Raises RunFailed, on all ranks, when something of this cannot be written; a checkpoint then keeps the training.
+    Raises:
+        RunFailed: On all ranks, if a result cannot be written. A checkpoint then preserves the training.
     """
-    run, engine, state = loop.run, loop.engine, loop.state
+    run = loop.run
+    engine = loop.engine
+    state = loop.state
     engine.module.eval()
     best_step = state.best_step if config.train.early_stopping.patience > 0 else None
     kept_step = best_step or state.step
@@ -148,7 +172,7 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
     metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
     run.announce("saving the model")
     weights = gathered_state_dict(engine, only_trainable=config.lora.enabled)
-    with run.checkpoint_on_failure(state, parts, Exception):  # rank 0 is by itself here, so whatever it is
+    with run.checkpoint_on_failure(state, parts, Exception):  # only rank 0 works here, so any error must be shared
         if run.ranks.is_main:
             for name, value in (run.load_best(best_step) if best_step is not None else {}).items():
                 weights[name].copy_(value)  # in place: names that share a tensor (tied embeddings) change together
@@ -161,8 +185,11 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
 
 
 def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) -> Parts:
-    """What a checkpoint holds beside the loop's state. with_weights (LISA): also the whole model in HF layout, since
-    parameters that are frozen now were trained before."""
+    """Return the contents of a checkpoint, apart from the loop's state.
+
+    Args:
+        with_weights: Also save the full model. LISA needs it, since parameters that are frozen now were trained before.
+    """
     parts = {OPTIMIZER: engine_part(engine)}
     if with_weights:
 
@@ -176,22 +203,27 @@ def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) ->
 
 
 def lisa_blocks(config: SupervisedConfig, model: nn.Module, step: int) -> list[int]:
+    """Return the indices of the blocks that LISA trains in a step."""
     settings = config.model.trainable
     num_blocks = len(find_blocks(plain_model(model)))
     return lisa_draw(num_blocks, settings.lisa_layers, config.train.seed, step // settings.lisa_interval)
 
 
 def redraw_lisa(loop: Loop, config: SupervisedConfig, dtype: torch.dtype) -> None:
-    """Make another engine when LISA draws other blocks for the next step: flags alone would not stop the old ones."""
-    step, model = loop.state.step, loop.engine.module
+    """Replace the engine if LISA samples other blocks for the next step.
+
+    Changing `requires_grad` alone would not stop the optimizer from updating the old blocks.
+    """
+    step = loop.state.step
+    model = loop.engine.module
     blocks = lisa_blocks(config, model, step)
     if step == 0 or blocks == lisa_blocks(config, model, step - 1):
         return
-    held = zero_state.hold_state(loop.engine)
+    optimizer_state = zero_state.hold_state(loop.engine)
     loop.engine.destroy()
     lisa_apply(plain_model(model), blocks)
-    groups = param_groups(model, config.optim.weight_decay, held.steps)
+    groups = param_groups(model, config.optim.weight_decay, optimizer_state.steps)
     loop.engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, loop.run.ranks)
-    zero_state.restore_state(loop.engine, held)
+    zero_state.restore_state(loop.engine, optimizer_state)
     model.train()
     loop.run.say(f"step {step}: LISA trains blocks {blocks}")
