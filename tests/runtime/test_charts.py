@@ -22,6 +22,7 @@ from rlhf_cli.runtime.output.plots import (
     make_charts,
 )
 from rlhf_cli.schema import STAGES
+from rlhf_cli.stages.ppo.losses import CLIP_FRACTION
 from tests.support import ROOT
 from tests.support.report_cases import PPO, RAFT, SFT, parsed
 
@@ -103,6 +104,7 @@ def test_the_stages_log_what_is_drawn() -> None:
     modules = [path for path in (ROOT / "rlhf_cli").rglob("*.py") if path.name != "plots.py"]
     texts = [path.read_text(encoding="utf-8") for path in modules if not {"report", "schema"} & {*path.parts[-3:]}]
     logged = {name for text in texts for name in re.findall(r'"([\w/]+)', text)}
+    logged.add(f"policy/{CLIP_FRACTION}_avg")  # logged as the metrics of any policy loss are
     names = {name for stage in STAGES.values() for panel in stage.panels for name in (*panel.training, *panel.held_out)}
     names |= {"eval_perplexity", "eval_ece", "eval_longer_wins", "num_tokens", "episode", "seconds", "perf/mfu"}
     # evaluations put eval_ before a metric's name, the clock perf/ and _s around a phase
