@@ -25,6 +25,7 @@ from tests.support.code_rewards import why_no_sandbox
 from tests.support.covering_array import all_pairs, covering_array
 from tests.support.family_runs import ZERO3
 from tests.support.http_server import Server
+from tests.support.own_objectives import write_objectives
 
 SUPERVISED = ("sft", "rm", "dpo", "kto")
 REWARDED = ("ppo", "grpo", "raft")
@@ -68,6 +69,11 @@ PPO = (*ITERATIONS, "ppo.num_iterations=3", "ppo.rollout_batch_size=8", "ppo.num
 RAFT = (*ITERATIONS, "raft.num_iterations=3", "raft.batch_size=4", "raft.top_fraction=0.5", "raft.epochs=3")
 DISTILL = ("distill.teacher=$teacher", "distill.num_iterations=3", "distill.batch_size=8", "distill.num_mini_batches=2")
 LAG = ("ppo.lag=2", "generation.batch_size=5", "generation.length_sampler=[2,8]")
+OWN_OBJECTIVE = (
+    "ppo.loss=$root/entropy.py:with_entropy_bonus",
+    "ppo.advantage=$root/median.py:median_baseline",
+    "ppo.samples_per_prompt=4",
+)
 EPISODES = (
     "environment.max_turns=2",
     "environment.max_concurrent=5",
@@ -97,6 +103,10 @@ FACTORS = {
         "simpo_jsd": Choice(in_stages={("dpo",): ("dpo.loss=simpo",), ("distill",): ("distill.divergence=jsd",)}),
         "orpo_forward": Choice(
             in_stages={("dpo",): ("dpo.loss=orpo",), ("distill",): ("distill.divergence=forward_kl",)}
+        ),
+        "own": Choice(
+            in_stages={("dpo",): ("dpo.loss=$root/dpop.py:dpo_positive",), ("ppo", "grpo"): OWN_OBJECTIVE},
+            only={"stage": ("dpo", "ppo", "grpo")},
         ),
     },
     "settings": {
@@ -206,6 +216,7 @@ CASES = cases_for(int(os.environ.get("RLHF_TEST_SEED", "0")))
 def root(tmp_path_factory):
     root = tmp_path_factory.mktemp("pairwise")
     inputs.write_shared_inputs(root)
+    write_objectives(root)
     return root
 
 
