@@ -1,6 +1,6 @@
 """`dpo.loss=FILE.py:FUNCTION`: against the built-in loss, against plain transformers, and what is rejected."""
 
-import re
+import math
 from copy import deepcopy
 
 import pytest
@@ -15,8 +15,8 @@ from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoMethodConfig
 from rlhf_cli.stages import dpo
-from tests.support import ROOT
 from tests.support.families import write_family
+from tests.support.own_objectives import write_objectives
 from tests.support.same_runs import assert_same
 from tests.support.stage_cases import rankings, rm_words, words_from, write_rows
 
@@ -137,14 +137,15 @@ def test_a_micro_batch_without_a_graph_keeps_sharded_ranks_in_step(train, policy
 
 
 def test_the_example_of_the_manual(tmp_path):
-    (code,) = re.findall(r"```python\n(.*?)```", (ROOT / "docs/dpo.md").read_text(), re.DOTALL)
-    (tmp_path / "losses.py").write_text(code)
-    loss = dpo.PreferenceLoss.load(
-        DpoMethodConfig(loss=f"{tmp_path}/losses.py:hinge", loss_kwargs={"margin": 0.5}), print
-    )
-    responses = dpo.Responses(*torch.tensor([0.2, 0.0, 1.0, 0.0]).expand(4, 4))
+    """Two pairs with margins of 0.3 and 0.2. The first chosen response has lost 2 nats, which costs 0.1 * 5 * 2."""
+    name = f"{write_objectives(tmp_path)}/dpop.py:dpo_positive"
+    loss = dpo.PreferenceLoss.load(DpoMethodConfig(loss=name, loss_kwargs={"weight": 5}), print)
+    logprobs = torch.tensor([-12.0, -20.0, -8.0, -15.0])
+    reference = torch.tensor([-10.0, -15.0, -10.0, -15.0])
+    responses = dpo.Responses(0.1 * (logprobs - reference), logprobs, reference, torch.full((4,), 5))
     mean, _, metrics = loss(responses, torch.tensor([0, 1, 0, 1]), torch.tensor([0, 0, 1, 1]), 0.1)
-    assert (mean.item(), metrics["loss/active"].item()) == pytest.approx((0.3 / 2, 1 / 2))
+    assert mean.item() == pytest.approx((math.log(1 + math.exp(1 - 0.3)) + math.log(1 + math.exp(-0.2))) / 2)
+    assert metrics["loss/shortfall"].item() == pytest.approx(2 / 2)
 
 
 def test_the_dry_run_shows_the_trial_the_reference_and_an_added_sft_loss(policy, pairs, tmp_path, capsys):
