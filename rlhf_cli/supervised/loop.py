@@ -257,9 +257,8 @@ class Loop:
             num_sequences = data.sequences or data.samples
             if (balancing := router.take_router_term(self.engine.module, bool(len(batch)), num_sequences)) is not None:
                 loss = loss + balancing.coef * balancing.total
-                batch_sums[router.METRIC] = (
-                    balancing.total * data.samples
-                )  # metrics are logged as means over the samples
+                # Metrics are logged as means over the samples.
+                batch_sums[router.METRIC] = balancing.total * data.samples
             self.engine.backward(loss)
             for name, value in batch_sums.items():
                 sums[name] = sums.get(name, 0.0) + value.detach().float()
