@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import Field, dataclass
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Any, Literal, NamedTuple, get_origin
 
 from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, known_keys, takes_function
@@ -88,6 +88,9 @@ SUPERVISED_OPTIONS = (
 )
 PRETRAINING_OPTIONS = "model.init model.arch. model.tokenizer.train model.tokenizer.vocab_size"
 RL_OPTIONS = "generation.max_new_tokens data.validation_split_percentage optim.lr train.micro_batch_size lora.enabled"
+
+# Not cached in the instance: programs copy and pickle configs, which refer to their stage, and a Field allows neither.
+_cached_keys = cache(known_keys)
 
 
 @dataclass(eq=False)
@@ -182,10 +185,10 @@ class StageInfo:
         """Whether a run imitates a teacher, rather than maximizing a reward."""
         return any(model.role == "teacher" for model in self.model_inputs)
 
-    @cached_property
+    @property
     def options(self) -> dict[str, Field[Any]]:
         """All options by full key. The result must not be changed."""
-        return known_keys(self.config)
+        return _cached_keys(self.config)
 
     @cached_property
     def model_inputs(self) -> tuple[ModelInput, ...]:
