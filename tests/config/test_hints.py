@@ -47,7 +47,7 @@ ppo optim.beta=0.9 -> did you mean optim.betas?
 raft ppo.num_iterations=3 -> raft.num_iterations=3
 raft num_generations=8 -> raft.top_fraction=0.125
 dpo beta=0.2 -> dpo.beta=0.2
-dpo loss_type=hinge -> dpo.loss=... (allowed: one of sigmoid, ipo, simpo, orpo)
+dpo loss_type=hinge -> dpo.loss=... (allowed: one of sigmoid, ipo, simpo, orpo or FILE.py:FUNCTION)
 sft media_dir=pictures -> data.image_dir=pictures
 grpo image_key=figures -> data.columns.images=figures
 sft image_max_pixels=65536 -> model.processor_kwargs.max_pixels=65536

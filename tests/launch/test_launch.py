@@ -50,7 +50,7 @@ def test_only_our_messages_reach_the_terminal(tmp_path: Path) -> None:
 
 CAUSES = {
     "launch_worker": r"rank 1 failed: ValueError: the sum is odd\n  File .*worker\.py.*\nfull log: LOG/rank_1.log",
-    "none": r"rank \d ended with .* last output:\n.*No module named tests\.none.*\nfull log: LOG/launcher.log",
+    "none": r"rank \d ended with .* last output:\n.*No module named tests\.support\.none.*\nfull log: LOG/launcher.log",
 }
 
 

@@ -39,6 +39,7 @@ from rlhf_cli.stages.ppo import rollout as ppo_rollout
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised import text as language_model
+from rlhf_cli.supervised.responses import ResponseReader
 from tests.support import simulated_gpu
 from tests.support.ranks import fork_context
 from tests.support.simulated_gpu import GIB, held, hold
@@ -180,9 +181,10 @@ def load_without_values(config, settings, path, dtype, device, *_, **__):
     return model, {"missing_keys": []}
 
 
-def loss_without_values(objective, engine, batch):
+def loss_without_values(objective, engine, rows):
     """In place of DPO's loss, whose shapes depend on values. It adds only a few numbers per sequence."""
-    return {"loss": objective._logprobs(engine, objective.rows, batch)[0].sum()}
+    reader = objective.reader
+    return {"loss": reader.logprobs(engine, reader.collate(objective.data.train, rows)).sum()}
 
 
 def score_by_position(scorer, samples, early=None, score=SampleScorer.score):
@@ -290,7 +292,7 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
     patches = [
         mock.patch.object(Estimate, "check_fit", note_rl_plan),
         for_all_ranks(SampleGenerator, "generate"),
-        for_all_ranks(dpo.PreferenceObjective, "measure"),
+        for_all_ranks(ResponseReader, "measure"),
         mock.patch.object(language_model.TextObjective, "probe", return_value=[]),  # other ranks' rows are missing
         mock.patch.object(fit, "check_fit", note_plan),
         peaks.around(ppo_rollout, "scored_batch", "generate", "score"),  # the reward function needs no GPU
