@@ -61,11 +61,8 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
     }
-    before = _digests(old) if goes_on else {}  # an older version did not write all of them
-    for name, digest in _digests(manifest).items():
-        if digest and before.get(name) not in (None, digest):
-            wrong = f"{name} has changed since {run_dir} was started from it"
-            raise CheckpointError(f"{wrong}; restore it, or use another run_dir")
+    if goes_on:
+        _check_same_inputs(run_dir, old, manifest)
     write_json(run_dir / MANIFEST, manifest)
     return manifest
 
@@ -165,6 +162,24 @@ def _base_digest(config: dict[str, Any], found: list[dict[str, str]]) -> str | N
     directory = Path(path).expanduser()
     of_runs = {entry["run_dir"]: entry["digest"] for entry in found}
     return of_runs.get(str(directory.resolve())) or (digest_tree(directory) if directory.is_dir() else None)
+
+
+def _check_same_inputs(run_dir: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
+    """Raise CheckpointError if a resumed run would read other content than before, from the same path or another."""
+    if "inputs" not in stored:  # earlier releases did not record them
+        current = current | {"inputs": {}}
+    before = _digests(stored)
+    now = _digests(current)
+    for name, digest in now.items():
+        if digest and before.get(name) not in (None, digest):
+            problem = f"{name} has changed since {run_dir} was started from it"
+            raise CheckpointError(f"{problem}; restore it, or use another run_dir")
+    # A relative path leads elsewhere from another working directory, or after the project was moved.
+    missing = [name for name, digest in before.items() if digest and name not in now and digest not in now.values()]
+    added = [name for name, digest in now.items() if digest and name not in before and digest not in before.values()]
+    if missing and added:
+        problem = f"{' and '.join(added)} differs from {' and '.join(missing)}, which {run_dir} was started from"
+        raise CheckpointError(f"{problem}; resume from the same working directory, or use another run_dir")
 
 
 def _digests(manifest: dict[str, Any]) -> dict[str, str | None]:

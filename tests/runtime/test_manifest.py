@@ -131,3 +131,23 @@ def test_trackers_and_digest_know_no_secret(tmp_path: Path, monkeypatch: pytest.
         digests.add(manifest.begin(tmp_path, config | {"stage": "score"}, 1)["config_digest"])
     assert given == [{"url": "https://host/?key=***", "other": "${oc.env:A}"}] * 2
     assert len(digests) == 1
+
+
+@pytest.mark.parametrize("changed", [None, "reward.py", "rm/model/model.safetensors"])
+def test_relative_paths_must_lead_to_the_same_content_from_another_directory(tmp_path, monkeypatch, changed):
+    run_dir = tmp_path / "ppo"
+    (run_dir / "checkpoints" / "step_00000001").mkdir(parents=True)
+    values = ppo_config(Path("some/hub_id"), [{"path": "rm"}, {"path": "reward.py"}])
+    for folder in (tmp_path / "first", tmp_path / "second"):
+        model_at(folder / "rm", run=True)
+        (folder / "reward.py").write_text("one")
+    monkeypatch.chdir(tmp_path / "first")
+    manifest.begin(run_dir, values, 1)
+    monkeypatch.chdir(tmp_path / "second")
+    if changed is None:
+        assert list(manifest.begin(run_dir, values, 1)["inputs"]) == [str(tmp_path / "second" / "reward.py")]
+        return
+    Path(changed).write_text("two")
+    name = changed.split("/")[0]
+    with pytest.raises(CheckpointError, match=f"second/{name} differs from .*first/{name}, which {run_dir} was"):
+        manifest.begin(run_dir, values, 1)
