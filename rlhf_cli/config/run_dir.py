@@ -175,7 +175,8 @@ def _differences(
     problems = []
     notes = {}
     for key in sorted(before.keys() | after.keys()):
-        was, now = before.get(key), after.get(key)
+        absent = "unset" if "_kwargs." in key else None  # None is not the default of a user's function
+        was, now = before.get(key, absent), after.get(key, absent)
         # vLLM's arguments can change the responses, and these stages would keep the old ones. They also store their
         # scores under a name that depends on reward.batch_size.
         is_bound = key.startswith(("generation.vllm.arguments", "reward.batch_size")) and not stage.trains

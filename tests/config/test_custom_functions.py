@@ -4,7 +4,8 @@ import pytest
 
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.errors import CheckpointError
+from rlhf_cli.config.run_dir import freeze, run_status
+from rlhf_cli.errors import CheckpointError, ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.help import completions
 from rlhf_cli.report.page import render
@@ -89,3 +90,12 @@ def test_a_run_is_not_shown_as_the_plain_method(tmp_path, stage, key, name, meth
     assert f"| 1 | {method} |" in card
     assert f"- {stage}\n" not in card, "the tag of the plain method"
     assert "private" not in card
+
+
+def test_a_keyword_argument_of_null_cannot_be_added_on_resume(tmp_path):
+    words = ["dpo.loss=mine.py:mine", "dpo.loss_kwargs.weight=2"]
+    freeze(tmp_path, compose_stage("dpo", words).values)
+    (tmp_path / "checkpoints" / "step_00000001").mkdir(parents=True)
+    assert run_status(tmp_path, compose_stage("dpo", words).values, "auto").state == "unfinished"
+    with pytest.raises(ConfigError, match=r"dpo\.loss_kwargs\.cap: was 'unset' in this run, now None"):
+        run_status(tmp_path, compose_stage("dpo", [*words, "dpo.loss_kwargs.cap=null"]).values, "auto")
