@@ -202,8 +202,8 @@ def measure_tokens(
 
 def gather_tokens(results: Iterable[tuple[ResponseBatch, Tensor]], samples: Sequence[Sample], ranks: Ranks) -> Tensor:
     """Combine the per-target values (N,) of every rank's micro-batches into (R, T) fp32 on the CPU."""
-    found = torch.zeros(len(samples), max(sample.num_sampled for sample in samples))
+    per_token = torch.zeros(len(samples), max(sample.num_sampled for sample in samples))
     for batch, values in results:
-        found[batch.response_rows, batch.response_columns] = values.float().cpu()
+        per_token[batch.response_rows, batch.response_columns] = values.float().cpu()
     # Every token is in one micro-batch and zero in the others, so the sum is exact.
-    return sum_over_batches(found.to(ranks.device), ranks).cpu()
+    return sum_over_batches(per_token.to(ranks.device), ranks).cpu()

@@ -259,7 +259,7 @@ class PpoMethodConfig(RlMethodConfig):
         return self.num_iterations * self.ppo_epochs * self.num_mini_batches
 
     def scored_ending(self, score: float) -> float:
-        """The score of a response that reached its longest length without an end."""
+        """The score of a response that was truncated at generation.max_new_tokens."""
         kind, _, value = self.missing_eos.lower().partition(":")
         if kind in ("none", "ignore"):
             return score

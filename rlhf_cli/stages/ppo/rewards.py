@@ -1,6 +1,6 @@
 """From the reward sources' scores to the reward of each token.
 
-Shapes: R responses, T sampled tokens of the longest.
+Shapes: R responses, T sampled tokens of the max_length.
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ def final_scores(
     return statistics, with_crashes_last(scored.with_rules(scores), crashed(samples))
 
 
-def overlong_penalty(lengths: Tensor, longest: int, num_tokens: int) -> Tensor:
-    """A penalty that grows from 0 to 1 over the last `num_tokens` before `longest` (DAPO, arXiv 2503.14476, eq. 13).
+def overlong_penalty(lengths: Tensor, max_length: int, num_tokens: int) -> Tensor:
+    """A penalty that grows from 0 to 1 over the last `num_tokens` before `max_length` (DAPO, arXiv 2503.14476, eq. 13).
 
     Args:
         lengths: The number of tokens of each response, (R,).
     """
-    return ((lengths - (longest - num_tokens)) / num_tokens).clamp(0, 1)
+    return ((lengths - (max_length - num_tokens)) / num_tokens).clamp(0, 1)
 
 
 @torch.no_grad()

@@ -216,15 +216,15 @@ class Updater:
         ppo = self.config.ppo
         assert batch.values is not None
         assert batch.returns is not None
-        unit = value_unit(batch.values, batch.returns, batch.keep_mask)
+        return_scale = value_unit(batch.values, batch.returns, batch.keep_mask)
         metrics: Metrics = {}
         for micro_batch in self._micro_batches(batch, rows[batch.trained_mask[rows].any(1).numpy()]):
             values = token_values(critic.forward, micro_batch)
             losses, is_clipped = value_loss(
-                values, micro_batch.at(batch.values), micro_batch.at(batch.returns), ppo.value_clip_range * unit
+                values, micro_batch.at(batch.values), micro_batch.at(batch.returns), ppo.value_clip_range * return_scale
             )
             loss = losses.sum() / num_tokens
-            critic.backward(loss * (ppo.value_coef / unit**2))
+            critic.backward(loss * (ppo.value_coef / return_scale**2))
             _add(metrics, "loss/value_avg", loss)
             _add(metrics, "val/clipfrac_avg", is_clipped.float().sum() / num_tokens)
         return metrics
@@ -258,15 +258,15 @@ def mini_batches(config: PpoConfig, iteration: int, num_rows: int) -> Iterator[n
         yield from np.split(order.ravel(), ppo.num_mini_batches)
 
 
-def loss_weights(keep_mask: Tensor, average: str, max_length: int) -> Tensor:
+def loss_weights(trained_mask: Tensor, average: str, max_length: int) -> Tensor:
     """Return a weight for each response, (B, 1), that turns the mean over tokens into another average.
 
     Args:
-        keep_mask: True for trained tokens, (B, T).
+        trained_mask: True for trained tokens, (B, T).
         average: ppo.loss_average. "tokens" is DAPO's (arXiv 2503.14476, eq. 8), "responses" GRPO's (arXiv 2402.03300,
             eq. 3), and "length" Dr. GRPO's (arXiv 2503.20783), which divides each response's sum by `max_length`.
     """
-    lengths = keep_mask.sum(1, keepdim=True).double()
+    lengths = trained_mask.sum(1, keepdim=True).double()
     if average == "tokens":
         return torch.ones_like(lengths)
     divisors = lengths.clamp(min=1) if average == "responses" else torch.full_like(lengths, max_length)
