@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping
+from copy import copy
 from dataclasses import dataclass, fields, replace
 from typing import Any, NamedTuple
 
@@ -66,7 +67,7 @@ class ObjectiveFunction:
         if self.is_builtin:
             return self.function(inputs, **self.kwargs)
         values = {field.name: getattr(inputs, field.name) for field in fields(inputs)}
-        copies = {name: value.clone() for name, value in values.items() if isinstance(value, Tensor)}
+        copies = {name: value.clone() if isinstance(value, Tensor) else copy(value) for name, value in values.items()}
         try:
             return self.function(replace(inputs, **copies), **self.kwargs)
         except (Exception, SystemExit) as error:

@@ -15,8 +15,18 @@ from rlhf_cli.objectives.policy import traits_of
 from rlhf_cli.objectives.trial import TrialBatch, gradient_of, is_close, trial, try_loss
 from rlhf_cli.schema import PpoMethodConfig
 
-# The responses of the loss's trial: tokens, advantage, and how far the policy has moved in nats per token.
-TRIAL_RESPONSES = ((4, 1.0, 0.0), (3, -0.5, 0.0), (1, 0.0, 0.0), (5, 0.0, 0.1), (6, 1.5, 0.4), (7, -1.2, 0.4))
+# The responses of the loss's trial: tokens, advantage, how far the policy has moved in nats per token, and a factor for
+# log-probabilities and entropies. The last two are of a confident policy, which is where many added terms begin.
+TRIAL_RESPONSES = (
+    (4, 1.0, 0.0, 1.0),
+    (3, -0.5, 0.0, 1.0),
+    (1, 0.0, 0.0, 1.0),
+    (5, 0.0, 0.1, 1.0),
+    (6, 1.5, 0.4, 1.0),
+    (7, -1.2, 3.0, 1.0),
+    (6, 0.0, 3.0, 1e-3),
+    (6, 0.8, 0.0, 1e-3),
+)
 RESERVED_METRICS = ("approxkl", "entropy")  # logged as policy/NAME_avg for every loss
 
 
@@ -41,14 +51,17 @@ def try_estimator(
 ) -> None:
     """Check a user's estimator, which `estimate` calls and validates. Raises ConfigError."""
     with trial():
-        batch = _advantage_batch(ppo)
-        advantages = estimate(batch)
-        if not advantages.any():
-            raise estimator.failed(
-                f"returned only zeros for unequal rewards in groups of {ppo.group_size}, so nothing would be trained;"
-                " check it and ppo.samples_per_prompt"
-            )
-        if not torch.equal(advantages, estimate(batch)):
+        rewards = _trial_rewards(ppo)
+        advantages = estimate(_advantage_batch(ppo, rewards))
+        other_advantages = estimate(_advantage_batch(ppo, rewards.maximum(rewards.roll(1))))  # would move any state
+        if not advantages.any() and not other_advantages.any():
+            graded = torch.linspace(-1, 2, ppo.group_size).double().repeat(len(rewards) // ppo.group_size)
+            if not estimate(_advantage_batch(ppo, graded)).any():
+                raise estimator.failed(
+                    f"returned only zeros for unequal rewards in groups of {ppo.group_size}, so nothing would be"
+                    " trained; check it and ppo.samples_per_prompt"
+                )
+        if not torch.equal(advantages, estimate(_advantage_batch(ppo, rewards))):
             raise estimator.failed(
                 "gives other values in a second call, but all ranks and a resumed run must get the same; do not use"
                 " state or unseeded random numbers"
@@ -57,14 +70,14 @@ def try_estimator(
 
 def _loss_batch(has_reference: bool) -> TrialBatch:
     generator = torch.Generator().manual_seed(0)
-    lengths = [length for length, _, _ in TRIAL_RESPONSES]
-    advantages = torch.tensor([advantage for length, advantage, _ in TRIAL_RESPONSES for _ in range(length)])
-    drift = torch.tensor([drift for length, _, drift in TRIAL_RESPONSES for _ in range(length)])
+    lengths = [response[0] for response in TRIAL_RESPONSES]
+    _, advantages, drift, scale = torch.tensor(TRIAL_RESPONSES).repeat_interleave(torch.tensor(lengths), 0).T
     noise = torch.rand(4, len(drift), generator=generator)
-    old_logprobs = -0.5 - 3 * noise[0]
-    logprobs = (old_logprobs + drift * (2 * noise[1] - 1)).requires_grad_()
-    ref_logprobs = old_logprobs + drift * (2 * noise[2] - 1)
-    entropy = (0.1 + 3 * noise[3]).requires_grad_()
+    logprobs = scale * (-0.5 - 3 * noise[0])
+    old_logprobs = (logprobs + drift * (2 * noise[1] - 1)).clamp(max=-1e-4)
+    ref_logprobs = (logprobs + drift * (2 * noise[2] - 1)).clamp(max=-1e-4)
+    logprobs.requires_grad_()
+    entropy = (scale * (0.1 + 3 * noise[3])).requires_grad_()
 
     def record(start: int, own_lengths: list[int]) -> PolicyLossInputs:
         tokens = slice(start, start + sum(own_lengths))
@@ -86,12 +99,19 @@ def _scales_with_advantages(loss: ObjectiveFunction, batch: TrialBatch, losses: 
     return is_close(scaled, expected) and is_close(*gradients)
 
 
-def _advantage_batch(ppo: PpoMethodConfig) -> AdvantageInputs:
-    """A rollout with rewards of 0 and 1. In its first two groups, all responses have the same reward."""
+def _trial_rewards(ppo: PpoMethodConfig) -> Tensor:
+    """Rewards of 0 and 1, (R,). The first groups have none, all, one, and all but one correct; the others half."""
     group_size = ppo.group_size
-    rows = torch.arange(max(ppo.rollout_batch_size, 4 * group_size))
-    groups = rows // group_size
-    rewards = torch.where(groups < 2, groups, rows % 2).double()
+    num_groups = max(ppo.rollout_batch_size // group_size, 6)
+    rewards = (torch.arange(num_groups * group_size) % 2).view(num_groups, group_size)
+    num_correct = torch.tensor([0, group_size, 1, group_size - 1])
+    rewards[:4] = torch.arange(group_size) < num_correct[:, None]
+    return rewards.flatten().double()
+
+
+def _advantage_batch(ppo: PpoMethodConfig, rewards: Tensor) -> AdvantageInputs:
+    rows = torch.arange(len(rewards))
+    groups = rows // ppo.group_size
     lengths = 1 + rows % 3
     positions = torch.arange(3)
     mask = positions < lengths[:, None]

@@ -68,6 +68,12 @@ def try_loss(loss: ObjectiveFunction, batch: TrialBatch) -> LossOutput:
             "gives other values when a batch is divided, so training would depend on micro-batches and ranks; do not"
             f" use random numbers, state, or statistics of the batch (such as a mean over all {batch.unit}s)"
         )
+    for name, values in whole.metrics.items():
+        if not is_close(torch.cat([part.metrics[name] for part in parts]), values):
+            raise loss.failed(
+                f"gives other values of the metric {name} when a batch is divided, so its mean would depend on"
+                f" micro-batches and ranks; compute it from each {batch.unit} alone"
+            )
     return whole
 
 

@@ -129,4 +129,4 @@ def _describe_equal(
             " read samples/, then change reward.sources or data.path"
         )
         cause += f", or {larger_groups}" if larger_groups else ""
-    return f"{which} have had the same reward in every iteration, so there is nothing to learn. {cause}"
+    return f"{which} have had the same reward in every iteration, so there is nothing to learn from it. {cause}"

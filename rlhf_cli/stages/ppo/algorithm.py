@@ -8,6 +8,7 @@ An iteration is the paper's algorithm 1, with the KL penalty of Ziegler et al. (
     advantages.py   estimate advantages
     update.py       minimize the losses of losses.py, for some epochs of mini-batches
 
+critic.py calibrates the critic, ptx.py adds the pretraining loss, and flight.py generates ahead for ppo.lag.
 rl/loop.py runs the iterations, with evaluations and checkpoints in between.
 """
 
@@ -187,7 +188,10 @@ def train_on_rollout(
     state.kl_coef = next_kl_coef(state.kl_coef, kl, len(samples), ppo)
     loop.note_rewards(scored.reward, watched_metrics(kl, text) | critic_metrics)
     line = loop.finish_iteration(samples, num_steps, work) | metrics
-    alarms = loop.check_learning_signal(find_symptoms(config, samples, scored, scores))
+    symptoms = find_symptoms(config, samples, scored, scores)
+    if ppo.has_own_advantage and batch.advantages.any():
+        symptoms.pop("equal_rewards", None)  # it does not only compare within groups
+    alarms = loop.check_learning_signal(symptoms)
     alarms |= find_ppo_alarms(batch, state.watched, metrics.get(ENGINE_GAP, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources), loop.clock), alarms)
     if (log := loop.sample_log) is not None:

@@ -11,6 +11,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.objectives import PolicyLossInputs, policy_loss
 from rlhf_cli.objectives.function import LossOutput, ObjectiveFunction
 from rlhf_cli.objectives.policy import traits_of
@@ -98,6 +99,10 @@ class PolicyLoss:
             self.function = ObjectiveFunction.load("ppo.loss", ppo.loss, ppo.loss_kwargs)
             self.metric_names = try_policy_loss(self.function)
         self.traits = traits_of(self.function.function)
+        if self.traits.needs_reference and isinstance(ppo.kl_samples, int):
+            reason = f"has no effect, since {ppo.loss} gets the reference of all responses"
+            advice = "remove it, or declare @policy_loss(needs_reference=False)"
+            raise ConfigError(Problem("ppo.kl_samples", f"{reason}; {advice}"))
 
     def __call__(self, batch: PolicyLossInputs, weights: Tensor, importance: Tensor) -> LossOutput:
         """Return the losses times `weights` and `importance`, and the unweighted metrics; (N,) each."""

@@ -95,8 +95,8 @@ def test_the_manuals_estimator_by_hand(files):
 @pytest.mark.parametrize(
     ("body", "decorator", "fault"),
     [
-        ("return batch.logprobs.mean()", "", r"shape \(\).*shape \(26,\)"),
-        ("return batch.logprobs[:, None]", "", r"shape \(26, 1\)"),
+        ("return batch.logprobs.mean()", "", r"shape \(\).*shape \(38,\)"),
+        ("return batch.logprobs[:, None]", "", r"shape \(38, 1\)"),
         ("batch.logprobs", "", "returned None"),
         ("return batch.logprobs.detach()", "", "no gradient"),
         ("return batch.logprobs.round()", "", "no gradient"),
@@ -115,6 +115,17 @@ def test_the_manuals_estimator_by_hand(files):
             "@policy_loss(scales_with_advantages=True)",
             "remove the declaration",
         ),
+        (
+            "return batch.advantages * batch.logprobs + (0.05 - batch.entropy).relu()",
+            "@policy_loss(scales_with_advantages=True)",
+            "remove the declaration",
+        ),
+        (
+            "return batch.advantages * batch.logprobs + ((batch.logprobs - batch.old_logprobs).abs() - 1).relu()",
+            "@policy_loss(scales_with_advantages=True)",
+            "remove the declaration",
+        ),
+        ("return batch.logprobs, {'centered': batch.entropy - batch.entropy.mean()}", "", "metric centered.*divided"),
     ],
 )
 def test_a_faulty_loss_is_rejected(tmp_path, body, decorator, fault):
@@ -130,6 +141,11 @@ def test_a_faulty_loss_is_rejected(tmp_path, body, decorator, fault):
         ("return batch.rewards / batch.rewards.view(-1, 4).std(1).repeat_interleave(4)", r"\[0.0, 0.0, 0.0, 0.0\]"),
         ("return batch.rewards - batch.rewards", "only zeros"),
         ("return batch.rewards + torch.rand(1)", "second call"),
+        (
+            "mean = batch.rewards.mean(); own.mean = (getattr(own, 'mean', mean) + mean) / 2;"
+            " return batch.rewards - own.mean",
+            "second call",
+        ),
     ],
 )
 def test_a_faulty_estimator_is_rejected(tmp_path, body, fault):
@@ -137,13 +153,46 @@ def test_a_faulty_estimator_is_rejected(tmp_path, body, fault):
         AdvantageEstimator(PpoMethodConfig(advantage=own(tmp_path, body)))
 
 
+@pytest.mark.parametrize(
+    "advantages",
+    [
+        "(rewards > 0) & ((rewards > 0).sum(1, keepdim=True) == 1)",  # as in Pass@k, for the only correct response
+        "rewards > rewards.topk(2).values[:, 1:].clamp(min=0.5)",  # needs rewards that are not 0 or 1
+    ],
+)
+def test_an_estimator_may_be_zero_for_most_groups(tmp_path, advantages):
+    body = f"rewards = batch.rewards.view(-1, 4); return ({advantages}).double().flatten()"
+    estimator = AdvantageEstimator(PpoMethodConfig(advantage=own(tmp_path, body)))
+    rewards = torch.tensor([[0.0], [0], [1], [0]])
+    result, _ = estimator(rewards, None, torch.ones(4, 1, dtype=torch.bool), torch.zeros(4, dtype=torch.long))
+    assert torch.equal(result, rewards)
+
+
+def test_a_sample_for_the_reference_needs_a_loss_that_does_without_it(files):
+    assert PolicyLoss(PpoMethodConfig(loss=f"{files}/cispo.py:cispo", kl_samples=4)).metric_names == ("capped",)
+    with pytest.raises(ConfigError, match=r"^ppo\.kl_samples: .*needs_reference=False"):
+        PolicyLoss(PpoMethodConfig(loss=f"{files}/entropy.py:with_entropy_bonus", kl_samples=4))
+
+
+@pytest.mark.distributed
+def test_equal_rewards_raise_no_alarm_if_the_estimator_learns_from_them(ppo, tmp_path):
+    constant = function(tmp_path / "constant.py", "1.0")
+    options = (*GRPO, f"reward.sources=[{constant}]", "ppo.num_iterations=1")
+    ppo.run(tmp_path / "builtin", *options)
+    assert "nothing to learn" in said(tmp_path / "builtin")
+    ppo.run(tmp_path / "own", *options, f"ppo.advantage={own(tmp_path, 'return batch.rewards')}")
+    assert "nothing to learn" not in said(tmp_path / "own")
+
+
 def test_a_loss_may_change_its_inputs_and_a_late_fault_names_it(tmp_path):
     body = "assert len(batch.logprobs) != 2; return batch.logprobs.sub_(batch.old_logprobs.mul_(2))"
     random_state = torch.get_rng_state()
-    loss = PolicyLoss(PpoMethodConfig(loss=own(tmp_path, f"torch.rand(1); {body}")))
+    loss = PolicyLoss(PpoMethodConfig(loss=own(tmp_path, f"torch.rand(1); batch.lengths.clear(); {body}")))
     assert torch.equal(torch.get_rng_state(), random_state)
     ones = torch.ones(3)
-    assert loss(PolicyLossInputs(ones, ones, ones, ones, ones, [3]), 2 * ones, 3 * ones).losses.tolist() == [-6] * 3
+    batch = PolicyLossInputs(ones, ones, ones, ones, ones, [3])
+    assert loss(batch, 2 * ones, 3 * ones).losses.tolist() == [-6] * 3
+    assert batch.lengths == [3]
     assert ones.tolist() == [1] * 3
     two = ones[:2]
     with pytest.raises(RunFailed, match=r"ppo\.loss: .*AssertionError"):
