@@ -1,6 +1,6 @@
 """The description of a stage, which help, resuming, the manifest, the model card, plots and the report read."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import Field, dataclass
 from functools import cache, cached_property
 from typing import Any, Literal, NamedTuple, get_origin
@@ -90,7 +90,7 @@ PRETRAINING_OPTIONS = "model.init model.arch. model.tokenizer.train model.tokeni
 RL_OPTIONS = "generation.max_new_tokens data.validation_split_percentage optim.lr train.micro_batch_size lora.enabled"
 
 # Not cached in the instance: programs copy and pickle configs, which refer to their stage, and a Field allows neither.
-_cached_keys = cache(known_keys)
+_cached_keys: Callable[[type], dict[str, Field[Any]]] = cache(known_keys)
 
 
 @dataclass(eq=False)
