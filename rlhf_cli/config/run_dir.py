@@ -36,6 +36,7 @@ from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
 from rlhf_cli.schema import STAGES, flatten, public, written
 from rlhf_cli.schema.stages.info import applying
+from rlhf_cli.schema.stages.ppo import LAG_CAP
 
 # Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
 # its StageInfo.
@@ -201,10 +202,12 @@ def _differences(
 
 
 def _compared(values: dict[str, Any]) -> dict[str, Any]:
-    """The options by full name, without those of reward sources that may differ."""
+    """The options by full name, without those of reward sources that may differ, and with the cap that a lag implies."""
     flat = dict(flatten(values))
     if isinstance(sources := flat.get("reward.sources"), list):
         flat["reward.sources"] = [source | dict.fromkeys(CALL_OPTIONS) for source in sources]
+    if flat.get("ppo.lag"):
+        flat["ppo.importance_cap"] = flat.get("ppo.importance_cap") or LAG_CAP
     return flat
 
 

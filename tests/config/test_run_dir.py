@@ -247,11 +247,14 @@ def test_a_full_disk_is_told_without_a_traceback(tmp_path: Path, monkeypatch: py
     assert "ValueError: the cause" in capsys.readouterr().err, "the log still tells"
 
 
-@pytest.mark.parametrize(("lag", "expected"), [(0, "unfinished"), (1, "ppo.importance_cap: was 2.0")])
-def test_the_importance_cap_is_bound_where_it_is_part_of_the_loss(tmp_path: Path, lag: int, expected: str) -> None:
+@pytest.mark.parametrize(
+    ("lag", "cap", "expected"),
+    [(0, 3.0, "unfinished"), (1, 3.0, "ppo.importance_cap: was 2.0"), (1, None, "unfinished")],
+)
+def test_the_importance_cap_is_bound_with_a_lag(tmp_path, lag, cap, expected):
     values = to_dict(PpoConfig())
     values["generation"]["engine"] = "vllm"
     values["ppo"] |= {"lag": lag, "importance_cap": 2.0}
     begun(tmp_path, values=values)
-    values["ppo"]["importance_cap"] = 3.0
+    values["ppo"]["importance_cap"] = cap
     assert expected in told(tmp_path, values)
