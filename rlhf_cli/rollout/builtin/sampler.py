@@ -5,7 +5,7 @@ batch it is in, its order, or the number of ranks (up to rounding of the logits)
 
 Another engine comes in at one of two places:
 - One that computes the same logits in another way is a Decoder: see decoder.py. `open_decoder` chooses it.
-- One that samples by itself has its own `Generation`, whose responses end as in `generate`: see vllm_generation.py.
+- One that samples by itself has its own `Generation`, whose responses end as in `generate`: see vllm/generation.py.
 """
 
 from __future__ import annotations

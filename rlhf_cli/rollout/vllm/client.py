@@ -1,7 +1,7 @@
 """Generation by vLLM, which runs in a process and a Python environment of its own.
 
-The trainer's torch and transformers therefore never meet vLLM's. vllm_process.py starts the process, and
-vllm_weights.py prepares the weights for it.
+The trainer's torch and transformers therefore never meet vLLM's. process.py starts the process, and
+weights.py prepares the weights for it.
 """
 
 from __future__ import annotations
