@@ -8,6 +8,7 @@ from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import CheckpointError, ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.help import completions
+from rlhf_cli.plan.rl.sources import reference_placement
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.run.commands import command_name
@@ -99,3 +100,11 @@ def test_a_keyword_argument_of_null_cannot_be_added_on_resume(tmp_path):
     assert run_status(tmp_path, compose_stage("dpo", words).values, "auto").state == "unfinished"
     with pytest.raises(ConfigError, match=r"dpo\.loss_kwargs\.cap: was 'unset' in this run, now None"):
         run_status(tmp_path, compose_stage("dpo", [*words, "dpo.loss_kwargs.cap=null"]).values, "auto")
+
+
+@pytest.mark.parametrize(
+    ("words", "placement"),
+    [([], "stream"), (["ppo.loss=my.py:loss"], "keep"), (["ppo.loss=my.py:loss", "ppo.kl_samples=8"], "stream")],
+)
+def test_the_reference_is_streamed_only_if_it_reads_a_sample(words, placement):
+    assert reference_placement(compose_stage("grpo", words).config, 8, on_gpu=True) == placement

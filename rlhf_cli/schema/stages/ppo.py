@@ -297,8 +297,10 @@ class PpoConfig(RewardMaximizingConfig):
     def models(self) -> ModelPlan:
         ppo = self.ppo
         shared = super().models
+        # Whether a user's loss reads the reference is known only once it is loaded; then it rejects ppo.kl_samples.
+        loss_ignores_reference = ppo.loss == "clip" or isinstance(ppo.kl_samples, int)
         return shared._replace(
-            only_monitors_kl=ppo.kl_coef == 0,
+            only_monitors_kl=ppo.kl_coef == 0 and loss_ignores_reference,
             critic=ppo.critic if ppo.has_critic else None,
             critic_lr=ppo.critic_lr,
             ema_decay=ppo.ema,
@@ -352,7 +354,7 @@ PPO = StageInfo(
     may_differ=(
         "ppo.kl_samples",
         "ppo.frozen",
-        When("ppo.importance_cap", "ppo.lag", 0),  # with a lag it is part of the loss
+        When("ppo.importance_cap", "ppo.lag", 0),  # without a lag it belongs to the engine, which may change too
         "ppo.ptx.data.cache_dir",
         "ppo.ptx.data.max_row_mb",
     ),
