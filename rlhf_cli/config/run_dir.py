@@ -202,7 +202,7 @@ def _differences(
 
 
 def _compared(values: dict[str, Any]) -> dict[str, Any]:
-    """The options by full name, without those of reward sources that may differ, and with the cap that a lag implies."""
+    """The options by full name, without those of reward sources that may differ, and with a lag's default cap."""
     flat = dict(flatten(values))
     if isinstance(sources := flat.get("reward.sources"), list):
         flat["reward.sources"] = [source | dict.fromkeys(CALL_OPTIONS) for source in sources]
