@@ -22,7 +22,7 @@ TRIAL_RESPONSES = (
     (3, -0.5, 0.0, 1.0),
     (1, 0.0, 0.0, 1.0),
     (5, 0.0, 0.1, 1.0),
-    (6, 1.5, 0.4, 1.0),
+    (6, 1.5, 1.0, 1.0),
     (7, -1.2, 3.0, 1.0),
     (6, 0.0, 3.0, 1e-3),
     (6, 0.8, 0.0, 1e-3),
@@ -76,6 +76,7 @@ def _loss_batch(has_reference: bool) -> TrialBatch:
     logprobs = scale * (-0.5 - 3 * noise[0])
     old_logprobs = (logprobs + drift * (2 * noise[1] - 1)).clamp(max=-1e-4)
     ref_logprobs = (logprobs + drift * (2 * noise[2] - 1)).clamp(max=-1e-4)
+    ref_logprobs[-lengths[-1] :] -= 0.5  # a later iteration's first step: only the reference differs
     logprobs.requires_grad_()
     entropy = (scale * (0.1 + 3 * noise[3])).requires_grad_()
 

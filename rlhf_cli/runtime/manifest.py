@@ -166,7 +166,7 @@ def _base_digest(config: dict[str, Any], found: list[dict[str, str]]) -> str | N
 
 def _check_same_inputs(run_dir: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
     """Raise CheckpointError if a resumed run would read other content than before, from the same path or another."""
-    if "inputs" not in stored:  # earlier releases did not record them
+    if "inputs" not in stored:  # nothing to compare them with
         current = current | {"inputs": {}}
     before = _digests(stored)
     now = _digests(current)

@@ -1,6 +1,6 @@
 """From the reward sources' scores to the reward of each token.
 
-Shapes: R responses, T sampled tokens of the max_length.
+Shapes: R responses, T sampled tokens of the longest response.
 """
 
 from __future__ import annotations

@@ -143,7 +143,7 @@ def test_choices_of_grpo_by_hand() -> None:
     found, _ = compute_advantages(nearly, None, nearly > -1, torch.tensor([0, 0]), config("grpo"))
     assert found.abs().max() < 1e-3
     lengths = torch.tensor([3.0, 6.0, 7.0, 8.0, 9.0])
-    assert overlong_penalty(lengths, longest=8, num_tokens=4).tolist() == [0, 0.5, 0.75, 1, 1]
+    assert overlong_penalty(lengths, max_length=8, num_tokens=4).tolist() == [0, 0.5, 0.75, 1, 1]
 
 
 def test_kl_by_hand() -> None:
