@@ -162,10 +162,10 @@ def _stage(stage: str, words: list[str]) -> int:
         print(text if visible(text) == text else yaml.safe_dump(public(composed.values), sort_keys=False), end="")
         return EXIT_DONE
     require_linux()
-    from rlhf_cli.launch import job
+    from rlhf_cli.launch import job, sweep
 
     if "--multirun" in flags:
-        return job.run_sweep(stage, overrides)
+        return sweep.run_sweep(stage, overrides)
     if "--dry-run" in flags:
         return job.dry_run(stage, overrides)
     return job.run(stage, overrides).exit_code

@@ -10,7 +10,7 @@ import pytest
 
 from tests.releases import RELEASES, interface, read_json
 
-SECTION = (interface.TREE / "docs/runs.md").read_text().partition("### Public names")[2].partition("\n#")[0]
+SECTION = (interface.TREE / "docs/python.md").read_text().partition("## Public names")[2].partition("\n#")[0]
 NAMES = [
     f"{module}:{name}"
     for module, names in re.findall(r"(?m)^\| `([\w.]+)` \|(.*?)\|", SECTION)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 from itertools import zip_longest
 from pathlib import Path
@@ -11,17 +10,13 @@ from typing import Any
 import pytest
 import yaml
 
-from rlhf_cli import api
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import SWITCHES, Composed, compose_stage
 from rlhf_cli.config.recipes import conf_dir, default_choices, options, recipes
 from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, freeze
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.files import write_json
 from rlhf_cli.help import ALL, command_help, default_text
-from rlhf_cli.launch import job
-from rlhf_cli.launch.job import split
 from rlhf_cli.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
 from rlhf_cli.schema.options import variables
 
@@ -192,64 +187,3 @@ def test_what_comes_from_the_environment_is_stored_as_a_reference(
     monkeypatch.delenv("FOLDER")
     with pytest.raises(ConfigError, match=r"config.yaml refers to the environment variable FOLDER: not set on"):
         from_file(SftConfig, path)
-
-
-# --- sweeps, Python
-
-
-def test_a_sweep_splits_what_has_several_values_and_leaves_the_rest_as_typed() -> None:
-    fixed = ["data.row_format={Frage} {Antwort}", "data.path=[a.jsonl,b.csv]", "lora=r16"]
-    runs = split(["optim.lr=1,2", *fixed, "train.seed=3,4"])
-    assert runs == [[*fixed, f"optim.lr={rate}", f"train.seed={seed}"] for rate in (1, 2) for seed in (3, 4)]
-    assert split(fixed) == [fixed]
-
-
-def test_a_sweep_names_the_problems_of_all_its_runs_once(tmp_path: Path) -> None:
-    words = ["model.path=nowhere/a", "data.path=nowhere.jsonl", "optim.lr=abc,1e-5", f"run_dir={tmp_path / 'sweep'}"]
-    with pytest.raises(ConfigError) as caught:
-        job.run_sweep("sft", words)
-    assert sorted(problem.key for problem in caught.value.problems) == ["data.path", "optim.lr"]
-    assert not (tmp_path / "sweep").exists()
-
-
-def test_a_sweep_runs_every_combination_and_prints_a_table(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    def run(stage: str, words: list[str], run_dir: Path) -> job.Outcome:
-        """The second one breaks before it has metrics."""
-        broke = "optim.lr=0.001" in words
-        write_json(run_dir / "manifest.json", {"metrics": {} if broke else {"loss": 0.5, "eval_accuracy": 0.75}})
-        return job.Outcome(int(broke), run_dir)
-
-    monkeypatch.setattr(job, "run", run)
-    (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n')
-    words = ["model.path=org/name", f"data.path={tmp_path}/rows.jsonl", f"run_dir={tmp_path}/sweep"]
-    assert job.run_sweep("sft", [*words, "optim.lr=0.01,0.001"]) == 1
-    rows = [json.loads(line) for line in (tmp_path / "sweep" / "sweep.jsonl").read_text().splitlines()]
-    assert [(row["run_dir"], row["exit_code"]) for row in rows] == [
-        (f"{tmp_path}/sweep/optim.lr=0.01", 0),
-        (f"{tmp_path}/sweep/optim.lr=0.001", 1),
-    ]
-    assert [line.split() for line in capsys.readouterr().err.splitlines()[-3:]] == [
-        ["run", "loss", "eval_accuracy", "exit"],
-        ["optim.lr=0.01", "0.5000", "0.7500", "0"],
-        ["optim.lr=0.001", "-", "-", "1"],
-    ]
-
-
-def test_from_python_everything_is_checked_before_it_starts(tmp_path: Path) -> None:
-    with pytest.raises(
-        ConfigError, match="unknown stage 'merge'; stages: sft, rm, dpo, kto, ppo, grpo, raft, distill, merge-lora"
-    ):
-        api.compose("merge", [])
-    with pytest.raises(ConfigError, match=r"^merge\.adaptor: is not an option"):
-        api.compose("merge-lora", ["merge.adaptor=x"])
-    config = api.compose("merge_lora", [f"run_dir={tmp_path / 'run'}"])
-    with pytest.raises(ConfigError, match=r"`rlhf rm` takes a RmConfig, .*; got MergeLoraConfig"):
-        api.rm(config)
-    with pytest.raises(ConfigError, match=r"merge\.adapter: is required"):
-        api.merge_lora(config)
-    config.merge.adapter = str(tmp_path / "nowhere")  # what is missing may be set on the config
-    with pytest.raises(ConfigError, match="nowhere"):
-        api.merge_lora(config)
-    assert not (tmp_path / "run").exists()

@@ -10,6 +10,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.launch.sweep import run_sweep
 
 INPUTS = ["model.path=org/name", "reward.sources=[{type: math}]"]
 
@@ -137,11 +138,11 @@ def test_a_sweep_has_the_same_runs_under_both_spellings(tmp_path, monkeypatch, f
     (tmp_path / "rows.jsonl").write_text('{"prompt": "a", "answer": "1"}\n')
     words = [*INPUTS, f"data.path={tmp_path}/rows.jsonl", f"run_dir={tmp_path}/sweep"]
     for section in (first, second):
-        assert job.run_sweep("grpo", [*words, f"{section}.kl_coef=0.1,0.2"]) == 0
+        assert run_sweep("grpo", [*words, f"{section}.kl_coef=0.1,0.2"]) == 0
     assert runs == [(f"{first}.kl_coef=0.1", 0.1), (f"{first}.kl_coef=0.2", 0.2)] * 2
     runs.clear()
     for section in (first, second):
-        assert job.run_sweep("grpo", [*words, f"{section}={{kl_coef: 0.1}},{{kl_coef: 0.2}}"]) == 0
+        assert run_sweep("grpo", [*words, f"{section}={{kl_coef: 0.1}},{{kl_coef: 0.2}}"]) == 0
     assert runs[:2] == runs[2:]
     assert [kl_coef for _, kl_coef in runs[:2]] == [0.1, 0.2]
 
