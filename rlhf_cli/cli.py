@@ -23,10 +23,9 @@ from rlhf_cli.errors import (
     message,
     tell,
     tell_error,
-    visible,
 )
 from rlhf_cli.install.system import require_linux
-from rlhf_cli.schema import STAGES, ChatConfig, known_keys, public
+from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
 
 FLAGS = {"--help": "--help", "-h": "--help", "--dry-run": "--dry-run", "--multirun": "--multirun", "-m": "--multirun"}
@@ -151,24 +150,20 @@ def _stage(stage: str, words: list[str]) -> int:
     if any(map(is_flag, overrides)):
         return _reject_flags(stage, overrides, ["--cfg=job" if flag == "--cfg" else flag for flag in sorted(flags)])
     # The slow imports (Hydra, 0.15 s) come only where they are needed.
-    if "--cfg" in flags:
-        from rlhf_cli.config.compose import compose_stage
+    from rlhf_cli.config.show import show_config
 
-        composed = compose_stage(stage, overrides)
-        if composed.problems:
-            raise ConfigError(composed.problems)
-        text = yaml.safe_dump(public(composed.values), sort_keys=False, allow_unicode=True)
-        # YAML has escapes of its own, so that the output can be used as a config.
-        print(text if visible(text) == text else yaml.safe_dump(public(composed.values), sort_keys=False), end="")
-        return EXIT_DONE
-    require_linux()
+    preview = show_config if "--cfg" in flags else None
+    if preview is None:
+        require_linux()
+    elif "--multirun" not in flags:
+        return preview(stage, overrides)
     from rlhf_cli.launch import job, sweep
 
+    if preview is None and "--dry-run" in flags:
+        preview = job.dry_run
     if "--multirun" in flags:
-        return sweep.run_sweep(stage, overrides)
-    if "--dry-run" in flags:
-        return job.dry_run(stage, overrides)
-    return job.run(stage, overrides).exit_code
+        return sweep.preview_sweep(stage, overrides, preview) if preview else sweep.run_sweep(stage, overrides)
+    return preview(stage, overrides) if preview else job.run(stage, overrides).exit_code
 
 
 def _reject_flags(command: str, words: list[str], known_flags: list[str]) -> int:

@@ -62,6 +62,11 @@ def run_sweep(stage: str, words: list[str]) -> int:
     return EXIT_FAILED if any(row["exit_code"] for row in rows) else EXIT_DONE
 
 
+def preview_sweep(stage: str, words: list[str], preview: Callable[[str, list[str]], int]) -> int:
+    """Apply --dry-run, --cfg or --info to every combination, and start none. Returns the worst exit code."""
+    return max(preview(stage, run_words) for run_words in split(words))
+
+
 def _directories(stage: StageInfo, base: Path, runs: list[list[str]]) -> list[Path]:
     """The run directories of a sweep, from each run's swept words.
 

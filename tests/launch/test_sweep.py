@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
 
+from rlhf_cli.cli import main
+from rlhf_cli.config.show import show_config
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
@@ -51,3 +54,10 @@ def test_a_sweep_runs_every_combination_and_prints_a_table(
         ["optim.lr=0.01", "0.5000", "0.7500", "0"],
         ["optim.lr=0.001", "-", "-", "1"],
     ]
+
+
+@pytest.mark.parametrize("flag", ["--dry-run", "--cfg=job"])
+def test_a_flag_that_starts_no_run_starts_no_sweep(flag, monkeypatch, capsys):
+    monkeypatch.setattr(job, "dry_run", show_config)
+    assert main(["sft", "-m", "train.seed=11,12", flag]) == 0
+    assert re.findall(r"seed: (1[12])", capsys.readouterr().out) == ["11", "12"]
