@@ -208,6 +208,15 @@ def visible_gpus() -> int:
     return installed if chosen is None else count_visible(chosen, installed)
 
 
+def gpu_names() -> list[str]:
+    """The visible GPUs, as CUDA_VISIBLE_DEVICES names them."""
+    count = visible_gpus()
+    chosen = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if chosen is None:
+        return [str(number) for number in range(count)]
+    return [entry.strip() for entry in chosen.split(",")[:count]]
+
+
 def count_visible(chosen: str, installed: int) -> int:
     """GPUs left by a CUDA_VISIBLE_DEVICES value. The first entry that names no device hides itself and all after it,
     as the CUDA programming guide says under "CUDA environment variables"; devices may be named by number or UUID."""

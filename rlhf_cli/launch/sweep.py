@@ -2,61 +2,65 @@
 
 from __future__ import annotations
 
-import itertools
-import re
-from collections.abc import Callable
+import contextlib
+import os
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
-from hydra.core.override_parser.overrides_parser import OverridesParser
-from hydra.errors import HydraException
-
 from rlhf_cli.artifacts import read_manifest
-from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import default_run_dir
-from rlhf_cli.config.spelling import aliased, canonical
-from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RlhfError, masked, tell
-from rlhf_cli.files import write_rows
+from rlhf_cli.errors import (
+    EXIT_BAD_REQUEST,
+    EXIT_DONE,
+    EXIT_FAILED,
+    ConfigError,
+    ModelError,
+    Problem,
+    RlhfError,
+    message,
+    tell,
+)
+from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.launch import job
-from rlhf_cli.schema import STAGES, StageInfo
+from rlhf_cli.launch.layout import gpu_names, layout
+from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
+from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
+from rlhf_cli.launch.sweep_words import combinations, num_parallel
+from rlhf_cli.runtime.process import requested_stop
+from rlhf_cli.schema import LaunchConfig
 
-LONGEST_NAME = 200  # bytes; file systems take 255
 TABLE_METRICS = ("eval_reward", "objective/kl", "eval_loss", "loss", "eval_accuracy", "eval_perplexity")
 
 
 def run_sweep(stage: str, words: list[str]) -> int:
-    """Run every combination. A failed run does not stop the others; the exit code is that of the worst.
+    """Check every combination, then run them. A failed run does not stop the others, but a stop signal does.
 
-    All combinations are checked before the first one starts. The table is also written to sweep.jsonl.
+    Returns 0, 1 if a run failed, or 128 + the signal. The table is printed, and written to sweep.jsonl.
     """
-    named = [word.removeprefix("run_dir=") for word in words if word.startswith("run_dir=")]
-    runs = split([word for word in words if not word.startswith("run_dir=")])
-    problems: dict[Problem, None] = {}  # each once, in order
-    for run_words in runs:
-        try:
-            job.checked(compose_stage(stage, run_words))
-        except ConfigError as error:
-            problems |= dict.fromkeys(error.problems)
-    if problems:
-        raise ConfigError(list(problems))
-    base = Path(named[0]) if named else default_run_dir(stage, "sweep")
-    swept = [i for i, values in enumerate(zip(*runs, strict=True)) if len(set(values)) > 1]
-    labels = [masked(" ".join(run_words[i] for i in swept)) for run_words in runs]
-    directories = _directories(STAGES[stage], base, [[run_words[i] for i in swept] for run_words in runs])
-    rows: list[dict[str, Any]] = []
-    for number, (run_words, label, where) in enumerate(zip(runs, labels, directories, strict=True), start=1):
-        tell(f"sweep {number}/{len(runs)}: {label}")
-        try:
-            code = job.run(stage, run_words, where).exit_code
-        except RlhfError as error:
-            tell(f"error: {error}")
-            code = error.exit_code
-        metrics = read_manifest(where).get("metrics") or {}
-        numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
-        rows.append({"run": label, "run_dir": str(where), "exit_code": code, "metrics": numbers})
-        write_rows(base / "sweep.jsonl", rows)
-        if code > 128:
-            return code
+    at_a_time = num_parallel(words)
+    plan = plan_sweep(stage, words)
+    _for_each_run(plan, at_a_time, partial(_check, plan))
+    is_first_node = layout(_launch(plan.runs[0])).node == 0  # the others run the same command, and write nothing here
+    if is_first_node:
+        for path, record in plan.records.items():
+            write_json(path, record)
+    results: dict[int, dict[str, Any]] = {}
+
+    def finished(index: int, exit_code: int) -> None:
+        run = plan.runs[index]
+        results[index] = _result(run, exit_code)
+        if is_first_node:
+            write_rows(plan.table, [results[index] for index in sorted(results)])
+
+    if at_a_time > 1:
+        tasks = [Task(partial(_run, plan, run), resources(_launch(run), at_a_time)) for run in plan.runs]
+        stop_code = run_side_by_side(tasks, at_a_time, finished)
+    else:
+        stop_code = _run_in_sequence(plan, finished)
+    if stop_code:
+        return stop_code
+    rows = [results[index] for index in sorted(results)]
     for line in table(rows):  # each a message, whose length has a limit
         tell(line)
     return EXIT_FAILED if any(row["exit_code"] for row in rows) else EXIT_DONE
@@ -64,48 +68,131 @@ def run_sweep(stage: str, words: list[str]) -> int:
 
 def preview_sweep(stage: str, words: list[str], preview: Callable[[str, list[str]], int]) -> int:
     """Apply --dry-run, --cfg or --info to every combination, and start none. Returns the worst exit code."""
-    return max(preview(stage, run_words) for run_words in split(words))
+    at_a_time = num_parallel(words)
+    plan = plan_sweep(stage, words)
 
+    def show(run: Run) -> int:
+        # Begins a YAML document, so that the configs of --cfg job can be read back one by one.
+        print("--- #", " ".join(message(plan.title(run)).split()), flush=True)
+        return preview(stage, run.words)
 
-def _directories(stage: StageInfo, base: Path, runs: list[list[str]]) -> list[Path]:
-    """The run directories of a sweep, from each run's swept words.
-
-    They say grpo.* or ppo.* as the user does, but a run that was started under the other spelling keeps its directory.
-    """
-
-    def named(spelled: Callable[[StageInfo, str], str]) -> list[Path]:
-        names = [_directory_name([spelled(stage, word) for word in words]) for words in runs]
-        return [
-            base / (name if name and names.count(name) == 1 else f"{name or 'run'}_{number}")
-            for number, name in enumerate(names, start=1)
-        ]
-
-    uses_alias = any(canonical(stage, word) != word for words in runs for word in words)
-    spellings = (aliased, canonical) if uses_alias else (canonical, aliased)
-    pairs = zip(*map(named, spellings), strict=True)
-    return [other if other.exists() and not own.exists() else own for own, other in pairs]
-
-
-def _directory_name(swept: list[str]) -> str:
-    label = masked(" ".join(swept))
-    return re.sub(r"[^\w.=-]+", "_", label).encode()[:LONGEST_NAME].decode(errors="ignore")
+    # As for one run, only a dry run depends on the GPUs of this node.
+    return _for_each_run(plan, at_a_time if preview is job.dry_run else 1, show)
 
 
 def split(words: list[str]) -> list[list[str]]:
-    """Every combination of the swept values, each as the words of one run. Other words stay as they are."""
-    parser = OverridesParser.create()
-    fixed, swept = [], []
-    for word in words:
-        try:
-            override = parser.parse_override(word)
-            is_swept = override.is_sweep_override() and not word.startswith("conf=")
-        except HydraException:  # row_format={a} {b}, say, is checked later
-            is_swept = False
-        if is_swept:
-            swept.append([f"{override.key_or_group}={value}" for value in override.sweep_string_iterator()])
-        else:
-            fixed.append(word)
-    return [[*fixed, *combination] for combination in itertools.product(*swept)]
+    """Every combination of the swept values, each as the words of one run."""
+    return [combination.words for combination in combinations(words)]
+
+
+def _for_each_run(plan: Plan, at_a_time: int, action: Callable[[Run], int]) -> int:
+    """Apply a check to every run, with as many GPUs visible as the run will have. Returns the worst exit code.
+
+    Raises ConfigError with the problems of all runs, each once. One that only some runs have names those runs.
+    """
+    problems = dict(plan.problems)
+    worst = EXIT_DONE
+    for run in plan.runs:
+        found: list[Problem] = []
+        variables: dict[str, str] = {}
+        with _collecting(found):
+            variables = resources(_launch(run), at_a_time).environment(gpu_names()) if at_a_time > 1 else {}
+        with _collecting(found), _environment(variables):
+            code = action(run)
+            worst = max(worst, 128 - code if code < 0 else code)
+        problems[run.number] = found
+    labels: dict[Problem, list[str]] = {}
+    for number, found in sorted(problems.items()):
+        for problem in dict.fromkeys(found):
+            labels.setdefault(problem, []).append(plan.labels[number - 1])
+    if labels:
+        raise ConfigError([_naming_runs(problem, runs, len(plan.labels)) for problem, runs in labels.items()])
+    return worst
+
+
+def _naming_runs(problem: Problem, labels: list[str], num_runs: int) -> Problem:
+    if len(labels) == num_runs:
+        return problem
+    more = f" and {len(labels) - 1} more" if len(labels) > 1 else ""
+    return Problem(problem.key, f"{problem.message} (in the run {labels[0]}{more})")
+
+
+@contextlib.contextmanager
+def _collecting(problems: list[Problem]) -> Iterator[None]:
+    try:
+        yield
+    except ConfigError as error:
+        problems += error.problems
+    except RlhfError as error:
+        problems.append(Problem("", str(error)))
+
+
+@contextlib.contextmanager
+def _environment(variables: dict[str, str]) -> Iterator[None]:
+    previous = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        yield
+    finally:
+        for name in variables:
+            del os.environ[name]
+        os.environ.update(previous)
+
+
+def _check(plan: Plan, run: Run) -> int:
+    """A finished run may no longer need its inputs, so they are checked only when its turn comes."""
+    composed = run.composed
+    if composed.problems or composed.unmet or not _is_finished(run):
+        job.checked(composed)
+    if not plan.has_run_dir and layout(_launch(run)).same_command:
+        raise ConfigError(Problem("run_dir", "is required when several nodes run the same command"))
+    return EXIT_DONE
+
+
+def _launch(run: Run) -> LaunchConfig | None:
+    return getattr(run.composed.config, "launch", None)
+
+
+def _run_in_sequence(plan: Plan, finished: Callable[[int, int], None]) -> int:
+    """Returns 128 + the signal that stopped a run, or 0."""
+    for index, run in enumerate(plan.runs):
+        was_finished = _is_finished(run)
+        code = _run(plan, run)
+        finished(index, code)
+        if code > 128:
+            return code
+        if code == EXIT_DONE and not was_finished and (signum := requested_stop(run.run_dir)):
+            return 128 + signum  # it came after the run's last step
+    return 0
+
+
+def _run(plan: Plan, run: Run) -> int:
+    gpus = os.environ.get("CUDA_VISIBLE_DEVICES")
+    tell(plan.title(run) + (f" (CUDA_VISIBLE_DEVICES={gpus})" if gpus else ""))
+    try:
+        return job.run_composed(run.composed, run.run_dir).exit_code
+    except RlhfError as error:
+        tell(f"error: {error}")
+        return error.exit_code
+
+
+def _is_finished(run: Run) -> bool:
+    return _manifest(run.run_dir).get("status") == "complete"
+
+
+def _manifest(run_dir: Path) -> dict[str, Any]:
+    """A corrupt manifest is for its run to report, and must not end the sweep."""
+    try:
+        return read_manifest(run_dir)
+    except ModelError:
+        return {}
+
+
+def _result(run: Run, exit_code: int) -> dict[str, Any]:
+    """A row of the table. A rejected run has no metrics: those in its directory belong to another config."""
+    metrics = {} if exit_code == EXIT_BAD_REQUEST else _manifest(run.run_dir).get("metrics") or {}
+    numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
+    return {"run": run.label, "run_dir": str(run.run_dir), "exit_code": exit_code, "metrics": numbers}
 
 
 def table(rows: list[dict[str, Any]]) -> list[str]:

@@ -129,12 +129,12 @@ def test_resume_messages_use_the_spelling_of_the_user(tmp_path, monkeypatch, cap
 def test_a_sweep_has_the_same_runs_under_both_spellings(tmp_path, monkeypatch, first, second):
     runs = []
 
-    def run(stage, words, run_dir):
-        runs.append((run_dir.name, compose_stage(stage, words).config.ppo.kl_coef))
+    def run(composed, run_dir):
+        runs.append((run_dir.name, composed.config.ppo.kl_coef))
         run_dir.mkdir(parents=True, exist_ok=True)
         return job.Outcome(0, run_dir)
 
-    monkeypatch.setattr(job, "run", run)
+    monkeypatch.setattr(job, "run_composed", run)
     (tmp_path / "rows.jsonl").write_text('{"prompt": "a", "answer": "1"}\n')
     words = [*INPUTS, f"data.path={tmp_path}/rows.jsonl", f"run_dir={tmp_path}/sweep"]
     for section in (first, second):
