@@ -1,6 +1,6 @@
+# @package _global_
 # DAPO (arXiv 2503.14476): GRPO with clip-higher and dynamic sampling, which replaces groups whose rewards are all equal.
 # For its length penalty, set ppo.overlong_tokens to suit generation.max_new_tokens.
-# @package _global_
 ppo:
   advantage: grpo
   samples_per_prompt: 8

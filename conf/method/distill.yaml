@@ -1,6 +1,6 @@
+# @package _global_
 # On-policy distillation (arXiv 2306.13649): each generated token is rewarded by its log-probability under the teacher,
 # ppo.ref, minus that under the policy. No reward.sources are needed.
-# @package _global_
 ppo:
   advantage: reinforce++
   gamma: 0.0

@@ -1,5 +1,5 @@
-# Dr. GRPO (arXiv 2503.20783): GRPO without length normalization and without dividing by the group's standard deviation.
 # @package _global_
+# Dr. GRPO (arXiv 2503.20783): GRPO without length normalization and without dividing by the group's standard deviation.
 ppo:
   advantage: grpo
   samples_per_prompt: 8

@@ -1,6 +1,6 @@
+# @package _global_
 # GRPO (arXiv 2402.03300): eight responses per prompt, no critic, no KL penalty, one epoch, and DAPO's clip-higher
 # (arXiv 2503.14476).
-# @package _global_
 ppo:
   advantage: grpo
   samples_per_prompt: 8

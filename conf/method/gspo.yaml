@@ -1,5 +1,5 @@
-# GSPO (arXiv 2507.18071): one probability ratio per response; more stable with mixtures of experts and long responses.
 # @package _global_
+# GSPO (arXiv 2507.18071): one probability ratio per response; more stable with mixtures of experts and long responses.
 ppo:
   advantage: grpo
   samples_per_prompt: 8

@@ -1,2 +1,2 @@
-# PPO with a critic: the defaults of the ppo.* options.
 # @package _global_
+# PPO with a critic: the defaults of the ppo.* options.
