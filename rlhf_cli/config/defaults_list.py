@@ -1,0 +1,179 @@
+"""Let Hydra decide which files make up a config, in which order, and under which keys."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from hydra._internal.defaults_list import Overrides, _create_defaults_list
+from hydra.core.override_parser.types import Override
+from hydra.errors import ConfigCompositionException, MissingConfigException
+
+from rlhf_cli.config.recipes import default_choices, options, wrong_choice
+from rlhf_cli.config.search_path import ConfigFile, SearchPath
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.schema import STAGES, StageInfo
+from rlhf_cli.schema.options import nearest
+
+NO_CHOICE = "null"
+
+
+class Entry(NamedTuple):
+    """A file of the final defaults list. package: the key under which its values go, "" for the top level."""
+
+    file: ConfigFile
+    package: str
+
+
+class DefaultsList(NamedTuple):
+    """The files of a config.
+
+    Attributes:
+        entries: A later one overrides an earlier one.
+        choices: The option of every group.
+        own_choices: Those that the user named, in a file or on the command line.
+        unknown_groups: Problems with shipped presets that this stage lacks; a file for several stages may name them.
+    """
+
+    entries: list[Entry]
+    choices: dict[str, str]
+    own_choices: dict[str, str]
+    unknown_groups: dict[Path | None, Problem]
+
+
+def defaults_list(
+    stage: StageInfo, search: SearchPath, primary: ConfigFile | None, typed: Sequence[Override], is_frozen: bool
+) -> DefaultsList:
+    """Expand the defaults lists. Files that are missing or invalid are added to `search.problems`.
+
+    Args:
+        primary: The file of conf=.
+        typed: The command line's words about groups.
+        is_frozen: The primary file is a run's complete config, which needs no default groups.
+
+    Raises:
+        ConfigError: Hydra rejects the lists.
+    """
+    root = "the command line" if primary is None else primary.path.name
+    search.files[root] = primary or ConfigFile(Path(root))
+    presets = _take_presets(stage, search.files[root])
+    while True:
+        try:
+            return _expand(stage, search, root, presets, typed, is_frozen)
+        except MissingConfigException as error:
+            name = str(error.missing_cfg_file)
+            search.problems.append(_missing(stage, search, name, is_option=error.options is not None))
+            search.files[name] = ConfigFile(Path(name))
+        except (ConfigCompositionException, ValueError) as error:
+            raise ConfigError(Problem("defaults", " ".join(str(error).split()))) from None
+        except RecursionError:
+            names = ", ".join(str(file.path) for file in search.files.values() if file.text and file.defaults)
+            raise ConfigError(Problem("defaults", f"a file includes itself; check the lists of {names}")) from None
+
+
+def _take_presets(stage: StageInfo, primary: ConfigFile) -> dict[str, str]:
+    """If a list names only shipped presets, remove and return them: they then take the place of the stage's own.
+
+    Such files are older than composition by Hydra. Their values override the presets wherever `_self_` stands.
+    """
+    presets = {}
+    for entry in primary.defaults:
+        if entry == "_self_":
+            continue
+        if not isinstance(entry, dict) or len(entry) != 1:
+            return {}
+        ((key, option),) = entry.items()
+        group = str(key).removeprefix("override ").strip().lstrip("/")
+        if wrong_choice(stage, group, str(option)):
+            return {}
+        presets[group] = option
+    primary.defaults = []
+    return presets
+
+
+def _expand(
+    stage: StageInfo,
+    search: SearchPath,
+    root: str,
+    presets: dict[str, str],
+    typed: Sequence[Override],
+    is_frozen: bool,
+) -> DefaultsList:
+    """The stage's groups that no file lists, then the user's files, then the presets of the command line."""
+    overrides = Overrides(search, list(typed))
+    typed_choices = dict(overrides.override_choices)
+
+    def expand(name: str) -> list[tuple[str | None, Entry]]:
+        """Each file with its group's key."""
+        results, _ = _create_defaults_list(search, name, overrides, prepend_hydra=False, skip_missing=False)
+        overrides.append_group_defaults = []  # Hydra appends them to every root
+        return [(r.override_key, Entry(search.files[str(r.config_path)], r.package or "")) for r in results]
+
+    def expand_groups(groups: dict[str, str]) -> list[Entry]:
+        name = f"the groups of `rlhf {stage.name}`"
+        search.files[name] = ConfigFile(Path(name), defaults=[{group: option} for group, option in groups.items()])
+        return [entry for _, entry in expand(name)]
+
+    own = expand(root)
+    listed = dict(overrides.known_choices)
+    unlisted = {group: option for group, option in (default_choices(stage) | presets).items() if group not in listed}
+    last = expand_groups({group: unlisted[group] for group in typed_choices if group in unlisted})
+    used = unlisted.keys() & {*overrides.override_choices, *overrides.deletions} if is_frozen else unlisted
+    first = expand_groups({g: o for g, o in unlisted.items() if g in used and g not in overrides.known_choices})
+    moved = [entry for group, entry in own if group in typed_choices and entry.file.is_shipped]
+    middle = [entry for _, entry in own if entry not in moved]
+    entries = [*middle, *first] if is_frozen else [*first, *middle]
+
+    unknown_groups = _unknown_groups(stage, search, own, overrides)
+    overrides.ensure_overrides_used()
+    overrides.ensure_deletions_used()
+    deleted = dict.fromkeys(overrides.deletions)
+    by_recipes = [entry for file in search.files.values() if file.is_recipe for entry in file.defaults]
+    named = {group: option for group, option in listed.items() if {f"/{group}": option} not in by_recipes}
+    if not search.files[root].is_shipped:
+        named = presets | named
+    return DefaultsList(
+        [entry for entry in [*entries, *moved, *last] if entry.file.text],
+        _as_text(overrides.known_choices | deleted),
+        _as_text(named | overrides.override_choices | deleted),
+        unknown_groups,
+    )
+
+
+def _as_text(choices: dict[str, object]) -> dict[str, str]:
+    return {group: NO_CHOICE if option is None else str(option) for group, option in choices.items()}
+
+
+def _unknown_groups(
+    stage: StageInfo, search: SearchPath, own: Sequence[tuple[str | None, Entry]], overrides: Overrides
+) -> dict[Path | None, Problem]:
+    """Problems with the shipped presets in the user's lists that are for other stages, by the preset's file."""
+    chosen = [(group, entry.file.path.stem) for group, entry in own if group and entry.file.is_shipped]
+    for group, metadata in overrides.override_metadata.items():
+        if not metadata.used and not metadata.external_override and _is_shipped_group(group):
+            metadata.used = True
+            chosen.append((group, str(overrides.override_choices[group])))
+    problems = {}
+    for group, option in chosen:
+        if _is_shipped_group(group) and (wrong := wrong_choice(stage, group, option)):
+            name = f"{group}/{option}"
+            problems[search.find(name)] = Problem(f"defaults.{group}", f"{wrong} (in {search.place_of_entry(name)})")
+    return problems
+
+
+def _is_shipped_group(group: str) -> bool:
+    return any(group in default_choices(stage) for stage in STAGES.values())
+
+
+def _missing(stage: StageInfo, search: SearchPath, name: str, is_option: bool) -> Problem:
+    group, _, option = name.rpartition("/")
+    place = search.place_of_entry(name)
+    where = f" (in {place})" if place else ""
+    shipped = options(group, stage) if group in default_choices(stage) else search.get_group_options(group)
+    allowed = sorted({*search.own_options(group), *shipped})
+    if is_option and allowed:
+        key = f"defaults.{group}" if place else group
+        return Problem(key, f"has no option {option!r}; {nearest(option, allowed)}allowed: {', '.join(allowed)}{where}")
+    searched = ", ".join([*map(str, search.own_directories), "the shipped configs"])
+    return Problem("defaults", f"there is no {name}.yaml; {nearest(option, allowed)}searched: {searched}{where}")
