@@ -1,0 +1,233 @@
+"""Merge the layers of a config, apply the command line, and resolve `${...}`."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from datetime import datetime
+from functools import cache
+from typing import Any, NamedTuple
+
+from omegaconf import DictConfig, OmegaConf
+from omegaconf.basecontainer import BaseContainer
+from omegaconf.errors import OmegaConfBaseException
+from omegaconf.resolvers import oc
+
+from rlhf_cli.config.applicable import applicable_options
+from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, stage_named
+from rlhf_cli.config.spelling import aliased, canonical
+from rlhf_cli.config.words import ANY_VALUE, Words
+from rlhf_cli.errors import ConfigError, Problem, within
+from rlhf_cli.schema import StageInfo, flatten, to_dict
+from rlhf_cli.schema.options import filled, nearest
+
+SLOWEST = 20.0  # seconds in which ${...} must be resolved; it takes a quarter of one
+ABSENT = object()
+
+
+class Sources(NamedTuple):
+    """Where the values of a config came from. by_key: the last layer that sets each full key, the latest last."""
+
+    stage: StageInfo
+    by_key: dict[str, Layer]
+
+    def layer(self, key: str) -> Layer | None:
+        """The last layer that sets `key`, a part of it or what contains it; None for a default."""
+        name = f"{key.partition('[')[0]}."
+        related = (layer for k, layer in reversed(self.by_key.items()) if _overlap(f"{k}.", name))
+        return next(related, None)
+
+    def place(self, key: str) -> str | None:
+        """FILE:LINE if the value stands in a file."""
+        layer = self.layer(key)
+        return layer.place(key, aliased(self.stage, key)) if layer and layer.file else None
+
+
+class Merged(NamedTuple):
+    """A config before it is checked against the schema.
+
+    Attributes:
+        values: Plain values without `${...}`. Texts remember the environment variables that they come from (FromEnv).
+        unresolved: Problems with `${...}`; those options are left out of `values`.
+        problems: With words that change or delete what is not there.
+        uses_time: Whether a value has `${now:...}`.
+    """
+
+    values: dict[str, Any]
+    sources: Sources
+    unresolved: list[Problem]
+    problems: list[Problem]
+    uses_time: bool
+
+
+def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mapping[str, str], now: datetime) -> Merged:
+    """Raises ConfigError if layers have a list and a mapping under one key, or if resolving does not end.
+
+    Args:
+        hydra: The values of `${hydra:KEY}`.
+        now: The time of `${now:...}`.
+    """
+    config = _schema_defaults(stage).copy()
+    sources = Sources(stage, {})
+    for layer in layers:
+        with _located(lambda key, layer=layer: f" (in {layer.place(key)})"):  # type: ignore[misc]
+            config.merge_with(layer.values)
+        _note(sources, layer)
+    with _located(lambda key: ""):
+        problems = _apply(stage, config, words, sources)
+    if stage.alias:  # for ${grpo.NAME}
+        config[stage.alias] = f"${{{stage.stage}}}"
+
+    unresolved: list[Problem] = []
+    patterns = []
+
+    def time(pattern: object) -> str:
+        patterns.append(pattern)
+        return now.strftime(str(pattern))
+
+    def hydra_value(key: str) -> str:
+        if key not in hydra:
+            raise KeyError(f"${{hydra:{key}}} is not available; allowed: {', '.join(hydra)}")
+        return hydra[key]
+
+    is_for_others = _for_other_stages(stage, layers, sources)
+    names = [str(name) for name in config if name not in (VARS, BY_STAGE, stage.alias)]
+    try:
+        with _resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value}):
+            values = within(SLOWEST, lambda: _resolved(config, names, "", is_for_others, unresolved))
+    except TimeoutError as error:
+        reason = f"{error}; check for circular or deeply nested ${{...}} references"
+        files = dict.fromkeys(str(layer.file.path) for layer in layers if layer.file and not layer.file.is_shipped)
+        where = f" ({', '.join(files)})" if files else ""
+        raise ConfigError(Problem("", f"the config cannot be composed{where}: {reason}")) from None
+    return Merged(filled(values), sources, unresolved, problems, bool(patterns))
+
+
+def serves_several_stages(layers: Sequence[Layer]) -> bool:
+    return any(BY_STAGE in layer.values for layer in layers)
+
+
+@cache
+def _schema_defaults(stage: StageInfo) -> DictConfig:
+    """The first layer. Built once, so it must not be changed."""
+    return OmegaConf.create(to_dict(stage.config()))
+
+
+def _overlap(first: str, second: str) -> bool:
+    return first.startswith(second) or second.startswith(first)
+
+
+def _note(sources: Sources, layer: Layer) -> None:
+    for key, value in flatten(layer.values):
+        if value != "???" and (value != {} or sources.layer(key) is None):  # neither replaces a value
+            sources.by_key.pop(key, None)
+            sources.by_key[key] = layer
+
+
+@contextmanager
+def _located(where: Callable[[str], str]) -> Iterator[None]:
+    try:
+        yield
+    except (OmegaConfBaseException, TypeError, ValueError) as error:
+        key = str(getattr(error, "full_key", None) or "")
+        raise ConfigError(Problem(key, f"cannot be merged: {str(error).splitlines()[0]}{where(key)}")) from None
+
+
+def _apply(stage: StageInfo, config: DictConfig, words: Words, sources: Sources) -> list[Problem]:
+    """Delete and set what the command line names. A deleted option has the schema's default again."""
+    problems = []
+    for written, expected in words.deleted.items():
+        key = canonical(stage, written)
+        value = _unresolved_value(config, key)
+        default = _unresolved_value(_schema_defaults(stage), key)
+        if value is ABSENT:
+            problems.append(Problem(written, "cannot be deleted, since no file sets it"))
+        elif expected is not ANY_VALUE and not _is_same(value, expected):
+            problems.append(Problem(written, f"is not {expected!r}, so it is not deleted; write ~{written}"))
+        else:
+            parent, _, name = key.rpartition(".")
+            del OmegaConf.select(config, parent)[name]
+            if default is not ABSENT:
+                OmegaConf.update(config, key, default)
+            _note(sources, Layer({key: None}))
+    for written, value in (words.by_stage | words.written).items():
+        key = canonical(stage, written)
+        if key.startswith(f"{VARS}.") and written not in words.added and _unresolved_value(config, key) is ABSENT:
+            known = [name for name in sources.by_key if name.startswith(f"{VARS}.")]
+            problems.append(Problem(key, f"is in no config file; {nearest(key, known)}to add it, write +{key}=..."))
+        OmegaConf.update(config, key, value, merge=True, force_add=True)
+        _note(sources, Layer({key: value}))
+    return problems
+
+
+def _unresolved_value(config: DictConfig, key: str) -> Any:
+    value: Any = OmegaConf.to_container(config)
+    for name in key.split("."):
+        value = value.get(name, ABSENT) if isinstance(value, dict) else ABSENT
+    return value
+
+
+def _is_same(value: object, typed: object) -> bool:
+    """A file's 1e-5 is still text here."""
+    try:
+        return value == typed or (isinstance(value, str) and float(value) == typed)
+    except ValueError:
+        return False
+
+
+def _for_other_stages(stage: StageInfo, layers: Sequence[Layer], sources: Sources) -> Callable[[str], bool]:
+    """Whether a key is skipped: a file's top level sets it, and only other stages that are under `stages` have it."""
+    listed = {stage_named(name) for layer in layers for name in layer.values.get(BY_STAGE, ())}
+    options = {other: list(applicable_options(other)) for other in {*listed, stage} if other} if listed else {}
+
+    def has(owner: StageInfo, key: str) -> bool:
+        return any(_overlap(f"{canonical(owner, key)}.", f"{option}.") for option in options[owner])
+
+    def is_for_others(key: str) -> bool:
+        layer = sources.by_key.get(key)
+        if not options or layer is None or layer.file is None or layer.section:
+            return False
+        return not has(stage, key) and any(has(other, key) for other in options)
+
+    return is_for_others
+
+
+def _resolved(
+    section: DictConfig, names: Sequence[Any], prefix: str, is_skipped: Callable[[str], bool], problems: list[Problem]
+) -> dict[str, Any]:
+    """Resolve one option after the other, so that every one that fails is reported."""
+    values: dict[str, Any] = {}
+    for name in names:
+        key = f"{prefix}{name}"
+        if is_skipped(key):
+            continue
+        try:
+            value = "???" if OmegaConf.is_missing(section, name) else section[name]
+            if isinstance(value, DictConfig) and value and not OmegaConf.is_interpolation(section, name):
+                if inner := _resolved(value, list(value), f"{key}.", is_skipped, problems):
+                    values[name] = inner
+            else:
+                values[name] = OmegaConf.to_container(value, resolve=True) if OmegaConf.is_config(value) else value
+        except (OmegaConfBaseException, RecursionError) as error:
+            reason = str(error).splitlines()[0].removeprefix("KeyError raised while resolving interpolation: ")
+            problems.append(Problem(key, f"cannot be resolved: {reason}"))
+    return values
+
+
+def _as_reference(name: str, *default: Any) -> Any:
+    """`oc.env`, which leaves a variable that is set for `filled`, so that its value is never stored."""
+    return f"${{oc.env:{name}}}" if name in os.environ else oc.env(name, *default)
+
+
+@contextmanager
+def _resolvers(functions: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
+    """Resolvers are global, and a program that calls the API may have its own."""
+    before = dict(BaseContainer._resolvers)
+    for name, function in functions.items():
+        OmegaConf.register_new_resolver(name, function, replace=True)
+    try:
+        yield
+    finally:
+        BaseContainer._resolvers.clear()
+        BaseContainer._resolvers.update(before)

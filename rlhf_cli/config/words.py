@@ -1,0 +1,198 @@
+"""Read the words of a command line, in Hydra's grammar. Each is checked against the schema before anything is composed,
+so that all mistakes are reported together."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from hydra.core.override_parser.overrides_parser import OverridesParser
+from hydra.core.override_parser.types import Override
+from hydra.errors import HydraException
+
+from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
+from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, not_a_stage, stage_named
+from rlhf_cli.config.recipes import default_choices, options
+from rlhf_cli.config.search_path import SearchPath
+from rlhf_cli.config.spelling import canonical, conflicts
+from rlhf_cli.errors import Problem
+from rlhf_cli.schema import StageInfo
+from rlhf_cli.schema.options import nearest
+
+FREE_FORM = (
+    "deepspeed.json.",
+    "data.columns.",
+    "data.chat_template_kwargs.",
+    "model.processor_kwargs.",
+    f"{VARS}.",
+    *USER_KWARGS,
+)
+ANY_VALUE = object()
+
+
+@dataclass
+class Words:
+    """What a command line asks for, other than conf= and flags.
+
+    Attributes:
+        written: The options that it sets, by full key as written.
+        added: Those among them that have a leading +.
+        deleted: The keys of ~KEY and ~KEY=VALUE as written, with VALUE or ANY_VALUE.
+        groups: Its words about config groups, for Hydra.
+        by_stage: The values of stages.NAME.KEY=VALUE. Those of the running stage are also in `written`.
+    """
+
+    written: dict[str, Any] = field(default_factory=dict)
+    added: set[str] = field(default_factory=set)
+    deleted: dict[str, Any] = field(default_factory=dict)
+    groups: list[Override] = field(default_factory=list)
+    by_stage: dict[str, Any] = field(default_factory=dict)
+    problems: list[Problem] = field(default_factory=list)
+
+
+def parse_words(stage: StageInfo, words: list[str], search: SearchPath) -> Words:
+    """A leading + or ++ makes no difference to an option: a mistyped one is an error however it is written."""
+    parsed = Words()
+    given: dict[str, str | None] = dict(word.lstrip("+").partition("=")[::2] for word in words)
+    for word in words:
+        if problem := _read(stage, word, search, given, parsed):
+            parsed.problems.append(problem)
+    parsed.problems += conflicts(stage, parsed.written)
+    return parsed
+
+
+def _read(
+    stage: StageInfo, word: str, search: SearchPath, given: dict[str, str | None], parsed: Words
+) -> Problem | None:
+    """Add one word to `parsed`, or return what is wrong with it."""
+    rest = word.lstrip("+~")
+    prefix = word.removesuffix(rest)
+    key, equals, text = rest.partition("=")
+    is_deletion = prefix.endswith("~") and not key.startswith("/")  # ~/FILE is a misplaced path
+    if not key or not (equals or is_deletion):
+        return _not_an_assignment(stage, word)
+    if key.startswith(f"{BY_STAGE}."):
+        return _read_for_stage(stage, prefix, rest, search, given, parsed)
+    name = canonical(stage, key)
+    hint = _type_of(stage, name)
+    is_section = name == VARS or _is_section(stage, name)
+    is_mapping = text.startswith("{") and is_section
+    is_group = not hint and not is_mapping and _is_group(stage, key, search)
+    if not (hint or is_mapping or is_group or name.startswith(FREE_FORM) or (is_deletion and is_section)):
+        return Problem(key, unknown_option(stage.name, key, given | {key: text}, quote_value=bool(equals)))
+    try:
+        override = _parse(f"{'~' * is_deletion}{key}", text if equals else None, "str list" if is_group else hint)
+    except HydraException as error:
+        reason = str(error).splitlines()[0].removeprefix("Error parsing override ").strip()
+        return Problem(key, f"cannot be read: {reason}. Quote values that contain , = or brackets: '{key}=\"...\"'")
+    if override.is_sweep_override():
+        return Problem(key, f"has several values ({text}); add -m for a sweep, or write a list: [{text}]")
+    if is_group:
+        return _read_choice(stage, prefix, key, override, text, search, parsed)
+    if is_deletion:
+        parsed.deleted[key] = override.value() if equals else ANY_VALUE
+        for earlier in [k for k in parsed.written if f"{canonical(stage, k)}.".startswith(f"{name}.")]:
+            del parsed.written[earlier]
+        return None
+    if hint.startswith("list[") and isinstance(override.value(), dict):
+        return Problem(key, f"got one mapping; allowed: a list of them, in brackets: {key}=[{text}]")
+    values = _options_in(stage, key, override.value()) if is_mapping else {key: override.value()}
+    parsed.written |= values
+    if prefix:
+        parsed.added |= values.keys()
+    return None
+
+
+def _read_for_stage(
+    stage: StageInfo, prefix: str, word: str, search: SearchPath, given: dict[str, str | None], parsed: Words
+) -> Problem | None:
+    """stages.NAME.KEY=VALUE is checked by every stage, and applies only to the one that it names."""
+    name, _, rest = word.removeprefix(f"{BY_STAGE}.").partition(".")
+    other = stage_named(name)
+    if other is None:
+        return Problem(f"{BY_STAGE}.{name.partition('=')[0]}", not_a_stage(name))
+    alone = Words()
+    if problem := _read(other, prefix + rest, search, {rest.partition("=")[0]: rest.partition("=")[2]}, alone):
+        return problem._replace(key=f"{BY_STAGE}.{name}.{problem.key}".rstrip("."))
+    parsed.by_stage |= {f"{BY_STAGE}.{name}.{canonical(other, key)}": value for key, value in alone.written.items()}
+    return _read(stage, prefix + rest, search, given, parsed) if other is stage else None
+
+
+def _read_choice(
+    stage: StageInfo, prefix: str, key: str, override: Override, text: str, search: SearchPath, parsed: Words
+) -> Problem | None:
+    if override.is_delete():
+        parsed.groups.append(override)
+        return None
+    value = override.value()
+    choice = value if isinstance(value, str | list) else text  # a file may be named 7 or 1e-4
+    group = override.key_or_group
+    is_preset = key in default_choices(stage) and choice in options(group, stage)
+    own = search.own_options(group)
+    if isinstance(choice, str) and not is_preset and choice not in own and "@" not in key and "/" not in choice:
+        if not own:
+            return Problem(key, str(unknown_choice(stage.name, key, text)))
+        allowed = sorted({*own, *(options(group, stage) if group in default_choices(stage) else ())})
+        return Problem(key, f"has no option {choice!r}; {nearest(choice, allowed)}allowed: {', '.join(allowed)}")
+    adds = "+" if prefix and not is_preset else ""  # +lora=r16 has always meant lora=r16
+    parsed.groups.append(_parse(adds + key, _quoted(choice) if isinstance(choice, str) else text, "list"))
+    return None
+
+
+def _type_of(stage: StageInfo, name: str) -> str:
+    """The type of an option as text; "" for anything else."""
+    if name.startswith("data.columns."):
+        return "str"
+    if name.startswith(f"{VARS}."):
+        return "str | list"
+    return str(stage.options[name].type) if name in stage.options else ""
+
+
+def _is_section(stage: StageInfo, name: str) -> bool:
+    return any(known.startswith(f"{name}.") for known in stage.options)
+
+
+def _is_group(stage: StageInfo, key: str, search: SearchPath) -> bool:
+    group, has_package, _ = key.partition("@")
+    if has_package:
+        return search.group_exists(group)
+    return group in default_choices(stage) or ("." not in group and bool(search.own_options(group)))
+
+
+def _options_in(stage: StageInfo, key: str, value: Any) -> dict[str, Any]:
+    """The options that `section={name: value}` sets, by full key."""
+    if not (isinstance(value, dict) and (key == VARS or _is_section(stage, canonical(stage, key)))):
+        return {key: value}
+    values: dict[str, Any] = {}
+    for name, inner in value.items():
+        values |= _options_in(stage, f"{key}.{name}", inner)
+    return values
+
+
+def _parse(key: str, text: str | None, hint: str) -> Override:
+    """A word in Hydra's grammar. A text option takes any text: {prompt}{label}, a=b, 50% ... need no quotes."""
+    parser = OverridesParser.create()
+    if text is None:
+        return parser.parse_override(key)
+    is_text = ("str" in hint or "FunctionName" in hint) and not hint.startswith("dict")
+    try:
+        override = parser.parse_override(f"{key}={text}")
+    except HydraException:
+        if not is_text:
+            raise
+        return parser.parse_override(f"{key}={_quoted(text)}")
+    is_container = not override.is_sweep_override() and isinstance(override.value(), dict | list)
+    if is_text and is_container and "list" not in hint:
+        return parser.parse_override(f"{key}={_quoted(text)}")
+    return override
+
+
+def _quoted(text: str) -> str:
+    return '"' + text.replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def _not_an_assignment(stage: StageInfo, word: str) -> Problem:
+    tip = " (no spaces around =)" if word.startswith("=") else ""
+    if not tip and (advice := positional(stage.name, word)):
+        tip = f"; did you mean {described(advice)}?"
+    return Problem("", f"{word!r} is not of the form key=value{tip}")
