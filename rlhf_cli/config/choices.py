@@ -1,4 +1,4 @@
-"""choices.json: the recipe and groups that a run was started with.
+"""choices.json: the recipe, the groups and the names of the options that a run was started with.
 
 On resume, it tells a shipped file that has changed, which the run ignores, from the choice of another file.
 """
@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.config.recipes import group_config, load_recipe, options
-from rlhf_cli.files import write_json
+from rlhf_cli.config.recipes import find_recipe, group_config, options
+from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.schema import STAGES, StageInfo, flatten, known_keys
 
 CHOICES = "choices.json"
@@ -25,13 +26,15 @@ class Origin(NamedTuple):
     """Where the values of a composed config came from.
 
     command: the stage as typed (`grpo` and `ppo` share a schema); recipe: the shipped recipe, if one was named;
-    groups: the group choices that the user named; given: the nested values from the command line and the user's files.
+    groups: the group choices that the user named; given: the nested values from the command line and the user's files;
+    time: that of `${now:...}`, if a value has it.
     """
 
     command: str
     recipe: str | None
     groups: dict[str, str]
     given: dict[str, Any]
+    time: datetime | None = None
 
 
 def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
@@ -42,9 +45,23 @@ def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
             path.unlink(missing_ok=True)
     elif is_new:
         choices = {"command": origin.command, "recipe": origin.recipe, "groups": origin.groups}
-        write_json(path, {"version": CHOICES_VERSION, **choices})
+        time = origin.time and origin.time.isoformat()
+        write_json(path, {"version": CHOICES_VERSION, **choices, "given": _given_options(origin), "time": time})
     elif recorded := _read_choices(run_dir):
-        write_json(path, recorded | {"groups": recorded["groups"] | origin.groups})
+        given = sorted({*recorded.get("given", []), *_given_options(origin)})
+        write_json(path, recorded | {"groups": recorded["groups"] | origin.groups, "given": given})
+
+
+def started_at(run_dir: Path) -> datetime | None:
+    """The time that `${now:...}` had when the run was started."""
+    time = (_read_choices(run_dir) or {}).get("time")
+    return datetime.fromisoformat(time) if time else None
+
+
+def _given_options(origin: Origin) -> list[str]:
+    keys = [f"{key}." for key, _ in flatten(origin.given)]
+    names = (f"{option}." for option in STAGES[origin.command].options)
+    return sorted(name[:-1] for name in names if any(key.startswith(name) or name.startswith(key) for key in keys))
 
 
 def _read_choices(run_dir: Path) -> dict[str, Any] | None:
@@ -57,13 +74,25 @@ def _read_choices(run_dir: Path) -> dict[str, Any] | None:
     return recorded if is_valid else None
 
 
-def newly_chosen(origin: Origin, run_dir: Path, stored: Mapping[str, Any]) -> list[str]:
-    """The options that the user sets by naming a recipe or group that the run was not started with."""
+def newly_chosen(origin: Origin, run_dir: Path, stored: Mapping[str, Any], is_complete: bool) -> list[str]:
+    """The options that the user sets by naming a recipe or group that the run was not started with.
+
+    Args:
+        is_complete: The command names all that the user wants, so leaving out an earlier choice or option is a change.
+    """
     stage = STAGES[origin.command]
     known = list(known_keys(stage.config))
+    given_before = []
     if recorded := _read_choices(run_dir):
-        is_other_recipe = origin.command != recorded["command"] or origin.recipe not in (None, recorded["recipe"])
-        groups = [group for group, choice in origin.groups.items() if recorded["groups"].get(group) != choice]
+        same_recipes = [recorded["recipe"]] if is_complete else [recorded["recipe"], None]
+        is_other_recipe = origin.command != recorded["command"] or origin.recipe not in same_recipes
+        before = recorded["groups"]
+        named = {*origin.groups, *before} if is_complete else origin.groups
+        groups = [group for group in named if before.get(group) != origin.groups.get(group)]
+        # What one of the user's own files has set is unset by the choice of another file.
+        left_own_file = any(before[group] not in options(group, stage) for group in groups if group in before)
+        if is_complete or left_own_file:
+            given_before = recorded.get("given", [])
     else:
         is_other_recipe, groups = _evident_changes(stage, origin, stored)
     if is_other_recipe:
@@ -72,6 +101,7 @@ def newly_chosen(origin: Origin, run_dir: Path, stored: Mapping[str, Any]) -> li
     keys = {
         key for group in groups for choice in options(group, stage) for key, _ in flatten(group_config(group, choice))
     }
+    keys |= set(given_before)
     return [option for option in known if any(f"{key}.".startswith(f"{option}.") for key in keys)]
 
 
@@ -94,6 +124,7 @@ def _evident_changes(stage: StageInfo, origin: Origin, stored: Mapping[str, Any]
         others = (compare(group_config(group, choice)) for choice in options(group, stage))
         return any(differing & agreeing and not own_differing for agreeing, own_differing in others)
 
-    agreeing, differing = compare(load_recipe(stage, origin.recipe).values if origin.recipe else {})
+    agreeing, differing = compare(read_yaml(find_recipe(stage, origin.recipe)) if origin.recipe else {})
     is_other_recipe = len(differing) > max(len(agreeing), MAX_RECIPE_EDITS)
-    return is_other_recipe, [group for group in origin.groups if group in LAYOUT_GROUPS or fits_another_choice(group)]
+    presets = [group for group, choice in origin.groups.items() if choice in options(group, stage)]
+    return is_other_recipe, [group for group in presets if group in LAYOUT_GROUPS or fits_another_choice(group)]

@@ -138,8 +138,8 @@ def restore(
         return values, []  # rejected when the run directory is opened
     stage = STAGES[origin.command]
     given = copy.deepcopy(origin.given)
-    for key in (*PER_START, *newly_chosen(origin, run_dir, stored)):
-        _mark_given(given, key)
+    for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete=values["resume"] == "redo")):
+        mark_given(given, key)
     restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given), origin.given)
 
     today = dict(flatten(values))
@@ -156,7 +156,8 @@ def _describe(key: str, value: Any) -> str:
     return f"{key}={json.dumps(public(value), ensure_ascii=False)}"
 
 
-def _mark_given(given: dict[str, Any], key: str) -> None:
+def mark_given(given: dict[str, Any], key: str) -> None:
+    """Note that the user has set all of an option or a section."""
     *sections, name = key.split(".")
     for section in sections:
         given = given.setdefault(section, {})

@@ -140,11 +140,15 @@ def test_what_does_not_fit_hides_no_other_problem() -> None:
         ("a: [1\n", "own.yaml:2 is not valid YAML"),
         ("- 1\n", "own.yaml must be a mapping"),
         ("defaults: [{optim: sgd}]\n", "defaults.optim: has no option 'sgd'; .* .in .*own.yaml"),
-        ("defaults: [{ppo: x}]\n", "defaults.ppo: is not a config group of `rlhf sft`"),
-        ("defaults: [x]\n", "'x' in .*own.yaml is not of the form 'group: option'"),
+        ("defaults: [{ppo: x}]\n", "there is no ppo/x.yaml; searched: .* .in .*own.yaml:1"),
+        ("defaults:\n- _self_\n- method: grpo\n", "defaults.method: is not a config group of `rlhf sft`.*own.yaml:3"),
+        ("defaults: [{optim: 1}]\n", "each entry must be .*own.yaml:1"),
+        ("defaults: [own]\n", "includes itself; .*own.yaml"),
+        ("defaults: [{override /size: x}]\n", "In 'own.yaml': Could not override 'size'"),
+        ("generation: {stop: {a: 1}}\n", "cannot be merged: .*own.yaml"),
         ("stage: rm\n", "own.yaml is a config of `rlhf rm`"),
-        ("optim: {lr: '${nowhere.at_all}'}\n", "cannot be composed .*own.yaml.: Interpolation key 'nowhere.at_all'"),
-        ("model: {path: '${oc.env:NOT_SET}'}\n", "cannot be composed .*own.yaml.: .*'NOT_SET' not found"),
+        ("optim: {lr: '${nowhere.at_all}'}\n", "optim.lr: .*key 'nowhere.at_all' not found .*own.yaml:1"),
+        ("model: {path: '${oc.env:NOT_SET}'}\n", "model.path: .*'NOT_SET' not found.*own.yaml:1"),
     ],
 )
 def test_a_broken_file_is_one_clear_message(tmp_path: Path, text: str, part: str) -> None:
@@ -160,7 +164,8 @@ def test_problems_of_a_file_name_the_file(tmp_path: Path) -> None:
     path.write_text("optim: {lrate: 1}\ntrain: {epochs: many}\ngeneration: 3\n")
     found = {problem.key: problem.message for problem in sft(f"conf={path}").problems}
     assert found.keys() == {"optim.lrate", "train.epochs", "generation"}
-    assert all(message.endswith(f"(in {path})") for message in found.values())
+    for line, key in enumerate(["optim.lrate", "train.epochs", "generation"], start=1):
+        assert found[key].endswith(f"(in {path}:{line})")
 
 
 # --- the environment

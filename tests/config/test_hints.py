@@ -143,7 +143,7 @@ def test_the_keys_of_a_file_get_hints_but_their_values_are_not_quoted(tmp_path):
     assert "train.global_batch_size=6" in found["gradient_accumulation_steps"]
     assert "optim.lr=0.5" in found["train.lr"]
     assert "secret" not in found["api_key"]
-    assert all(message.endswith(f"(in {path})") for message in found.values())
+    assert all(f"(in {path}:" in message for message in found.values())
 
 
 # --- every suggestion is accepted

@@ -159,8 +159,7 @@ sft | +optim.lrr=3 | optim.lr | = | ~optim.lr | ~optim.lr=1 | optim.eps=[1 | tra
     optim.lrr: is not an option of `rlhf sft`; did you mean optim.lr? (got 3)
     'optim.lr' is not of the form key=value
     '=' is not of the form key=value (no spaces around =)
-    '~optim.lr' is not of the form key=value (~ is not supported; set the option to null)
-    optim.lr: cannot be deleted; set it to null
+    optim.lr: is not 1, so it is not deleted; write ~optim.lr
     optim.eps: cannot be read:
     train.seed: has several values (1,2); add -m for a sweep, or write a list: [1,2]
     conf: is given 2 times; name one recipe
@@ -509,7 +508,7 @@ def test_what_is_damaged(
     else:
         (tmp_path / name).write_text(content)
     if "takes longer" in message:
-        limit = "config.compose.SLOWEST" if name == "mine.yaml" else "data.render.templates.SLOWEST_TEXT"
+        limit = "config.merge.SLOWEST" if name == "mine.yaml" else "data.render.templates.SLOWEST_TEXT"
         monkeypatch.setattr(f"rlhf_cli.{limit}", 0.05)  # it goes on beside the next tests, for a second or two
     in_here = lambda command, **_: SimpleNamespace(returncode=worker.main(command[3:]))
     monkeypatch.setattr("rlhf_cli.launch.job.subprocess", SimpleNamespace(run=in_here))

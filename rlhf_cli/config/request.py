@@ -1,0 +1,140 @@
+"""From the words of a command line to the layers of its config."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from omegaconf import OmegaConf
+from omegaconf.errors import OmegaConfBaseException
+
+from rlhf_cli.config.choices import Origin
+from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
+from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers
+from rlhf_cli.config.merge import serves_several_stages
+from rlhf_cli.config.recipes import find_recipe
+from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
+from rlhf_cli.config.spelling import canonical
+from rlhf_cli.config.stored import mark_given, upgraded
+from rlhf_cli.config.words import Words, parse_words
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.schema import StageInfo
+
+CONF = "conf="
+CONFIG_DIR = "--config-dir="
+
+
+class Request(NamedTuple):
+    """A command line with its files.
+
+    Attributes:
+        name: Of the file of conf=, for the run directory.
+        directories: The search path.
+        layers: Of the files; a later one overrides an earlier one.
+        own_layers: Those that the user wrote, other than a run's config.yaml.
+        file_problems: With files that cannot be found or read. Their values are missing from `layers`.
+        hydra: The values of `${hydra:KEY}`.
+    """
+
+    name: str | None
+    words: Words
+    directories: list[Path]
+    layers: list[Layer]
+    own_layers: list[Layer]
+    file_problems: list[Problem]
+    hydra: dict[str, str]
+    origin: Origin
+
+
+def read_request(stage: StageInfo, arguments: list[str]) -> Request:
+    """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list."""
+    confs = [word.removeprefix(CONF) for word in arguments if word.startswith(CONF)]
+    named = [Path(word.removeprefix(CONFIG_DIR)).expanduser() for word in arguments if word.startswith(CONFIG_DIR)]
+    search = SearchPath(named)
+    problems = [Problem("--config-dir", f"no such directory: {path}") for path in named if not path.is_dir()]
+    primary = None
+    is_frozen = False
+    try:
+        if len(confs) == 1:
+            primary = search.read(confs[0], _find_primary(stage, confs[0], search))
+            is_frozen = _check_stage(stage, primary)
+    except ConfigError as error:
+        problems += error.problems
+        primary = None
+    problems += search.problems
+    search = SearchPath([primary.path.parent, *named] if primary and not (primary.is_shipped or is_frozen) else named)
+
+    words = parse_words(stage, [word for word in arguments if not word.startswith((CONF, CONFIG_DIR))], search)
+    if len(confs) > 1:
+        advice = "name one recipe, whose defaults list can include others"
+        words.problems.append(Problem("conf", f"is given {len(confs)} times; {advice}"))
+    try:
+        files = defaults_list(stage, search, primary, words.groups, is_frozen)
+        layers = [layer for entry in files.entries for layer in file_layers(stage, entry, search.problems)]
+    except ConfigError as error:
+        raise ConfigError(words.problems + problems + search.problems + error.problems) from None
+    if files.unknown_groups and not serves_several_stages(layers):
+        problems += files.unknown_groups.values()
+        layers = [layer for layer in layers if layer.file and layer.file.path not in files.unknown_groups]
+
+    origin = _origin(stage, layers, words, files)
+    own_layers = [layer for layer in layers if layer.file and not layer.file.is_shipped]
+    name = primary.path.stem if primary else None
+    if primary and is_frozen:
+        name = primary.path.parent.name
+        own_layers = [layer for layer in own_layers if layer.file is not primary]
+        layers = [_as_stored(stage, layer, files) if layer.file is primary else layer for layer in layers]
+    hydra = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
+    hydra |= {f"runtime.choices.{group}": option for group, option in files.choices.items()}
+    return Request(name, words, search.directories, layers, own_layers, problems + search.problems, hydra, origin)
+
+
+def _find_primary(stage: StageInfo, conf: str, search: SearchPath) -> Path:
+    """conf: a path, a name in a --config-dir, a shipped recipe, or a run directory."""
+    if not (conf.endswith(SUFFIXES) and Path(conf).expanduser().is_file()):
+        path = search.find(conf)
+        if path and any(path.is_relative_to(directory) for directory in search.own_directories):
+            return path
+    return find_recipe(stage, conf)
+
+
+def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
+    """Raise ConfigError for a config of another stage. Returns whether it is the complete config.yaml of a run."""
+    values = primary.values
+    if values.get("stage") == stage.name != stage.stage:  # no run stores `stage: grpo`, so this file is handwritten
+        del values["stage"]
+    if values.get("stage", stage.stage) != stage.stage:
+        wrong = f"{primary.path} is a config of `rlhf {values['stage']}`, not of `rlhf {stage.name}`"
+        raise ConfigError(Problem("conf", wrong))
+    is_frozen = primary.path.name == "config.yaml" and "stage" in values and "defaults" not in primary.nodes
+    if is_frozen:  # the same run again, elsewhere: its place is the one thing that is not repeated
+        values.pop("run_dir", None)
+    return is_frozen
+
+
+def _as_stored(stage: StageInfo, layer: Layer, files: DefaultsList) -> Layer:
+    """A run's config in today's schema. A newly chosen group replaces its section."""
+    stored = upgraded(stage.config, layer.values)
+    return layer._replace(values={name: values for name, values in stored.items() if name not in files.own_choices})
+
+
+def _origin(stage: StageInfo, layers: list[Layer], words: Words, files: DefaultsList) -> Origin:
+    """What the user set. Presets and one recipe are recorded by name, since a release may change their files."""
+    shipped = [layer.file for layer in layers if layer.file and layer.file.is_recipe]
+    recipe = next((file for file in shipped if file.path.resolve().parent.name == stage.key), None)
+    given = OmegaConf.create()
+    values: Any = {}
+    try:
+        for layer in layers:
+            if layer.file and layer.file is not recipe and (layer.file.is_recipe or not layer.file.is_shipped):
+                given.merge_with({key: value for key, value in layer.values.items() if key not in (VARS, BY_STAGE)})
+        for key, value in words.written.items():
+            OmegaConf.update(given, canonical(stage, key), value, merge=True, force_add=True)
+        values = OmegaConf.to_container(given, resolve=False)
+    except (OmegaConfBaseException, TypeError, ValueError):
+        pass  # reported, with its place, when the layers are merged
+    values.pop(VARS, None)
+    for key in (canonical(stage, key) for key in words.deleted):
+        mark_given(values, next((option for option in stage.options if key.startswith(f"{option}.")), key))
+    return Origin(stage.name, recipe.path.stem if recipe else None, files.own_choices, values)
