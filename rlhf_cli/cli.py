@@ -29,6 +29,12 @@ from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
 
 FLAGS = {"--help": "--help", "-h": "--help", "--dry-run": "--dry-run", "--multirun": "--multirun", "-m": "--multirun"}
+# Hydra's flags that take a value, and how the word for `compose_stage` begins.
+CONFIG_FLAGS = {
+    **dict.fromkeys(("--config-dir", "-cd", "--config-path", "-cp"), "--config-dir="),
+    **dict.fromkeys(("--config-name", "-cn"), "conf="),
+}
+INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "searchpath")  # Hydra's; one page has them all
 USAGE = {
     "report": "usage: rlhf report RUN_DIR... [out=FILE.html]",
     "chat": "usage: rlhf chat RUN [RUN ...] [key=value ...]",
@@ -147,12 +153,15 @@ def _tool(command: str, words: list[str]) -> int:
 
 def _stage(stage: str, words: list[str]) -> int:
     flags, overrides = _split_flags(words)
-    if any(map(is_flag, overrides)):
-        return _reject_flags(stage, overrides, ["--cfg=job" if flag == "--cfg" else flag for flag in sorted(flags)])
+    directories = [word for word in overrides if word.startswith("--config-dir=")]
+    others = [word for word in overrides if word not in directories]
+    if any(map(is_flag, others)):
+        known_flags = ["--cfg=job" if flag == "--cfg" else flag for flag in sorted(flags)]
+        return _reject_flags(stage, others, [*known_flags, *directories])
     # The slow imports (Hydra, 0.15 s) come only where they are needed.
-    from rlhf_cli.config.show import show_config
+    from rlhf_cli.config.show import show_config, show_sources
 
-    preview = show_config if "--cfg" in flags else None
+    preview = show_sources if "--info" in flags else show_config if "--cfg" in flags else None
     if preview is None:
         require_linux()
     elif "--multirun" not in flags:
@@ -178,8 +187,18 @@ def _split_flags(words: list[str]) -> tuple[set[str], list[str]]:
     overrides: list[str] = []
     rest = iter(words)
     for word in rest:
+        flag, equals, value = word.partition("=")
         if word in FLAGS:
             flags.add(FLAGS[word])
+        elif flag in CONFIG_FLAGS:
+            value = value if equals else next(rest, "")
+            if not value or is_flag(value):
+                raise ConfigError(Problem("", f"{flag} needs a value"))
+            overrides.append(CONFIG_FLAGS[flag] + value)
+        elif flag in ("--info", "-i") and value in ("", *INFO_TOPICS):
+            flags.add("--info")
+        elif word in INFO_TOPICS and "--info" in flags:
+            continue
         elif word in ("--cfg", "-c") or word.startswith("--cfg="):
             what = word.partition("=")[2] or next(rest, "")
             if what != "job":

@@ -244,7 +244,8 @@ def completions(words: list[str]) -> list[str]:
     groups = default_choices(stage)
     if "=" not in last:
         keys = [f"{key}=" for key in ("conf", *groups, *known)]
-        return [word for word in (*keys, "--help", "--help-all", "--cfg", "--dry-run", "-m") if word.startswith(last)]
+        flags = ("--help", "--help-all", "--cfg", "--info", "--config-dir", "--dry-run", "-m")
+        return [word for word in (*keys, *flags) if word.startswith(last)]
     key, typed = last.split("=", 1)
     hint = known[key].type if key in known else None
     if key == "conf":
@@ -271,6 +272,8 @@ FLAG_LINES = [
     "flags:",
     "  --dry-run    check the config, data and model, and estimate steps and memory without starting the run",
     "  --cfg job    print the composed config and exit",
+    "  --info       print the files of the config, and where each value came from",
+    "  --config-dir DIR  look for config files and groups in DIR too",
     "  -m           sweep: run every combination of key=a,b in sequence",
     "  --help       show the most used options; --help TOPIC shows a section, and --help-all everything",
 ]

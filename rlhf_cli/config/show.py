@@ -1,12 +1,16 @@
-"""`--cfg job` prints a composed config."""
+"""`--cfg job` prints a composed config, and `--info` where each of its values came from."""
 
 from __future__ import annotations
+
+import json
 
 import yaml
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.request import read_request
+from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import EXIT_DONE, ConfigError, visible
-from rlhf_cli.schema import public
+from rlhf_cli.schema import STAGES, flatten, public
 
 
 def show_config(stage: str, words: list[str]) -> int:
@@ -17,4 +21,28 @@ def show_config(stage: str, words: list[str]) -> int:
     text = yaml.safe_dump(public(composed.values), sort_keys=False, allow_unicode=True)
     # YAML has escapes of its own, so that the output can be used as a config.
     print(text if visible(text) == text else yaml.safe_dump(public(composed.values), sort_keys=False), end="")
+    return EXIT_DONE
+
+
+def show_sources(stage: str, words: list[str]) -> int:
+    """Print the search path, the files in their order, and each value with its source. Returns the exit code."""
+    composed = compose_stage(stage, words)
+    if composed.problems:
+        raise ConfigError(composed.problems)
+    assert composed.sources is not None
+    request = read_request(STAGES[stage], words)
+    files = [(layer.file.path, layer.package) for layer in request.layers if layer.file and not layer.section]
+    lines = ["search path:", *(f"  {directory}" for directory in request.directories)]
+    lines.append("files, each overriding those above it:")
+    lines += [f"  {path} (as {package})" if package else f"  {path}" for path, package in files]
+    lines.append("values:")
+    unstored = dict(flatten(composed.fresh().values))
+    shown = dict(flatten(public(composed.values)))
+    for key, value in flatten(composed.values):
+        source = composed.sources.place(key) or ("command line" if composed.sources.layer(key) else "default")
+        if key not in unstored or unstored[key] != value:
+            source = "the stored run"
+        setting = f"{aliased(STAGES[stage], key)}: {json.dumps(shown[key], ensure_ascii=False)}"
+        lines.append(f"  {setting:<56}  # {source}")
+    print(visible("\n".join(lines)))
     return EXIT_DONE
