@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -55,12 +56,12 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
     """Compose every run, first to learn its run_dir and then in its own directory. Nothing is written."""
     runs = dict(enumerate(combinations(words), start=1))
     problems: dict[int, list[Problem]] = {}
+    now = datetime.now()  # one time for ${now:...} in all runs, as in Hydra
     default = default_run_dir(stage, "sweep")
     bases: dict[int, Path] = {}
     for number, run in runs.items():
         try:
-            # No run is stored at devnull, so nothing is taken from one that the sweep's own directory may hold.
-            named = compose_stage(stage, run.words, Path(os.devnull)).config.run_dir
+            named = compose_stage(stage, run.words, now=now, resumes=False).config.run_dir
         except ConfigError as error:
             problems[number] = error.problems
         else:
@@ -70,7 +71,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
     for number, where in sorted(directories.items()):
         run_words = [*runs[number].words, _run_dir_word(where)]
         try:
-            composed = compose_stage(stage, run_words, where)
+            composed = compose_stage(stage, run_words, where, now=now)
         except ConfigError as error:
             problems[number] = error.problems
         else:

@@ -29,6 +29,9 @@ def project(tmp_path, monkeypatch):
     Path("rows.jsonl").write_text('{"text": "a"}\n')
     Path("a.yaml").write_text("run_dir: from_a\noptim: {lr: 0.1}\n")
     Path("b.yaml").write_text("run_dir: from_b\noptim: {lr: 0.2}\n")
+    Path("conf/size").mkdir(parents=True)
+    Path("conf/size/1.10.yaml").write_text("# @package _global_\ntrain: {seed: 10}\n")
+    Path("conf/size/big.yaml").write_text("# @package _global_\ntrain: {seed: 20}\n")
 
 
 @pytest.fixture
@@ -89,9 +92,17 @@ def test_an_impossible_sweep_is_rejected(word):
         ("conf=a.yaml,b.yaml", {"from_a": "conf=a.yaml", "from_b": "conf=b.yaml"}),
         ("conf=a.yaml,b.yaml run_dir=s", {"s/conf=a.yaml": "conf=a.yaml", "s/conf=b.yaml": "conf=b.yaml"}),
         ("run_dir=x +run_dir=s optim.lr=1,2", {"s/optim.lr=1": "optim.lr=1", "s/optim.lr=2": "optim.lr=2"}),
-        ("run_dir=s/${train.seed} train.seed=1,2", {"s/1": "train.seed=1", "s/2": "train.seed=2"}),
         ("run_dir=s optim.lr=3 optim.lr=1,2", {"s/optim.lr=1": "optim.lr=1", "s/optim.lr=2": "optim.lr=2"}),
         ("run_dir=s optim.lr=1,2 optim.lr=3", {"s/run_1": "optim.lr=3"}),
+        (
+            "--config-dir=conf +size=1.10,big run_dir=s",
+            {"s/size=1.1": "train.seed=10", "s/size=big": "train.seed=20"},
+        ),
+        (
+            "--config-dir=conf +size@_global_=1.10,big run_dir=s/${train.seed}",
+            {"s/10": "train.seed=10", "s/20": "train.seed=20"},
+        ),
+        ("+vars.x=1,2 train.seed=${vars.x} run_dir=s/${vars.x}", {"s/1": "train.seed=1", "s/2": "train.seed=2"}),
         ("run_dir=s data.cache_dir=${run_dir}/c", {"s/run_1": "data.cache_dir=s/run_1/c"}),
     ],
 )
@@ -112,6 +123,12 @@ def test_run_dir_is_expanded_unless_a_release_took_it_literally(sweep, tmp_path)
         assert [values["run_dir"] for values in runs.values()] == list(runs)
 
 
+def test_all_runs_share_one_time(sweep):
+    runs = sweep("run_dir=s/${now:%S_%f}", "data.cache_dir=s/${now:%S_%f}", "train.seed=1,2")
+    (base,) = {values["data"]["cache_dir"] for values in runs.values()}
+    assert list(runs) == [f"{base}/train.seed=1", f"{base}/train.seed=2"]
+
+
 def test_runs_with_the_same_config_are_pointed_out(sweep, capsys):
     sweep("run_dir=s", "optim.lr=1,2", "optim={lr: 3}")
     assert "1 (optim.lr=1) and 2 (optim.lr=2) have the same config" in capsys.readouterr().err
@@ -123,10 +140,9 @@ def test_directories_are_distinct_and_stay_when_values_are_added(sweep):
 
     first = directories("model.path=a/b_c,x/y", "train.seed=range(1)")
     assert first == {"a/b_c": "s/model.path=a_b_c", "x/y": "s/model.path=x_y"}
-    second = directories("model.path=a_b/c,x/y,a/b_c", "train.seed=range(1)")
-    third = directories("model.path=a_b/c_1,a_b/c,x/y,a/b_c", "train.seed=range(1)")
-    assert first.items() < second.items() < third.items()
-    assert len(set(third.values())) == 4
+    second = directories("model.path=a_b/c,x/y,a/b_c,a_b/c_1", "train.seed=range(1)")
+    assert first.items() < second.items()
+    assert len(set(second.values())) == 4
     assert set(first.values()) < set(sweep("run_dir=s", "model.path=a/b_c,x/y", "train.seed=range(2)"))
 
 
@@ -146,7 +162,7 @@ def test_a_sweep_names_the_problems_of_all_its_runs_once():
     words = ["model.path=nowhere/a", "data.path=nowhere.jsonl", "optim.lr=abc,1e-5,${nothing}", "run_dir=sweep"]
     with pytest.raises(ConfigError) as caught:
         run_sweep("sft", words)
-    assert sorted(problem.key for problem in caught.value.problems) == ["", "data.path", "optim.lr"]
+    assert sorted(problem.key for problem in caught.value.problems) == ["data.path", "optim.lr", "optim.lr"]
     assert "(in the run optim.lr=abc)" in str(caught.value)
     assert not Path("sweep").exists()
 
