@@ -274,7 +274,7 @@ FLAG_LINES = [
     "  --cfg job    print the composed config and exit",
     "  --info       print the files of the config, and where each value came from",
     "  --config-dir DIR  look for config files and groups in DIR too",
-    "  -m           sweep: run every combination of key=a,b in sequence",
+    "  -m           sweep: run every combination of key=a,b; sweep.parallel=N runs N at a time",
     "  --help       show the most used options; --help TOPIC shows a section, and --help-all everything",
 ]
 

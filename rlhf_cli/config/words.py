@@ -17,6 +17,7 @@ from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema import StageInfo
+from rlhf_cli.schema.bare_paths import with_quoted_paths
 from rlhf_cli.schema.options import nearest
 
 FREE_FORM = (
@@ -73,6 +74,8 @@ def _read(
         return _not_an_assignment(stage, word)
     if key.startswith(f"{BY_STAGE}."):
         return _read_for_stage(stage, prefix, rest, search, given, parsed)
+    if key == "sweep.parallel":
+        return Problem(key, "is only used in a sweep; add -m, or remove it")
     name = canonical(stage, key)
     hint = _type_of(stage, name)
     is_section = name == VARS or _is_section(stage, name)
@@ -176,7 +179,7 @@ def _parse(key: str, text: str | None, hint: str) -> Override:
         return parser.parse_override(key)
     is_text = ("str" in hint or "FunctionName" in hint) and not hint.startswith("dict")
     try:
-        override = parser.parse_override(f"{key}={text}")
+        override = parser.parse_override(f"{key}={with_quoted_paths(text)}")
     except HydraException:
         if not is_text:
             raise

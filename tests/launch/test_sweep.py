@@ -221,3 +221,15 @@ def test_a_preview_reports_the_problems_of_all_runs():
     with pytest.raises(ConfigError) as caught:
         preview_sweep("sft", ["optim.lr=abc,def"], show_config)
     assert ["abc" in problem.message for problem in caught.value.problems] == [True, False]
+
+
+def test_a_sweeps_directories_need_no_quotes_in_lists(sweep):
+    first, second = sweep("optim.lr=0.1,0.2", "run_dir=s")
+    composed = compose_stage(
+        "evaluate", [f"evaluate.policies=[{first},{second}]", f"reward.sources=[{{path: {first}}}]"]
+    )
+    assert composed.problems == []
+    assert composed.config.evaluate.policies == ["s/optim.lr=0.1", "s/optim.lr=0.2"]
+    assert composed.config.reward.sources[0].path == first
+    (problem,) = compose_stage("sft", ["sweep.parallel=2"]).problems
+    assert "add -m" in problem.message
