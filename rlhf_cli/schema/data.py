@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import Length, opt, section
+from rlhf_cli.schema.options import Length, Options, opt, section
 
 # The most that "auto" allows, if the model's context length permits it.
 MAX_SEQUENCE_LENGTH = 8192
@@ -35,7 +35,7 @@ def _weight_problems(weights: list[float] | None, path: str | list[str] | None) 
 
 
 @dataclass
-class FilterConfig:
+class FilterConfig(Options):
     """Filters for code and web text (Codex, arXiv 2107.03374). A row that fails one is dropped and counted."""
 
     max_mean_line_length: float | None = opt(None, "drop a row with a greater mean line length (Codex: 100)", gt=0)
@@ -47,7 +47,7 @@ class FilterConfig:
 
 
 @dataclass
-class SourceConfig:
+class SourceConfig(Options):
     path: str | list[str] | None = opt(None, "file, directory, glob or Hub dataset, or a list of these")
     split: str = opt("train", "split of a Hub dataset or of a local copy, e.g. train_sft or train[:10%]")
     revision: str | None = opt(None, "branch, tag or commit of the Hub datasets in path; per entry: NAME@REVISION")

@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import opt, unread
+from rlhf_cli.schema.options import Options, opt, unread
 
 
 @dataclass
-class ToolConfig:
+class ToolConfig(Options):
     type: Literal["function", "python"] = opt(
         "function", "function: your own Python function; python: the built-in tool that runs the policy's code"
     )
@@ -32,7 +32,7 @@ class ToolConfig:
 
 
 @dataclass
-class EnvironmentConfig:
+class EnvironmentConfig(Options):
     tools: list[ToolConfig] = opt([], "functions that the policy may call, e.g. [{path: tools.py, function: add}]")
     path: str | None = opt(None, "the .py file that defines environment.factory (null = import it)")
     factory: str | None = opt(

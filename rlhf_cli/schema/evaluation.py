@@ -7,18 +7,18 @@ from typing import Any, Literal
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import TemplateName, template_problems
 from rlhf_cli.schema.environment import EnvironmentConfig
-from rlhf_cli.schema.options import distinct, opt, section, unread
+from rlhf_cli.schema.options import Options, distinct, opt, section, unread
 from rlhf_cli.schema.reward import RewardConfig, check_headers, check_price, wrong_with_url
 
 
 @dataclass
-class ResponsesConfig:
+class ResponsesConfig(Options):
     samples_per_prompt: int = opt(1, "responses per prompt", ge=1)
     seed: int = opt(0, "sampling seed", ge=0)
 
 
 @dataclass
-class JudgeConfig:
+class JudgeConfig(Options):
     url: str | None = opt(None, "an OpenAI-compatible endpoint, e.g. http://localhost:8000/v1; null = no judge")
     model: str | None = opt(None, "the model's name on the server")
     prompt: str | None = opt(
@@ -98,7 +98,7 @@ class EvaluationRewardConfig(RewardConfig):
 
 
 @dataclass
-class AnnotationConfig:
+class AnnotationConfig(Options):
     mode: Literal["rate", "compare", "rank"] = opt(
         "compare",
         "rate = grade one response on scales; compare = pick the better of two; rank = order the responses to a prompt",
@@ -138,7 +138,7 @@ class AnnotationConfig:
 
 
 @dataclass
-class ChatConfig:
+class ChatConfig(Options):
     """How policies answer in a talk, and what stands beside their answers. It is no stage: nothing is written."""
 
     temperature: float = opt(0.7, "sampling temperature; 0 = greedy decoding", ge=0)

@@ -7,7 +7,7 @@ from typing import Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.model import ModelPlaceConfig
-from rlhf_cli.schema.options import opt, unread
+from rlhf_cli.schema.options import Options, opt, unread
 
 REPOSITORY_ID = re.compile(r"(?!.*(--|\.\.|\.git$))(\w([\w.-]*\w)?/)?\w([\w.-]{0,94}\w)?", re.ASCII)
 
@@ -18,7 +18,7 @@ class ExportedModelConfig(ModelPlaceConfig):
 
 
 @dataclass
-class ExportTargetConfig:
+class ExportTargetConfig(Options):
     format: Literal["gguf", "hf"] = opt(
         "gguf", "gguf: one file for llama.cpp and Ollama; hf: a merged model directory for vLLM and transformers"
     )

@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import MAX_RESPONSE_LENGTH
-from rlhf_cli.schema.options import Length, known_length, opt, section, unread
+from rlhf_cli.schema.options import Length, Options, known_length, opt, section, unread
 
 # Arguments of vllm.LLM that generation.vllm.arguments must not set.
 OWNED_BY_OPTION = {
@@ -35,7 +35,7 @@ OWNED = (
 
 
 @dataclass
-class SamplingConfig:
+class SamplingConfig(Options):
     max_new_tokens: int = opt(128, "maximum response length in tokens", ge=1)
     temperature: float = opt(1.0, "sampling temperature; 0 = greedy decoding", ge=0)
     top_k: int = opt(0, "sample from the k most likely tokens; 0 = all", ge=0)
@@ -58,7 +58,7 @@ class GenerationConfig(SamplingConfig):
 
 
 @dataclass
-class VllmConfig:
+class VllmConfig(Options):
     """vLLM, which runs in a process and a Python environment of its own."""
 
     python: str | None = opt(

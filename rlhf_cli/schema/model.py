@@ -6,13 +6,13 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.options import Options, opt, section
 
 MOST_LAYERS = 1000
 
 
 @dataclass
-class ArchConfig:
+class ArchConfig(Options):
     type: Literal["llama", "gpt2", "gpt_neox", "qwen3"] = opt("llama", "model family")
     hidden_size: int = opt(256, "width of the residual stream", ge=8)
     num_layers: int = opt(4, "number of transformer blocks", ge=1, le=MOST_LAYERS)
@@ -36,7 +36,7 @@ class ArchConfig:
 
 
 @dataclass
-class TokenizerConfig:
+class TokenizerConfig(Options):
     path: str | None = opt(None, "run directory, local directory or Hub id; null = the model's own")
     train: Literal["none", "bpe", "word", "char"] = opt(
         "none",
@@ -47,7 +47,7 @@ class TokenizerConfig:
 
 
 @dataclass
-class TrainableConfig:
+class TrainableConfig(Options):
     """Which parameters of the model are trained (without LoRA)."""
 
     mode: Literal["all", "last_layers", "patterns", "lisa"] = opt(
@@ -66,7 +66,7 @@ class TrainableConfig:
 
 
 @dataclass
-class ModelPlaceConfig:
+class ModelPlaceConfig(Options):
     """A model that exists."""
 
     path: str | None = opt(None, "run directory, local model or adapter directory, or Hub id")
@@ -78,7 +78,7 @@ class ModelPlaceConfig:
 
 
 @dataclass
-class ModelLoadingConfig:
+class ModelLoadingConfig(Options):
     dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt(
         "auto", "precision of weights and matrix products; auto = bf16 on a GPU (fp16 where it lacks that), fp32 on CPU"
     )
@@ -172,7 +172,7 @@ class ModelConfig(LoadedModelConfig):
 
 
 @dataclass
-class LoraConfig:
+class LoraConfig(Options):
     """Low-rank adapters (arXiv 2106.09685)."""
 
     enabled: bool = opt(False, "train an adapter instead of the model")
@@ -203,7 +203,7 @@ class PolicyModelConfig(ModelConfig):
 
 
 @dataclass
-class MergeConfig:
+class MergeConfig(Options):
     adapter: str | None = opt(None, "run directory of a LoRA run, or a directory in PEFT's layout")
     base: str | None = opt(
         None,

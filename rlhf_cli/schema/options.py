@@ -88,6 +88,33 @@ class Unread(Problem):
     """An option was set although nothing would read it."""
 
 
+class Options:
+    """The base of configs and their sections. It rejects an assignment that nothing would read."""
+
+    if not typing.TYPE_CHECKING:  # mypy would allow every attribute
+
+        def __setattr__(self, name: str, value: Any) -> None:
+            if name not in self.__dataclass_fields__ and not name.startswith("_"):
+                _require_alias(type(self), name)
+            super().__setattr__(name, value)
+
+
+def _require_alias(cls: type, name: str) -> None:
+    """Raise ConfigError, with a suggestion, unless `name` is a property that can be set."""
+    if getattr(getattr(cls, name, None), "fset", None):
+        return
+    options = known_keys(cls)
+    sections = [field.name for field in dataclasses.fields(cls) if field.name not in options]
+    described = [key for key, field in options.items() if name.replace("_", " ") in field.metadata["help"]]
+    if close := difflib.get_close_matches(name, sections, n=1, cutoff=0.75):
+        advice = f"; did you mean {close[0]}?"
+    elif described:  # learning_rate for lr
+        advice = suggest(name, cls) or f"; did you mean {' or '.join(described[:3])}?"
+    else:
+        advice = suggest(name, cls) or f"; it has {', '.join(field.name for field in dataclasses.fields(cls))}"
+    raise ConfigError(Problem(name, f"is not an option of {cls.__name__}{advice}"))
+
+
 def opt(default: Any, help: str, *, before: Any = dataclasses.MISSING, **limits: float) -> Any:
     """A config option. `default` may be a value, or a list/dict (copied for each config).
 
@@ -256,6 +283,10 @@ def _convert(value: Any, hint: Any, limits: Mapping[str, float]) -> Any:
 
     Raises ValueError when it is of another type, and for a number beyond the limits; NaN always is.
     """
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    if hint is Any and isinstance(value, dict | list):  # it may hold paths
+        hint = dict[str, Any] if isinstance(value, dict) else list[Any]
     origin, args = typing.get_origin(hint), typing.get_args(hint)
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     if hint is bool and value in ("true", "false"):

@@ -8,11 +8,11 @@ from urllib.parse import urlsplit
 
 from rlhf_cli.errors import Problem, masked
 from rlhf_cli.schema.data import TemplateName, template_problems
-from rlhf_cli.schema.options import Unread, distinct, opt, unread
+from rlhf_cli.schema.options import Options, Unread, distinct, opt, unread
 
 
 @dataclass
-class RewardSourceConfig:
+class RewardSourceConfig(Options):
     type: Literal["model", "classifier", "function", "rouge", "http", "math", "code", "judge", "environment"] = opt(
         "model",
         "model: a reward model; classifier: one label of a classifier; function: a Python function; math: 1 for the"
@@ -229,7 +229,7 @@ def wrong_with_url(url: str) -> str | None:
 
 
 @dataclass
-class RuleConfig:
+class RuleConfig(Options):
     """A rule that a response should not hit. One of pattern, repeat and min_tokens says what is looked for."""
 
     pattern: str | None = opt(None, "regular expression to search for in the response, e.g. '#'")
@@ -260,7 +260,7 @@ class RuleConfig:
 
 
 @dataclass
-class RewardConfig:
+class RewardConfig(Options):
     sources: list[RewardSourceConfig] = opt([], "reward sources; the reward is their weighted sum")
     normalize: bool = opt(
         False, "normalize each reward model's scores to mean 0 and std 1, with the statistics from its training run"

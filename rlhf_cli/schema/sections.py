@@ -5,11 +5,11 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, UnsetFloat, UnsetInt, opt, section
+from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, Options, UnsetFloat, UnsetInt, opt, section
 
 
 @dataclass
-class OptimConfig:
+class OptimConfig(Options):
     lr: float = opt(2e-5, "peak learning rate", gt=0)
     betas: list[float] = opt([0.9, 0.999], "Adam's decay rates", ge=0, lt=1)
     eps: float = opt(1e-8, "Adam's epsilon", gt=0)
@@ -44,13 +44,13 @@ class SupervisedOptimConfig(OptimConfig):
 
 
 @dataclass
-class EarlyStoppingConfig:
+class EarlyStoppingConfig(Options):
     patience: int = opt(0, "stop after this many evaluations without improvement; 0 = no early stopping", ge=0)
     min_delta: float = opt(0.0, "minimum decrease of the evaluation loss that counts as an improvement", ge=0)
 
 
 @dataclass
-class ParallelConfig:
+class ParallelConfig(Options):
     sequence_parallel: int = opt(
         1,
         "ranks that split each row's tokens (Ulysses) and so share a micro-batch; must divide the number of ranks",
@@ -99,7 +99,7 @@ def mapping(value: Any) -> dict[str, Any]:
 
 
 @dataclass
-class DeepspeedConfig:
+class DeepspeedConfig(Options):
     name: str = opt("zero2", "name of the selected group: zero0 zero1 zero2 zero3 zero2_offload zero3_offload")
     json: dict[str, Any] = opt(
         {},
@@ -155,7 +155,7 @@ class DeepspeedConfig:
 
 
 @dataclass
-class LaunchConfig:
+class LaunchConfig(Options):
     num_processes: int | Literal["auto"] = opt("auto", "ranks per node; auto = every visible GPU, or 1 on CPU", ge=1)
     launcher: Literal["auto", "local", "ssh", "slurm", "elastic", "deepspeed"] = opt(
         "auto",
@@ -197,7 +197,7 @@ class LaunchConfig:
 
 
 @dataclass
-class ProgressConfig:
+class ProgressConfig(Options):
     progress: Literal["auto", "bar", "lines", "none"] = opt(
         "auto", "progress display; auto = a bar in a terminal, otherwise lines"
     )

@@ -7,7 +7,7 @@ from rlhf_cli.schema.export import ExportedModelConfig, ExportTargetConfig
 from rlhf_cli.schema.model import (
     MergeConfig,
 )
-from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.options import Options, opt, section
 from rlhf_cli.schema.sections import (
     ProgressConfig,
 )
@@ -16,14 +16,14 @@ from rlhf_cli.schema.stages.info import StageInfo
 
 
 @dataclass
-class MergeLoraConfig(StageConfig):
+class MergeLoraConfig(StageConfig, Options):
     stage: Literal["merge-lora"] = opt("merge-lora", "the stage this config is for")
     merge: MergeConfig = section(MergeConfig, "adapter, base model and output format")
     logging: ProgressConfig = section(ProgressConfig, "progress display")
 
 
 @dataclass
-class ExportConfig(StageConfig):
+class ExportConfig(StageConfig, Options):
     stage: Literal["export"] = opt("export", "the stage this config is for")
     model: ExportedModelConfig = section(ExportedModelConfig, "the policy: a full model or a LoRA adapter")
     export: ExportTargetConfig = section(ExportTargetConfig, "output format, llama.cpp and upload")

@@ -12,7 +12,7 @@ from rlhf_cli.schema.data import (
 from rlhf_cli.schema.model import (
     LoadedModelConfig,
 )
-from rlhf_cli.schema.options import opt, section, unread
+from rlhf_cli.schema.options import Options, opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig
 from rlhf_cli.schema.stages.base import BatchPlan
 from rlhf_cli.schema.stages.info import ENTROPY_PANEL, INPUT_OPTIONS, RL_OPTIONS, RL_PANELS, Panel, StageInfo, When
@@ -26,7 +26,7 @@ from rlhf_cli.schema.stages.rl import (
 
 
 @dataclass
-class DistillMethodConfig:
+class DistillMethodConfig(Options):
     """Generalized knowledge distillation (arXiv 2306.13649)."""
 
     teacher: str | None = opt(

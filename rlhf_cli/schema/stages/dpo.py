@@ -5,7 +5,17 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, FunctionName, Unset, UnsetFloat, opt, section, split_function, unread
+from rlhf_cli.schema.options import (
+    FloatOrAuto,
+    FunctionName,
+    Options,
+    Unset,
+    UnsetFloat,
+    opt,
+    section,
+    split_function,
+    unread,
+)
 from rlhf_cli.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -21,7 +31,7 @@ SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
 
 
 @dataclass
-class DpoMethodConfig:
+class DpoMethodConfig(Options):
     """Direct preference optimisation (arXiv 2305.18290), and its variants without a reference."""
 
     beta: FloatOrAuto = opt(

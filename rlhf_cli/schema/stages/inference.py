@@ -16,7 +16,7 @@ from rlhf_cli.schema.model import (
     ModelLoadingConfig,
     ReadModelConfig,
 )
-from rlhf_cli.schema.options import opt, section, unread
+from rlhf_cli.schema.options import Options, opt, section, unread
 from rlhf_cli.schema.reward import RewardConfig
 from rlhf_cli.schema.sections import (
     LaunchConfig,
@@ -28,7 +28,7 @@ from rlhf_cli.schema.stages.rl import check_engine
 
 
 @dataclass
-class ScoreSummaryConfig:
+class ScoreSummaryConfig(Options):
     comparisons: bool = opt(
         False,
         "also write comparisons.jsonl, with each prompt's responses ranked by score; rm and dpo then accept the run"
@@ -45,7 +45,7 @@ class ScoreSummaryConfig:
 
 
 @dataclass
-class ScoreConfig(StageConfig):
+class ScoreConfig(StageConfig, Options):
     stage: Literal["score"] = opt("score", "the stage this config is for")
     data: SourceConfig = section(SourceConfig, "responses, pairs, rankings or texts")
     reward: RewardConfig = section(RewardConfig, "reward sources")
@@ -59,7 +59,7 @@ class ScoreConfig(StageConfig):
 
 
 @dataclass
-class GenerateConfig(StageConfig):
+class GenerateConfig(StageConfig, Options):
     stage: Literal["generate"] = opt("generate", "the stage this config is for")
     model: ReadModelConfig = section(ReadModelConfig, "the policy: a full model or a LoRA adapter")
     data: PromptSourceConfig = section(PromptSourceConfig, "prompts")
@@ -87,7 +87,7 @@ class GenerateConfig(StageConfig):
 
 
 @dataclass
-class EvaluateConfig(StageConfig):
+class EvaluateConfig(StageConfig, Options):
     stage: Literal["evaluate"] = opt("evaluate", "the stage this config is for")
     evaluate: EvaluationConfig = section(EvaluationConfig, "policies to compare, and the judge")
     model: ModelLoadingConfig = section(ModelLoadingConfig, "model loading")
@@ -118,7 +118,7 @@ class EvaluateConfig(StageConfig):
 
 
 @dataclass
-class AnnotateConfig(StageConfig):
+class AnnotateConfig(StageConfig, Options):
     stage: Literal["annotate"] = opt("annotate", "the stage this config is for")
     data: SourceConfig = section(SourceConfig, "responses to annotate; for a training run, its latest samples")
     annotate: AnnotationConfig = section(AnnotationConfig, "annotation task, raters and server")

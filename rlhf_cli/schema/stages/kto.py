@@ -8,7 +8,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import (
     FeedbackDataConfig,
 )
-from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.options import Options, opt, section
 from rlhf_cli.schema.stages.info import (
     INPUT_OPTIONS,
     LEARNING_RATE_PANEL,
@@ -21,7 +21,7 @@ from rlhf_cli.schema.stages.supervised import SHARING_HELP, STRENGTH_HELP, Prefe
 
 
 @dataclass
-class KtoMethodConfig:
+class KtoMethodConfig(Options):
     """Kahneman-Tversky optimization (arXiv 2402.01306)."""
 
     beta: float = opt(0.1, STRENGTH_HELP, gt=0)

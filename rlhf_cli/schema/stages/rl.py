@@ -15,7 +15,7 @@ from rlhf_cli.schema.model import (
     LoadedModelConfig,
     ModelLoadingConfig,
 )
-from rlhf_cli.schema.options import IntOrAuto, UnsetInt, opt, section, unread
+from rlhf_cli.schema.options import IntOrAuto, Options, UnsetInt, opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig
 from rlhf_cli.schema.sections import (
     LoggingConfig,
@@ -28,7 +28,7 @@ UNSCORED = ("normalize", "clip", "moments", "batch_size")  # options of reward t
 
 
 @dataclass
-class PtxConfig:
+class PtxConfig(Options):
     """Language-model loss on pretraining text in the same optimizer step (InstructGPT's PPO-ptx, arXiv 2203.02155)."""
 
     coef: float = opt(0.0, "weight of the language-model loss; 0 = off (InstructGPT: 27.8)", ge=0)
@@ -47,7 +47,7 @@ class PtxConfig:
 
 
 @dataclass
-class AlarmConfig:
+class AlarmConfig(Options):
     """Signs of over-optimization, measured against the first iteration, and of a run that cannot learn."""
 
     action: Literal["warn", "stop"] = opt(
@@ -84,7 +84,7 @@ class AlarmConfig:
 
 
 @dataclass
-class RlMethodConfig:
+class RlMethodConfig(Options):
     """Options that PPO and RAFT share: iterations, the reference model and alarms."""
 
     num_iterations: int = opt(100, "number of iterations; each generates a batch of responses and trains on it", ge=1)
@@ -135,7 +135,7 @@ class RlTrainConfig(ParallelConfig):
 
 
 @dataclass
-class EvalConfig:
+class EvalConfig(Options):
     num_prompts: int = opt(64, "number of held-out prompts per evaluation", ge=1)
     temperature: float | None = opt(1.0, "sampling temperature for evaluation; null = generation.temperature", ge=0)
     tax_path: str | list[str] | None = opt(
@@ -211,7 +211,7 @@ class ModelPlan(NamedTuple):
 
 
 @dataclass
-class RlConfig(TrainingStageConfig):
+class RlConfig(TrainingStageConfig, Options):
     """The options that PPO, RAFT and distillation share: a policy generates responses and is trained on them."""
 
     model: LoadedModelConfig = section(LoadedModelConfig, "the policy to start from")

@@ -10,13 +10,13 @@ from rlhf_cli.schema.model import (
     LoraConfig,
     ModelConfig,
 )
-from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.options import Options, opt, section
 from rlhf_cli.schema.stages.info import INPUT_OPTIONS, LEARNING_RATE_PANEL, SUPERVISED_OPTIONS, Panel, StageInfo
 from rlhf_cli.schema.stages.supervised import SFT_TUNING, SupervisedConfig, Tuning
 
 
 @dataclass
-class ComparisonConfig:
+class ComparisonConfig(Options):
     center_coef: float = opt(
         0.0,
         "pairs and rankings: weight of the penalty (r_chosen + r_rejected)^2 that centers scores on 0; typically 0.01",

@@ -14,7 +14,7 @@ from rlhf_cli.schema.model import (
     ModelConfig,
     PolicyModelConfig,
 )
-from rlhf_cli.schema.options import FloatOrAuto, UnsetFloat, opt, section
+from rlhf_cli.schema.options import FloatOrAuto, Options, UnsetFloat, opt, section
 from rlhf_cli.schema.sections import (
     SupervisedOptimConfig,
     TrainConfig,
@@ -47,7 +47,7 @@ IMPLICIT_REWARD_TUNING = Tuning(long_rate=5e-7, short_rate=4e-6, scales_long_rat
 
 
 @dataclass
-class SupervisedConfig(TrainingStageConfig):
+class SupervisedConfig(TrainingStageConfig, Options):
     """What a stage has that trains by the supervised loop."""
 
     model: ModelConfig = section(ModelConfig, "the model to start from")
