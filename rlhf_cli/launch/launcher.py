@@ -5,6 +5,7 @@ tells which rank was the cause when the job broke, from the ranks' failure repor
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -19,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, timezone
 from enum import IntEnum
+from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
@@ -117,7 +119,8 @@ def run_job(run_dir: Path, launch: LaunchConfig | None, module: str = "rlhf_cli.
     job = NodeJob(str(run_dir), module, plan.ranks, plan.node, join_seconds, plan.master_addr, plan.master_port)
     with log_path.open("ab") as log, _catch_signals() as received:
         agents = _start_agents(plan, job, log)
-        reader = threading.Thread(target=_show_output, args=(agents[0][0], show), daemon=True)
+        show_line = partial(print, flush=True) if plan.how == "local" else show
+        reader = threading.Thread(target=_show_output, args=(agents[0][0], show_line), daemon=True)
         reader.start()
         try:
             stop_signal, lost_agents = _supervise(agents, start, received, show)
@@ -271,16 +274,21 @@ def _catch_signals() -> Iterator[list[tuple[int, float]]]:
 
 
 def _terminal() -> int:
-    """The descriptor behind our standard output."""
+    """The descriptor behind our standard output, or PIPE if only Python can write there.
+
+    The descriptor of a notebook's stream leads to the server's console, not to the cell.
+    """
     sys.stdout.flush()
+    if not (isinstance(sys.stdout, io.TextIOWrapper) or sys.stdout.isatty()):
+        return subprocess.PIPE
     try:
         return sys.stdout.fileno()
-    except OSError:  # io.UnsupportedOperation, in a notebook
+    except OSError:  # io.UnsupportedOperation
         return 1
 
 
 def _show_output(agent: subprocess.Popen[bytes], show: Callable[[str], None]) -> None:
-    """Rank 0's messages from another node, or nothing where it writes to our terminal itself."""
+    """Rank 0's messages from another node or for a notebook, or nothing where it writes to our terminal itself."""
     for line in agent.stdout or ():
         show(line.decode("utf-8", errors="replace").rstrip("\n"))
 
