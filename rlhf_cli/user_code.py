@@ -20,6 +20,18 @@ from rlhf_cli.errors import ConfigError, Problem
 MAX_CONCURRENT_CALLS = 32  # of an async function that scores one response per call
 
 
+class LoadedFunction(str):
+    """The dotted name of a function that this process has already, so that nothing is imported for it."""
+
+    function: Callable[..., Any]
+
+    @classmethod
+    def of(cls, function: Callable[..., Any]) -> LoadedFunction:
+        name = cls(f"{type(function).__module__}.{getattr(function, '__name__', type(function).__name__)}")
+        name.function = function
+        return name
+
+
 def import_name(file: str | None, dotted_name: str, key: str, name_option: str, allows_mapping: bool = False) -> Any:
     """The function or class that a config names.
 

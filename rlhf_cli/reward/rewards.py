@@ -47,6 +47,7 @@ from rlhf_cli.reward.source import (
     unique_names,
 )
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig, RlRewardConfig, build
+from rlhf_cli.user_code import LoadedFunction
 
 # Relative to the mean: a smaller std is the rounding of equal scores (fp32 eps is 1.2e-7).
 LEAST_STD = 1e-6
@@ -354,7 +355,7 @@ class RunningMoments:
 
 
 def open_reward(
-    path: str | Path | None = None,
+    path: str | Path | Callable[..., Any] | None = None,
     *,
     normalize: bool = False,
     clip: float | None = None,
@@ -362,8 +363,8 @@ def open_reward(
     device: str | torch.device | None = None,
     **options: Any,
 ) -> Scorer:
-    """Open one source of rewards: a reward model by its path (run directory, local HF directory, hub id), or any other
-    by the options of reward.sources (type, label, measure, function, url ...).
+    """Open one source of rewards: a reward model by its path (run directory, local HF directory, hub id), a Python
+    function, or any other by the options of reward.sources (type, label, measure, function, url ...).
 
     >>> reward = open_reward("runs/rm")                                                  # doctest: +SKIP
     >>> reward.score(["What is a floor?"], ["The lower side of a room."])                # doctest: +SKIP
@@ -373,7 +374,9 @@ def open_reward(
 
     device: None = the GPU if there is one. Raises RlhfError when it cannot be opened.
     """
-    source = {"path": None if path is None else str(path), **options}
+    source: dict[str, Any] = {"function" if callable(path) else "path": path, **options}
+    if callable(source.get("function")):
+        source = {"type": "function", **source, "function": LoadedFunction.of(source["function"])}
     given = {"sources": [source], "normalize": normalize, "clip": clip, "batch_size": batch_size}
     where = torch.device(device or ("cuda" if torch.cuda.is_available() else "cpu"))
     return Scorer(open_rewards(build(RewardConfig, given), where))

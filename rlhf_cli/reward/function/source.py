@@ -37,7 +37,7 @@ from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards
 from rlhf_cli.schema import RewardSourceConfig
-from rlhf_cli.user_code import await_all, code_of, describe_error, import_name
+from rlhf_cli.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)
@@ -67,7 +67,11 @@ class FunctionSource:
         self.stats = Stats()
         self.columns_seen: set[str] = set()
         self.warned_of_references = False
-        self.function = import_name(config.path, str(config.function), key, "function")
+        self.function = (
+            config.function.function
+            if isinstance(config.function, LoadedFunction)
+            else import_name(config.path, str(config.function), key, "function")
+        )
         self.code = code_of(self.function)
         self.parameters = conventions.read_parameters(self.function)
         function = str(config.function).rpartition(".")[2]
