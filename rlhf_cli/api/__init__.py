@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from rlhf_cli import schema
+from rlhf_cli.api.inputs import with_files
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.install.system import require_linux
 from rlhf_cli.launch import job
 from rlhf_cli.report.page import write_report
+
+
+class _Interrupted(RunFailed, KeyboardInterrupt):
+    """A run was stopped with Ctrl-C or a notebook's interrupt. A handler for either base class catches it."""
 
 
 def compose(stage: str, overrides: list[str]) -> Any:
@@ -127,7 +133,11 @@ def _run(stage: str, config: Any) -> Path:
     if not isinstance(config, expected):
         wanted = f"`rlhf {stage}` takes a {expected.__name__}, as returned by compose({stage!r}, ...)"
         raise ConfigError(Problem("", f"{wanted}; got {type(config).__name__}"))
-    outcome = job.run_composed(compose_edited(stage, config, getattr(config, "_composed", None)))
+    with with_files(config) as stored:
+        outcome = job.run_composed(compose_edited(stage, stored, getattr(config, "_composed", None)))
+    if outcome.exit_code == 128 + signal.SIGINT:
+        resume = f"call it again with run_dir={outcome.run_dir} to resume"
+        raise _Interrupted(f"`rlhf {stage}` was interrupted (exit code {outcome.exit_code}); {resume}")
     if outcome.exit_code:
         raise RunFailed(f"`rlhf {stage}` ended with exit code {outcome.exit_code}; see {outcome.run_dir}/logs")
     return outcome.run_dir
