@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import digest_tree, write_json
+from rlhf_cli.files import digest_tree, stamp_files, write_json
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
 
 MANIFEST, CONFIG, ADAPTER = "manifest.json", "config.json", "adapter_config.json"
@@ -28,6 +28,8 @@ MANIFEST_TYPES = {
     "commits": dict,
     "started_by": str,
     "derived": dict,
+    "made_from": dict,
+    "output_files": dict,
 }
 PARTS_VERSION = 1
 PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
@@ -35,6 +37,7 @@ OLD_PARTS = ".scores"  # the same in a run of score from release 0.1.0
 PARTS_VERSION_FILE = "version.json"  # in PARTS
 JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the same
 EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
+REPLACED = ".replaced"  # beside a run: the runs that resume=redo has set aside
 COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
 # Options of a reward source or a judge that affect how it is called, but not its results.
 CALL_OPTIONS = ("timeout", "retries", "parallel", "price", "workers", "dry_run_request")
@@ -76,10 +79,15 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
 
 
 def update_manifest(run_dir: Path, **changes: Any) -> None:
-    """Change some entries of the manifest; a `status` that ends the run sets `finished`."""
+    """Change some entries of the manifest; a `status` that ends the run sets `finished`.
+
+    A run that completes also records the files of its model, so that later runs need not read them to compare them.
+    """
     manifest = read_manifest(run_dir) | changes
     if changes.get("status") in ("complete", "failed", "interrupted"):
         manifest["finished"] = utc_now()
+    if changes.get("status") == "complete" and (output := manifest.get("output") or {}).get("format") in ("hf", "peft"):
+        manifest["output_files"] = stamp_files(model_files(run_dir / output["path"]))
     write_json(run_dir / MANIFEST, manifest)
 
 
@@ -313,6 +321,12 @@ def near(path: Path) -> str:
         return f" ({path.parent} does not exist either)"
     close = difflib.get_close_matches(path.name, [p.name for p in path.parent.iterdir()], n=1)
     return f" (did you mean {path.parent / close[0]}?)" if close else ""
+
+
+def model_files(folder: Path) -> dict[str, Path]:
+    """The files of a model by name, without hidden ones and documentation; {} if there is no such directory."""
+    paths = sorted([*folder.glob("[!.]*"), *folder.glob("*/*.jinja")]) if folder.is_dir() else []
+    return {str(path.relative_to(folder)): path for path in paths if path.is_file() and path.suffix != ".md"}
 
 
 def has_tokenizer(folder: Path) -> bool:

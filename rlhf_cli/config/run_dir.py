@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import datetime, timezone
+from itertools import count
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TextIO
 
@@ -25,15 +26,18 @@ from rlhf_cli.artifacts import (
     PARTS,
     PARTS_VERSION,
     PARTS_VERSION_FILE,
+    REPLACED,
     has_iterations,
     read_manifest,
     update_manifest,
     with_derived_values,
 )
 from rlhf_cli.config.choices import Origin, record_choices
+from rlhf_cli.config.outdated import ComparedInput, compare_request
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
+from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten, public, written
 from rlhf_cli.schema.stages.info import applying
 from rlhf_cli.schema.stages.ppo import LAG_CAP
@@ -58,10 +62,14 @@ NO_LOCKS = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK)
 
 
 class RunStatus(NamedTuple):
-    """notes: what to tell the user."""
+    """state: `changed` is a run that resume=redo replaces; notes: what to tell the user."""
 
-    state: Literal["new", "unfinished", "finished"]
+    state: Literal["new", "unfinished", "finished", "changed"]
     notes: list[str]
+
+
+class OutdatedRun(ConfigError):
+    """The inputs of a finished run have changed."""
 
 
 def default_run_dir(stage: str, recipe: str | None) -> Path:
@@ -73,7 +81,8 @@ def default_run_dir(stage: str, recipe: str | None) -> Path:
 def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Callable[[str], str] = str) -> RunStatus:
     """What a run directory means for this request. spelled: the name of an option in messages.
 
-    Raises ConfigError when the directory holds something else, another config, or a run although resume=never.
+    Raises ConfigError when the directory holds something else, another config, or a run although resume=never,
+    and OutdatedRun when it holds a finished run of other inputs.
     """
     if run_dir.exists() and not run_dir.is_dir():
         raise _refused(f"{run_dir} is a file")
@@ -91,17 +100,36 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     complete, checkpoints = manifest.get("status") == "complete", any((run_dir / "checkpoints").glob("step_*"))
     if not has_progress(run_dir):
         return RunStatus("new", ["an earlier start never reached a step; starting over"])
-    changes = _differences(frozen_path, values, manifest, spelled)
     stage = STAGES[values["stage"]]
+    changes, conflicts = _differences(frozen_path, values, manifest, spelled)
+    if conflicts and (resume != "redo" or read_stored(run_dir)["stage"] != stage.stage):
+        raise _other_config(run_dir, conflicts, stage.stage)
+    # The stage itself deals with inputs that are named by an option that has changed.
+    compared = compare_request(run_dir, manifest, values) if (complete or resume == "redo") and not conflicts else []
+    compared = [entry for entry in compared if not entry.input.option.startswith(tuple(changes))]
+    outdated = [_describe(entry, spelled) for entry in compared if entry.state == "changed"]
     output = run_dir / str((manifest.get("output") or {}).get("path", ""))
-    if complete and not (output.is_file() or (output.is_dir() and any(output.iterdir()))):
+    is_lost = complete and not (output.is_file() or (output.is_dir() and any(output.iterdir())))
+    if resume == "redo":
+        # An extended run differs from a new one, whose learning rate schedule has the new length from its start.
+        grown = [note for name, note in changes.items() if not name.startswith(stage.may_change)]
+        missing = [f"{output} is missing"] if is_lost and stage.trains and not checkpoints else []
+        if reasons := [*conflicts, *grown, *outdated, *missing]:
+            return RunStatus("changed", reasons)
+    if outdated and (stage.trains or not is_lost):
+        if resume == "keep" and not (changes or is_lost):
+            return RunStatus("finished", [f"outdated, but kept: {reason}" for reason in outdated])
+        if stage.trains or stage.repeat_note or not changes:
+            raise _outdated(run_dir, outdated, can_keep=not (changes or is_lost))
+    can_repeat = bool(changes) or all(entry.state == "same" for entry in compared)
+    if is_lost:
         if not stage.trains:
             return RunStatus("new", [f"finished, but {output} is missing; creating it again"])
         if not checkpoints:
             lost = f"{run_dir} is finished, but {output} is missing, and no checkpoint was kept to recreate it"
             raise _refused(f"{lost}; restore it, or use another run_dir")
         damage.append(f"finished, but {output} is missing; creating it again from the last checkpoint")
-    elif complete and stage.repeat_note:
+    elif complete and stage.repeat_note and can_repeat:
         damage.append(stage.repeat_note)
     elif complete and not changes:
         return RunStatus("finished", [])
@@ -134,6 +162,22 @@ def _refused(message: str) -> ConfigError:
     return ConfigError(Problem("run_dir", message))
 
 
+def _describe(entry: ComparedInput, spelled: Callable[[str], str]) -> str:
+    return f"{spelled(entry.input.option)}: {entry.input.path} has changed"
+
+
+def _outdated(run_dir: Path, reasons: list[str], can_keep: bool) -> OutdatedRun:
+    head = f"{run_dir} is finished, but outdated. Set resume=redo to set it aside and run it again"
+    keep = "resume=keep to accept it as it is" if can_keep else "restore its inputs to continue it"
+    return OutdatedRun(Problem("run_dir", "\n  - ".join([f"{head}, or {keep}:", *reasons])))
+
+
+def _other_config(run_dir: Path, conflicts: list[str], stage: str) -> ConfigError:
+    redo = "set resume=redo to replace it, " if read_stored(run_dir)["stage"] == stage else ""
+    advice = f"{redo}use another run_dir, or leave these options unset to keep their values:"
+    return _refused("\n  - ".join([f"{run_dir} holds a run with a different config; {advice}", *conflicts]))
+
+
 def _own_manifest(run_dir: Path) -> tuple[dict[str, Any], list[str]]:
     """(the manifest, what to tell the user). A damaged one is no more in the way than a missing one, which is {}."""
     try:
@@ -164,8 +208,8 @@ def _reject_newer_formats(run_dir: Path, manifest: dict[str, Any]) -> None:
 
 def _differences(
     frozen_path: Path, new: dict[str, Any], manifest: dict[str, Any], spelled: Callable[[str], str]
-) -> dict[str, str]:
-    """Option -> a note for the user, for each allowed change. Raises ConfigError when other options differ.
+) -> tuple[dict[str, str], list[str]]:
+    """(option -> a note for the user, for each allowed change; a line for each other option that differs).
 
     Texts are compared as they are with the variables of now: a new token in one of them is no other config.
     """
@@ -194,11 +238,7 @@ def _differences(
             problems.append(f"{name}: a URL has a different query than in this run. {advice}; {reference}")
         else:
             problems.append(f"{name}: was {public(was)!r} in this run, now {public(now)!r}")
-    if problems:
-        advice = "use another run_dir, or leave these options unset to keep their values:"
-        head = f"{frozen_path.parent} holds a run with a different config; {advice}"
-        raise _refused("\n  - ".join([head, *problems]))
-    return notes
+    return notes, problems
 
 
 def _compared(values: dict[str, Any]) -> dict[str, Any]:
@@ -237,6 +277,38 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
         return held
     except OSError as error:
         raise _refused(f"{run_dir} cannot be written to ({error}); free some space or use another directory") from None
+
+
+def set_aside(run_dir: Path, values: dict[str, Any]) -> Path | None:
+    """Move a changed run to .replaced/NAME.N beside it, and return that path; None if another process was first.
+
+    Raises ConfigError when the run is in use or cannot be moved.
+    """
+    place = run_dir.resolve()  # a link stays, and leads to the new run
+    aside = aside_path(run_dir, values)
+    try:
+        with lock(run_dir) as held:
+            is_same_directory = os.path.samestat(os.fstat(held.fileno()), (place / ".lock").stat())
+            if not is_same_directory or run_status(run_dir, values, "redo").state != "changed":
+                return None
+            aside.parent.mkdir(exist_ok=True)
+            place.rename(aside)
+            place.mkdir(exist_ok=True)
+    except OSError as error:
+        raise _refused(f"{run_dir} cannot be moved to {aside} ({error}); use another run_dir") from None
+    return aside
+
+
+def aside_path(run_dir: Path, values: dict[str, Any]) -> Path:
+    """Where `set_aside` puts a run. Raises ConfigError if the new run needs something inside it."""
+    place = run_dir.resolve()
+    needed = {"the working directory": Path.cwd()} | {named.option: named.place for named in named_inputs(values)}
+    for name, path in needed.items():
+        if path.resolve().is_relative_to(place):
+            raise _refused(f"{run_dir} cannot be set aside, because {name} is in it ({path}); use another run_dir")
+    return next(
+        path for number in count(1) if not (path := place.parent / REPLACED / f"{place.name}.{number}").exists()
+    )
 
 
 def freeze(run_dir: Path, values: dict[str, Any]) -> Path:

@@ -6,7 +6,9 @@ import os
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,9 +16,19 @@ from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.compose import Composed, compose_stage
-from rlhf_cli.config.run_dir import acquire, default_run_dir, freeze, lock, run_status
+from rlhf_cli.config.run_dir import (
+    OutdatedRun,
+    RunStatus,
+    acquire,
+    aside_path,
+    default_run_dir,
+    freeze,
+    lock,
+    run_status,
+    set_aside,
+)
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RunFailed, tell, unforeseen
-from rlhf_cli.launch.launcher import JobResult, run_job
+from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout, visible_gpus
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig, to_dict
@@ -40,14 +52,37 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
 
 def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
     """Check a composed config and run it to its end."""
+    composed = _to_run(composed, run_dir)
     for note in composed.notes:
         tell(note)
-    return start(checked(composed), composed.recipe, run_dir, composed.origin, composed.spelling.shown)
+    return start(_checked(composed, run_dir), composed.recipe, run_dir, composed.origin, composed.spelling.shown)
 
 
 def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
     """The typed config, or ConfigError with every problem of the request together."""
+    return _checked(_to_run(composed, None), None, weights_needed)
+
+
+def _to_run(composed: Composed, run_dir: Path | None) -> Composed:
+    """The request, without the stored run's values if it replaces that run."""
+    return composed.fresh() if composed.config.resume == "redo" and _state(composed, run_dir) == "changed" else composed
+
+
+def _state(composed: Composed, run_dir: Path | None) -> str | None:
+    """The state of the request's run directory; None if `start` will reject it. Raises OutdatedRun."""
+    where = run_dir or _named_run_dir(composed.config, composed.recipe)
+    try:
+        return run_status(where, composed.values, composed.config.resume, composed.spelling.shown).state
+    except OutdatedRun:
+        raise
+    except ConfigError:
+        return None
+
+
+def _checked(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
     problems = request_problems(composed.config, weights_needed=weights_needed)
+    if problems and not (composed.problems or composed.unmet) and _state(composed, run_dir) == "finished":
+        return composed.config  # nothing is started, so its inputs may be gone
     if composed.problems or composed.unmet or problems:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))
     return composed.config
@@ -76,8 +111,17 @@ def start(
         raise ConfigError(Problem("run_dir", "is required when several nodes run the same command"))
     where = run_dir or _named_run_dir(config, recipe)
     values = to_dict(config) | {"run_dir": str(where)}
-    found = run_status(where, values, "auto" if follows else config.resume, spelled)
+    if follows:
+        found = _status_after_first_node(where, values, config, spelled)
+    else:
+        found = run_status(where, values, config.resume, spelled)
+    while found.state == "changed":
+        if aside := set_aside(where, values):
+            tell("\n  - ".join([f"{where}: moved to {aside}, and runs again:", *found.notes]))
+        found = run_status(where, values, config.resume, spelled)
     if found.state == "finished":
+        for note in found.notes:
+            tell(f"{where}: {note}")
         tell(f"{where}: finished already, nothing to do (set another run_dir= to run it again)")
         return Outcome(EXIT_DONE, where)
     if follows:
@@ -96,15 +140,51 @@ def start(
             raise RunFailed(unforeseen(error)) from error
 
 
+def _status_after_first_node(
+    run_dir: Path, values: dict[str, Any], config: Any, spelled: Callable[[str], str]
+) -> RunStatus:
+    """`run_status` on the other nodes, which wait until the first one has set a changed run aside."""
+    resume = "auto" if config.resume == "never" else config.resume
+    seconds = min(config.launch.timeout, SAME_COMMAND_JOIN_SECONDS)
+    deadline = time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        directory = _inode(run_dir)
+        try:
+            found = run_status(run_dir, values, resume, spelled)
+        except (ConfigError, OSError):
+            if resume != "redo" or directory == _inode(run_dir):
+                raise
+            continue  # it was moved while it was read
+        if resume != "redo" or (found.state != "changed" and directory == _inode(run_dir)):
+            return found
+        while directory == _inode(run_dir) and time.monotonic() < deadline:
+            time.sleep(POLL_SECONDS)
+    wrong = f"{run_dir} has changed, but node 0 did not set it aside within {seconds:g} s"
+    raise ConfigError(Problem("run_dir", f"{wrong}; run the same command on all nodes, with the same files"))
+
+
+def _inode(directory: Path) -> int | None:
+    with suppress(FileNotFoundError):
+        os.listdir(directory.resolve().parent)  # makes a network file system look again
+        return directory.stat().st_ino
+    return None
+
+
 def dry_run(stage: str, words: list[str]) -> int:
     """Check everything, open the data and the model, estimate steps and memory; start and write nothing."""
-    composed = compose_stage(stage, words)
+    composed = _to_run(compose_stage(stage, words), None)
     for note in composed.notes:
         tell(note)
-    config = checked(composed, weights_needed=False)
+    config = _checked(composed, None, weights_needed=False)
     where = _named_run_dir(config, composed.recipe)
     values = composed.values | {"run_dir": str(where)}
-    tell(f"run_dir: {where} ({run_status(where, values, config.resume, composed.spelling.shown).state})")
+    found = run_status(where, values, config.resume, composed.spelling.shown)
+    tell(f"run_dir: {where} ({found.state})")
+    if found.state == "changed":
+        tell("\n  - ".join([f"{where} would be moved to {aside_path(where, values)}, and run again:", *found.notes]))
+    if found.state == "finished" and (found.notes or request_problems(config, weights_needed=False)):
+        tell("\n  - ".join([f"{where} would be left as it is", *found.notes]))
+        return EXIT_DONE
     with tempfile.TemporaryDirectory() as scratch:
         rank = [sys.executable, "-m", "rlhf_cli.launch.worker", str(freeze(Path(scratch), values))]
         command = [*rank, "--dry-run", str(sum(layout(_launch(config)).ranks))]

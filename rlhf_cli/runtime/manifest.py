@@ -12,9 +12,19 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import MANIFEST, MANIFEST_VERSION, Artifact, find, has_iterations, read_manifest, utc_now
+from rlhf_cli.artifacts import (
+    JUDGEMENTS,
+    MANIFEST,
+    MANIFEST_VERSION,
+    Artifact,
+    find,
+    has_iterations,
+    read_manifest,
+    utc_now,
+)
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.files import digest_file, digest_tree, write_json
+from rlhf_cli.runtime.inputs import RecordedInput, as_entry, differs, record_inputs, recorded_inputs
 from rlhf_cli.schema import STAGES, flatten, public, split_function
 
 SCHEMA_VERSION = MANIFEST_VERSION
@@ -33,6 +43,9 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
     keeps_results = goes_on or (bool(old) and "train" not in config)
     started = old.get("started") or utc_now()
     adapter = _start_adapter(config)
+    # Partial results are discarded when an input changes, but checkpoints and judgements stay.
+    earlier = recorded_inputs(run_dir, old) if goes_on or (run_dir / JUDGEMENTS).is_file() else {}
+    records = record_inputs(config, earlier)
     manifest = {
         "schema_version": old.get("schema_version", SCHEMA_VERSION) if goes_on else SCHEMA_VERSION,
         "stage": config["stage"],
@@ -46,6 +59,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "template": None,
         "parents": found,
         "inputs": inputs(config, found),
+        "made_from": as_entry(run_dir, _as_first_read(earlier, records)),
         "reward": None,
         "data": old.get("data", []),
         "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
@@ -65,6 +79,15 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         _check_same_inputs(run_dir, old, manifest)
     write_json(run_dir / MANIFEST, manifest)
     return manifest
+
+
+def _as_first_read(earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]) -> dict[str, RecordedInput]:
+    """A run that resumes although an input has changed is still made from the earlier one, and so ends up outdated."""
+    records = earlier | now
+    for option, (named, files) in now.items():
+        if option in earlier and differs(named.kind, earlier[option].files, files):
+            records[option] = RecordedInput(named, earlier[option].files)
+    return records
 
 
 def parents(config: dict[str, Any]) -> list[dict[str, str]]:

@@ -1,0 +1,199 @@
+"""The local files that a run reads, and their record in its manifest (`made_from`), which tells when they change."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from rlhf_cli.artifacts import MANIFEST, RERUN, TOKENIZER_FILES, find, model_files, read_manifest, run_of
+from rlhf_cli.bundled import or_bundled
+from rlhf_cli.data.read.hub import is_saved_dataset
+from rlhf_cli.data.read.sources import open_source, paths_of
+from rlhf_cli.errors import ModelError, RlhfError
+from rlhf_cli.files import Stamps, stamp_files
+from rlhf_cli.schema import STAGES, SourceConfig, flatten, split_function
+from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
+
+Kind = Literal["model", "base", "tokenizer", "data", "code", "template"]
+MODEL_KINDS = ("model", "base", "tokenizer")
+# Each option that names data, and those that may name its split; the first one that is set applies.
+DATA_OPTIONS = {
+    "data.path": ("data.split",),
+    "data.eval_path": ("data.eval_split", "data.split"),
+    "eval.tax_path": (),
+    "ppo.ptx.data.path": ("ppo.ptx.data.split",),
+}
+TOKENIZER_PATTERNS = (*TOKENIZER_FILES, "merges.txt", "*.jinja")
+# A file that is added to a model changes it only if loading would read it.
+LOADED_PATTERNS = ("*.safetensors", "*config.json", "tokenizer*", "*.jinja")
+
+
+class Input(NamedTuple):
+    """A path that a run reads.
+
+    Attributes:
+        option: The option that names it, with the index if it is in a list. Unique within a run.
+        kind: `base` is the base model of the adapter that the option names.
+        split: The split that is read, if it is data.
+    """
+
+    option: str
+    kind: Kind
+    path: str
+    split: str = ""
+
+    @property
+    def place(self) -> Path:
+        return or_bundled(Path(self.path).expanduser()).absolute()
+
+    @property
+    def run_dir(self) -> Path | None:
+        """The run that made it, resolved."""
+        folder = self.place.parent if self.kind == "data" and self.place.is_file() else self.place
+        found = None
+        with suppress(ModelError):
+            found = run_of(folder) if folder.is_dir() else None
+        return found.resolve() if found and (found / MANIFEST).is_file() else None
+
+
+class RecordedInput(NamedTuple):
+    """An input, with an absolute path, and its files as the run read them."""
+
+    input: Input
+    files: Stamps
+
+
+def named_inputs(config: Mapping[str, Any]) -> list[Input]:
+    """Everything that a config names, whether it is local or not."""
+    found = []
+    for named in _named(dict(flatten(config))):
+        if not named.path:
+            continue
+        found.append(named)
+        if named.kind == "model" and not (config.get("merge") or {}).get("base"):
+            with suppress(ModelError):  # reported when the model is loaded
+                if base := find(named.path).base:
+                    found.append(Input(f"the base of {named.option}", "base", base))
+    return found
+
+
+def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
+    stage = STAGES[settings["stage"]]
+
+    def entries(option: str) -> Iterator[tuple[str, str]]:
+        value = settings.get(option)
+        for number, path in enumerate(paths_of(value)):
+            yield (f"{option}[{number}]" if isinstance(value, list) else option), path
+
+    keywords = {model.option: model.keywords for model in stage.model_inputs}
+    for option in ("model.path", "merge.adapter", "merge.base", *keywords):
+        yield from (Input(key, "model", path) for key, path in entries(option) if path not in keywords.get(option, ()))
+    yield Input("model.tokenizer.path", "tokenizer", settings.get("model.tokenizer.path") or "")
+
+    for option, split_options in DATA_OPTIONS.items():
+        split = next(filter(None, map(settings.get, split_options)), "train")
+        yield from (Input(key, "data", path, split) for key, path in entries(option))
+    if settings.get("data.eval_split") and not settings.get("data.eval_path"):
+        for key, path in entries("data.path"):
+            yield Input(f"data.eval_split of {key}", "data", path, settings["data.eval_split"])
+
+    templates = {key: value for key, value in settings.items() if key.endswith(".template")}
+    for number, source in enumerate(settings.get("reward.sources") or []):
+        key = f"reward.sources[{number}]"
+        yield Input(f"{key}.path", "code" if source.get("type") == "function" else "model", source.get("path") or "")
+        yield Input(f"{key}.tokenizer", "tokenizer", source.get("tokenizer") or "")
+        templates[f"{key}.template"] = source.get("template")
+    for key, value in templates.items():
+        if str(value).endswith(TEMPLATE_EXTENSIONS):
+            yield Input(key, "template", value)
+
+    for key, value in stage.custom_functions(settings).items():
+        if function := split_function(value):
+            yield Input(key, "code", function.file)
+    yield Input("environment.path", "code", settings.get("environment.path") or "")
+    for number, tool in enumerate(settings.get("environment.tools") or []):
+        yield Input(f"environment.tools[{number}].path", "code", tool.get("path") or "")
+
+
+def files_of(named: Input) -> dict[str, Path]:
+    """The files that are read, by name and in order; {} for what is missing or on the Hub."""
+    place = named.place
+    if named.kind in MODEL_KINDS:
+        files = model_files(model_folder(named))
+        if named.kind == "tokenizer":
+            return {name: file for name, file in files.items() if _matches(name, TOKENIZER_PATTERNS)}
+        return files
+    if place.is_file():
+        return {place.name: place}
+    if named.kind != "data":
+        return {}
+    if is_saved_dataset(place):  # `datasets` adds cache-*.arrow to it
+        paths = [path for path in sorted(place.rglob("*.arrow")) if not path.name.startswith("cache-")]
+    else:
+        try:
+            paths = list(open_source(SourceConfig(), str(place), split=named.split).files)
+        except RlhfError:  # it is gone, or it is a training run, whose samples come from its model
+            return model_files(model_folder(named)) if named.run_dir else {}
+    return {f"{number}/{path.name}": path for number, path in enumerate(paths)}
+
+
+def model_folder(named: Input) -> Path:
+    """The directory of a model's files."""
+    run_dir = named.run_dir
+    if run_dir is None:
+        return named.place
+    return run_dir / (read_manifest(run_dir).get("output") or {}).get("path", "model")
+
+
+def current_stamps(named: Input, known: Stamps) -> Stamps:
+    """Stamp an input's files. Weights that `known` or the run that made them describe are not read."""
+    run_dir = named.run_dir
+    of_run = read_manifest(run_dir).get("output_files") if run_dir else None
+    return stamp_files(files_of(named), known, of_run or {})
+
+
+def differs(kind: Kind, before: Stamps, now: Stamps) -> bool:
+    """Whether an input has other content. Deleting it, or some of a model's files, is no change."""
+    if not now:
+        return False
+    if kind not in MODEL_KINDS:
+        return [stamp["digest"] for stamp in before.values()] != [stamp["digest"] for stamp in now.values()]
+    return any(
+        before[name]["digest"] != stamp["digest"] if name in before else _matches(name, LOADED_PATTERNS)
+        for name, stamp in now.items()
+    )
+
+
+def _matches(name: str, patterns: tuple[str, ...]) -> bool:
+    return any(Path(name).match(pattern) for pattern in patterns)
+
+
+def record_inputs(config: Mapping[str, Any], earlier: Mapping[str, RecordedInput]) -> dict[str, RecordedInput]:
+    """The local inputs of a config as they are now, by option. earlier: their record at the last start."""
+    records = {}
+    for named in named_inputs(config):
+        known = earlier[named.option].files if named.option in earlier else {}
+        if files := current_stamps(named, known):
+            records[named.option] = RecordedInput(named._replace(path=str(named.place)), files)
+    return records
+
+
+def as_entry(run_dir: Path, records: Mapping[str, RecordedInput]) -> dict[str, Any]:
+    """The manifest's `made_from`. Its run_dir tells later whether the project has moved."""
+    inputs = [record.input._asdict() | {"files": record.files} for record in records.values()]
+    return {"run_dir": str(run_dir.resolve()), "inputs": inputs}
+
+
+def recorded_inputs(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, RecordedInput]:
+    """The inputs in a manifest, by option; {} for releases up to 0.4.0. Raises ModelError if they are corrupt."""
+    records = {}
+    try:
+        for entry in (manifest.get("made_from") or {}).get("inputs", []):
+            named = Input(*(entry[field] for field in Input._fields))
+            files = {name: {**stamp, "digest": stamp["digest"]} for name, stamp in entry["files"].items()}
+            records[named.option] = RecordedInput(named, files)
+    except (LookupError, TypeError, AttributeError) as error:
+        raise ModelError(f"{run_dir / MANIFEST} is corrupt (its made_from: {error!r}){RERUN}") from None
+    return records
