@@ -30,6 +30,7 @@ MANIFEST_TYPES = {
     "derived": dict,
     "made_from": dict,
     "output_files": dict,
+    "code_changes": list,
 }
 PARTS_VERSION = 1
 PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
@@ -76,6 +77,13 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
         if isinstance(options := result.get(section), Mapping) and options.get(name) == "auto":
             result[section] = {**options, name: number}
     return result
+
+
+def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
+    """A phrase for each edit of the user's code that a run accepted, without the file's directory."""
+    changes = [change for change in manifest.get("code_changes") or [] if isinstance(change, dict)]
+    phrases = (f"{Path(str(change.get('path'))).name} was edited after step {change.get('step')}" for change in changes)
+    return list(dict.fromkeys(phrases))
 
 
 def update_manifest(run_dir: Path, **changes: Any) -> None:

@@ -104,12 +104,14 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     changes, conflicts = _differences(frozen_path, values, manifest, spelled)
     if conflicts and (resume != "redo" or read_stored(run_dir)["stage"] != stage.stage):
         raise _other_config(run_dir, conflicts, stage.stage)
+    output = run_dir / str((manifest.get("output") or {}).get("path", ""))
+    is_lost = complete and not (output.is_file() or (output.is_dir() and any(output.iterdir())))
     # The stage itself deals with inputs that are named by an option that has changed.
     compared = compare_request(run_dir, manifest, values) if (complete or resume == "redo") and not conflicts else []
     compared = [entry for entry in compared if not entry.input.option.startswith(tuple(changes))]
+    if resume == "edited" and stage.trains and (changes or is_lost):  # it resumes, and the ranks record the edit
+        compared = [entry for entry in compared if entry.input.kind != "code"]
     outdated = [_describe(entry, spelled) for entry in compared if entry.state == "changed"]
-    output = run_dir / str((manifest.get("output") or {}).get("path", ""))
-    is_lost = complete and not (output.is_file() or (output.is_dir() and any(output.iterdir())))
     if resume == "redo":
         # An extended run differs from a new one, whose learning rate schedule has the new length from its start.
         grown = [note for name, note in changes.items() if not name.startswith(stage.may_change)]
@@ -168,7 +170,7 @@ def _describe(entry: ComparedInput, spelled: Callable[[str], str]) -> str:
 
 def _outdated(run_dir: Path, reasons: list[str], can_keep: bool) -> OutdatedRun:
     head = f"{run_dir} is finished, but outdated. Set resume=redo to set it aside and run it again"
-    keep = "resume=keep to accept it as it is" if can_keep else "restore its inputs to continue it"
+    keep = "resume=keep to accept it as it is" if can_keep else "restore its inputs (resume=edited accepts edited code)"
     return OutdatedRun(Problem("run_dir", "\n  - ".join([f"{head}, or {keep}:", *reasons])))
 
 

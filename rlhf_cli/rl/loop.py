@@ -82,6 +82,7 @@ class RlState:
         alarms: The name, iteration and message of each alarm in `raised`.
         probe: A few responses on which the policy's movement is measured; see rl/movement.py.
         first_probe, best_probe: Their log-probabilities under the initial and the best policy.
+        num_code_changes: How many of the manifest's `code_changes` precede this state.
     """
 
     data_digest: str
@@ -107,11 +108,24 @@ class RlState:
     probe: list[dict[str, Any]] = field(default_factory=list)
     first_probe: list[float] = field(default_factory=list)
     best_probe: list[float] = field(default_factory=list)
+    num_code_changes: int = 0
 
     @property
     def number(self) -> int:
         """The number in the name of its checkpoint."""
         return self.iteration
+
+    @property
+    def num_scored_steps(self) -> int:
+        """The iterations for which the user's code has run."""
+        return self.iteration
+
+    def forget_scores(self) -> None:
+        """Drop what must not be compared with the results of edited code."""
+        self.best_eval = {}
+        self.best_step = None
+        self.lowest_reward = 0.0
+        self.best_lowest_reward = 0.0
 
 
 StateT = TypeVar("StateT", bound=RlState)

@@ -28,6 +28,7 @@ from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.run.advice import Alarm
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.derived import with_micro_batch
+from rlhf_cli.run.edited_code import apply_code_changes
 from rlhf_cli.run.lengths import resolve_run_lengths
 from rlhf_cli.run.revisions import with_commits
 from rlhf_cli.runtime import checkpoint, manifest, zero_state
@@ -58,7 +59,8 @@ def engine_part(engine: Engine) -> CheckpointPart:
 @dataclass
 class Run(Generic[ConfigT]):
     """A run as one rank sees it. display: the user's terminal, None on other ranks than 0;
-    saved_at, unasked: when `save_unasked` last began, and whether it is at work; alarms: raised so far."""
+    saved_at, unasked: when `save_unasked` last began, and whether it is at work; alarms: raised so far;
+    edited_options: those whose Python files were edited after the state that the run has resumed from."""
 
     config: ConfigT
     run_dir: Path
@@ -68,6 +70,7 @@ class Run(Generic[ConfigT]):
     saved_at: float = field(default_factory=time.monotonic)
     unasked: bool = False
     alarms: list[Alarm] = field(default_factory=list)
+    edited_options: list[str] = field(default_factory=list)
 
     def say(self, text: str) -> None:
         """A line for the user, from rank 0."""
@@ -134,6 +137,7 @@ class Run(Generic[ConfigT]):
         if path is None:
             if self.ranks.is_main and (lines := read_metrics(self.run_dir)) and lines[-1]["step"]:
                 self.say(f"step {lines[-1]['step']} was reached, but there is no checkpoint; starting over")
+            self.edited_options = apply_code_changes(self.run_dir, state, self.say)
             return None
         saved = saved_state(path)
         best = best_dir(self.run_dir, saved["best_step"] or 0)
@@ -146,6 +150,7 @@ class Run(Generic[ConfigT]):
                 f"the data has changed since {self.run_dir} was started; restore it, or use another run_dir"
             )
         vars(state).update(saved)
+        self.edited_options = apply_code_changes(self.run_dir, state, self.say)
         return path
 
     def save_checkpoint(self: Run[TrainingConfig], state: Any, parts: Parts) -> None:

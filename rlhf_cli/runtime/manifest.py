@@ -46,6 +46,11 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
     # Partial results are discarded when an input changes, but checkpoints and judgements stay.
     earlier = recorded_inputs(run_dir, old) if goes_on or (run_dir / JUDGEMENTS).is_file() else {}
     records = record_inputs(config, earlier)
+    edits = _edited_code(old, earlier, records) if goes_on else []
+    if edits and config.get("resume") != "edited":
+        problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"
+        advice = "set resume=edited to continue with the new code, or resume=redo to start over; or restore it"
+        raise CheckpointError(f"{problem}; {advice}")
     manifest = {
         "schema_version": old.get("schema_version", SCHEMA_VERSION) if goes_on else SCHEMA_VERSION,
         "stage": config["stage"],
@@ -63,6 +68,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "reward": None,
         "data": old.get("data", []),
         "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
+        "code_changes": [*(old.get("code_changes") or []), *edits] if goes_on else [],  # see run/edited_code.py
         "token_rows": old.get("token_rows") if goes_on else None,  # see run/model/untrained_tokens.py
         "metrics": {},
         "world_size": world_size,
@@ -76,16 +82,38 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
     }
     if goes_on:
-        _check_same_inputs(run_dir, old, manifest)
+        edited = {edit["path"] for edit in edits}
+        unedited = {path: digest for path, digest in manifest["inputs"].items() if path not in edited}
+        _check_same_inputs(run_dir, old, manifest | {"inputs": unedited})
     write_json(run_dir / MANIFEST, manifest)
     return manifest
+
+
+def _edited_code(
+    old: dict[str, Any], earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]
+) -> list[dict[str, Any]]:
+    """Entries of `code_changes` for the Python files that differ from those of the last start."""
+    edits = []
+    for option, (named, files) in now.items():
+        if named.kind != "code":
+            continue
+        path = named.place.resolve()
+        (digest,) = (stamp["digest"] for stamp in files.values())
+        if option in earlier:
+            before = [stamp["digest"] for stamp in earlier[option].files.values()]
+        else:  # releases up to 0.4.0; the project may have moved since
+            before = [stored for name, stored in (old.get("inputs") or {}).items() if Path(name).name == path.name]
+        if before and digest not in before:
+            edit = {"option": option, "path": str(path), "before": before[0], "after": digest}
+            edits.append(edit | {"time": utc_now(), "step": None})
+    return edits
 
 
 def _as_first_read(earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]) -> dict[str, RecordedInput]:
     """A run that resumes although an input has changed is still made from the earlier one, and so ends up outdated."""
     records = earlier | now
     for option, (named, files) in now.items():
-        if option in earlier and differs(named.kind, earlier[option].files, files):
+        if option in earlier and named.kind != "code" and differs(named.kind, earlier[option].files, files):
             records[option] = RecordedInput(named, earlier[option].files)
     return records
 
@@ -196,7 +224,7 @@ def _check_same_inputs(run_dir: Path, stored: dict[str, Any], current: dict[str,
     for name, digest in now.items():
         if digest and before.get(name) not in (None, digest):
             problem = f"{name} has changed since {run_dir} was started from it"
-            raise CheckpointError(f"{problem}; restore it, or use another run_dir")
+            raise CheckpointError(f"{problem}; restore it, or use another run_dir, or set resume=redo to start over")
     # A relative path leads elsewhere from another working directory, or after the project was moved.
     missing = [name for name, digest in before.items() if digest and name not in now and digest not in now.values()]
     added = [name for name, digest in now.items() if digest and name not in before and digest not in before.values()]

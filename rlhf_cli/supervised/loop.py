@@ -139,6 +139,7 @@ class LoopState:
         unevaluated: The metrics line of the last step, if a stop request came before its evaluation was done.
         first_probe: `Objective.probe` before the first step.
         best_probe: `Objective.probe` of the weights that early stopping keeps.
+        num_code_changes: How many of the manifest's `code_changes` precede this state.
     """
 
     step: int = 0
@@ -154,11 +155,23 @@ class LoopState:
     data_digest: str | None = None
     first_probe: list[float] = field(default_factory=list)
     best_probe: list[float] = field(default_factory=list)
+    num_code_changes: int = 0
 
     @property
     def number(self) -> int:
         """The number in the name of its checkpoint."""
         return self.step
+
+    @property
+    def num_scored_steps(self) -> int:
+        """The steps for which the user's code has run."""
+        return self.step
+
+    def forget_scores(self) -> None:
+        """Drop what must not be compared with the results of edited code."""
+        self.best_eval = {}
+        self.best_step = None
+        self.evaluations_without_gain = 0
 
 
 @dataclass

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from rlhf_cli.artifacts import ADAPTER, is_hub_id, read_manifest, with_derived_values
+from rlhf_cli.artifacts import ADAPTER, describe_code_changes, is_hub_id, read_manifest, with_derived_values
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.models.save.base import read_settings
@@ -130,6 +130,7 @@ def _card(run_dir: Path, folder: Path, manifest: Mapping[str, Any]) -> str:
         _table(["Stage", "Method", "Data", "Rewards", "Settings"], _training_rows(stages)),
         *([ROWS_NOTE] if any(stage.manifest.get("data") for stage in stages) else []),
         *_token_rows(stages),
+        *_code_changes(stages),
         *_results(stages),
         "## Software",
         f"The last stage finished with {versions}.",
@@ -317,6 +318,12 @@ def _rewards_cell(stage: Stage) -> list[str]:
     if reference := models.get("reference"):
         entries.append(f"{'KL reference' if entries else 'teacher'} {_name(reference)}")
     return entries
+
+
+def _code_changes(stages: Sequence[Stage]) -> Iterator[str]:
+    for number, stage in enumerate(stages, start=1):
+        if changes := describe_code_changes(stage.manifest):
+            yield f"The code of stage {number} changed during training: {', '.join(map(_code, changes))}."
 
 
 def _token_rows(stages: Sequence[Stage]) -> Iterator[str]:

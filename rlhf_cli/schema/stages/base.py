@@ -57,11 +57,11 @@ class StageConfig:
 
     stage: str = opt("", "the stage this config is for")
     run_dir: str | None = opt(None, "output directory; null = runs/<stage>/<recipe>-<UTC time>")
-    resume: Literal["auto", "never", "redo", "keep"] = opt(
+    resume: Literal["auto", "never", "redo", "keep", "edited"] = opt(
         "auto",
         "auto: resume an unfinished run and leave a finished one as it is, unless options or inputs have changed;"
         " never: fail if run_dir has a run; redo: set a changed run aside and run it again; keep: accept a finished"
-        " run whose inputs have changed",
+        " run whose inputs have changed; edited: resume training although your reward, loss or tool code has changed",
     )
 
     # Whether the policy is compared with the model that it started from: then no dropout may tell the two apart, and

@@ -97,6 +97,11 @@ class Flight:
         """The iteration is finished. Until the next one is, a checkpoint gets the responses as they are now."""
         self._committed = dict(self.responses)
 
+    def discard(self) -> None:
+        """Start all responses again."""
+        self.responses = {}
+        self.commit()
+
     def close(self) -> None:
         self.workload.close()
 

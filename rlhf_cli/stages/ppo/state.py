@@ -24,3 +24,7 @@ class PpoState(RlState):
     value_scale: list[float] | None = None
     lr: float = 0.0
     critic_lr: float | None = None
+
+    def forget_scores(self) -> None:
+        super().forget_scores()
+        self.moments = None

@@ -46,13 +46,14 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.distributed import Ranks, from_main
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RaftConfig, RlConfig, TrainConfig
 from rlhf_cli.stages.raft.rollout import produce_rollout
 from rlhf_cli.stages.raft.selection import Selection, first_responses, sample_cells, sample_metrics
 from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.stages.raft.store import discard_iterations_after
 from rlhf_cli.supervised.loop import Loop, LoopState, StepData
 from rlhf_cli.supervised.text import TextObjective, TextReader
 
@@ -96,6 +97,8 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
     loop = RaftLoop(config, bundle, prompts, RaftState(prompts.digest), run, keeps_best=prompts.eval is not None)
     state = loop.state
+    if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code
+        from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {state.iteration}")
     hands_over_best = state.halted or config.raft.result == "best"

@@ -23,3 +23,7 @@ class RaftState(RlState):
     def number(self) -> int:
         """The number in the name of its checkpoint: optimizer steps, those of an unfinished iteration included."""
         return self.steps + (self.tuning["loop"]["step"] if self.tuning is not None else 0)
+
+    @property
+    def num_scored_steps(self) -> int:
+        return self.iteration + (self.tuning is not None)

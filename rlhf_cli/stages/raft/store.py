@@ -20,6 +20,14 @@ from rlhf_cli.rollout.storage import Row
 REWARD_STATS = "reward_stats.json"
 
 
+def discard_iterations_after(run_dir: Path, iteration: int) -> None:
+    """Remove the responses and scores of later iterations, finished or not, so that they are generated again."""
+    for folder in (run_dir / "samples").glob("*iteration_*"):
+        number = folder.name.rpartition("_")[2]
+        if folder.is_dir() and number.isdecimal() and int(number) > iteration:
+            shutil.rmtree(folder)
+
+
 class ResponseStore:
     """The responses of one iteration on disk (1 is the first, as in metrics.jsonl).
 
