@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
 
@@ -28,24 +29,35 @@ class ChainBox:
     listed: bool = False
     parents: list[tuple[str, ChainBox]] = field(default_factory=list)
     depth: int = 0
+    is_outdated: bool = False
 
 
-def make_chain(runs: Sequence[RunRecord]) -> list[list[ChainBox]]:
+def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> list[list[ChainBox]]:
     """The runs, those that they were made from as far as they are still there, and the models at the very beginning;
-    a list for each step of the chain."""
+    a list for each step of the chain. A parent that has been replaced since gets a box of its own."""
+    outdated = outdated or Outdated()
     boxes: dict[str, ChainBox] = {}
 
     def add(key: str, name: str, *fields: Any) -> ChainBox:
         return boxes.setdefault(key, ChainBox(len(boxes), key, name, *fields))
+
+    def add_replaced(key: str) -> ChainBox:
+        name = boxes[key].name if key in boxes else _last_parts(key)
+        return add(f"{key} (replaced)", f"{name} (replaced)", "run", "gone")
 
     waiting = [
         (add(str(run.path), run.name, run.algorithm, run.status, key_metric(run), True), run.manifest) for run in runs
     ]
     while waiting:
         box, manifest = waiting.pop()
+        box.is_outdated = bool(outdated.reasons(Path(box.key)))
+        replaced = {str(path) for path in outdated.replaced_parents(Path(box.key))}
         for entry in entries(manifest, "parents"):
             if isinstance(entry.get("run_dir"), str):
                 key = _listed_path(entry["run_dir"], runs)
+                if key in replaced:
+                    box.parents.append((str(entry.get("role", "?")), add_replaced(key)))
+                    continue
                 if key not in boxes:
                     # One that is damaged is shown like one that is gone; the report is not about it.
                     found = manifest_of(Path(key), [])
@@ -53,14 +65,18 @@ def make_chain(runs: Sequence[RunRecord]) -> list[list[ChainBox]]:
                     waiting.append((add(key, _last_parts(key), *fields), found))
                 box.parents.append((str(entry.get("role", "?")), boxes[key]))
         base = manifest.get("base_model")
-        if isinstance(base, str) and not any(_ends_in(parent.key, base) for _, parent in box.parents):
+        keys = [*replaced, *(parent.key for _, parent in box.parents)]
+        if isinstance(base, str) and not any(_ends_in(key, base) for key in keys):
             inside = str(Path(base).parent)  # the run that made it, if it is named by its model/
             base = inside if inside in boxes else base
-            box.parents.append(("base", add(base, _last_parts(base), "model", "not made by rlhf")))
+            if makers := [key for key in replaced if _ends_in(f"{key}/model", base) or key == base]:
+                box.parents.append(("base", add_replaced(makers[0])))
+            else:
+                box.parents.append(("base", add(base, _last_parts(base), "model", "not made by rlhf")))
         for entry in entries(manifest, "data"):  # rows that a listed run has made, or samples of it
             path = Path(str(entry.get("path")))
             makers = [key for place in (path, *path.parents) if (key := _listed_path(str(place), runs)) in boxes]
-            box.parents += [("data", boxes[key]) for key in makers[:1]]
+            box.parents += [("data", add_replaced(key) if key in replaced else boxes[key]) for key in makers[:1]]
     for _ in boxes:  # enough for the longest chain; circles, which only damaged manifests have, do not go on for ever
         for box in boxes.values():
             box.depth = max((parent.depth + 1 for _, parent in box.parents if parent is not box), default=0)

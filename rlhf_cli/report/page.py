@@ -9,11 +9,12 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import utc_now
+from rlhf_cli.artifacts import describe_code_changes, utc_now
 from rlhf_cli.errors import DataError, visible
 from rlhf_cli.files import write_text
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.images import Thumbnails
+from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.responses import answers, compare_responses
 from rlhf_cli.report.results import duration, phases, provenance, results, time_and_memory, utc_words
 from rlhf_cli.report.runs import RunRecord, entries, find_runs, read_runs
@@ -43,6 +44,7 @@ def render(runs: Sequence[RunRecord]) -> str:
     rl = [run for run in runs if run.is_rl]
     by_stage = [(stage, [run for run in runs if _command(run) == stage and run.config]) for stage in STAGES]
     times = {run.name: seconds for run in runs if (seconds := phases(run))}
+    outdated = Outdated()
     environment = Environment(
         loader=PackageLoader("rlhf_cli.report", "."),
         autoescape=True,
@@ -60,9 +62,13 @@ def render(runs: Sequence[RunRecord]) -> str:
             for run in runs
             for text in [*run.problems, *([f"failed with: {run.failure}"] if run.failure else [])]
         ],
-        chain=make_chain(runs),
+        chain=make_chain(runs, outdated),
         results=results(runs),
         notes={
+            "Outdated": [f"{run.name}: {reason}" for run in runs for reason in outdated.reasons(run.path)],
+            "Code that changed during training": [
+                f"{run.name}: {change}" for run in runs for change in describe_code_changes(run.manifest)
+            ],
             "Not comparable": differences(rl),
             "Alarms": [text for run in runs for text in describe_alarms(run)],
             "Held-out rows that were trained on": [

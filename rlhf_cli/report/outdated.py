@@ -1,0 +1,53 @@
+"""Which stored runs are outdated: their inputs have changed, or come from a run that is outdated itself."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.config.outdated import ComparedInput, compare_stored
+from rlhf_cli.errors import RlhfError
+from rlhf_cli.files import read_yaml
+
+
+class Outdated:
+    """Compares the inputs of each run once. All paths of runs are resolved.
+
+    Attributes:
+        unchecked: For each run whose inputs could not be compared, the reason.
+    """
+
+    def __init__(self) -> None:
+        self.unchecked: dict[Path, str] = {}
+        self._compared: dict[Path, list[ComparedInput]] = {}
+
+    def reasons(self, run_dir: Path, descendants: tuple[Path, ...] = ()) -> list[str]:
+        """Why a run is outdated; [] if it is not."""
+        found = []
+        visited = (*descendants, run_dir)
+        for named, state in self._inputs(run_dir):
+            parent = named.run_dir
+            if state == "changed":
+                found.append(f"{named.option}: {_shown(named.place)} has changed")
+            elif parent is not None and parent not in visited and self.reasons(parent, visited):
+                found.append(f"{named.option}: {_shown(parent)} is outdated")
+        return found
+
+    def replaced_parents(self, run_dir: Path) -> set[Path]:
+        """The run directories that no longer hold the result that a run was made from."""
+        changed = (named.run_dir for named, state in self._inputs(run_dir) if state == "changed")
+        return {parent for parent in changed if parent is not None}
+
+    def _inputs(self, run_dir: Path) -> list[ComparedInput]:
+        if run_dir not in self._compared:
+            self._compared[run_dir] = []
+            try:
+                config = read_yaml(run_dir / "config.yaml") if (run_dir / "config.yaml").is_file() else {}
+                self._compared[run_dir] = list(compare_stored(run_dir, read_manifest(run_dir), config))
+            except (RlhfError, OSError, ValueError, TypeError, LookupError, AttributeError) as error:  # corrupt files
+                self.unchecked[run_dir] = str(error)
+        return self._compared[run_dir]
+
+
+def _shown(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
