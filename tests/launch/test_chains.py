@@ -1,0 +1,248 @@
+"""Runs whose inputs change: outdated runs, resume=keep and resume=redo, and `rlhf status`.
+
+No model is trained. In place of the ranks, `fake_ranks` writes a manifest as they do, and a model that is a function
+of the learning rate and of all inputs.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import threading
+from pathlib import Path
+
+import pytest
+
+from rlhf_cli import cli, files
+from rlhf_cli.artifacts import read_manifest, update_manifest
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.outdated import compare_request
+from rlhf_cli.config.run_dir import lock
+from rlhf_cli.files import read_yaml, write_json
+from rlhf_cli.launch import job
+from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.report import status
+from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.runtime import manifest
+from tests.releases import RELEASES, read_json, unpack
+
+REWARD = "reward.sources=[{type: function, path: reward.py, function: f}]"
+TOOLS = "environment.tools=[{path: tools.py, function: f}]"
+COMMANDS = {
+    "sft": ["sft", "model.path=base", "data.path=data.jsonl", "data.eval_path=held_out", "data.template=chat.jinja"],
+    "dpo": ["dpo", "model.path=runs/sft", "data.path=data.jsonl", "dpo.loss=loss.py:f"],
+    "ppo": ["ppo", "model.path=runs/dpo", "data.path=p*.jsonl", REWARD, "ppo.ptx.coef=1", "ppo.ptx.data.path=x.jsonl"],
+    "merge": ["merge-lora", "merge.adapter=adapter"],
+    "export": ["export", "model.path=runs/sft", "export.format=hf"],
+    "generate": ["generate", "model.path=runs/sft/model", "data.path=data.jsonl", TOOLS],
+    "score": ["score", "data.path=runs/generate", REWARD],
+    "evaluate": ["evaluate", "evaluate.policies=[base,runs/sft]", "data.path=data.jsonl", REWARD],
+}
+WEIGHTS = "runs/sft/model/model.safetensors"
+
+
+def write_model(folder, weights):
+    write_json(folder / "config.json", {})
+    (folder / "model.safetensors").write_text(weights)
+
+
+def fake_ranks(run_dir, launch):
+    config = read_yaml(run_dir / "config.yaml")
+    inputs = manifest.begin(run_dir, config, 1)["made_from"]["inputs"]
+    digests = [stamp["digest"] for entry in inputs for stamp in entry["files"].values()]
+    result = json.dumps({"made_from": digests, "lr": config.get("optim", {}).get("lr")})
+    if config["stage"] in ("generate", "score", "evaluate"):
+        (run_dir / "rows.jsonl").write_text(result)
+        output = {"kind": "responses", "path": "rows.jsonl", "format": "jsonl"}
+    else:
+        write_model(run_dir / "model", result)
+        output = {"kind": "policy", "path": "model", "format": "hf"}
+    update_manifest(run_dir, status="complete", output=output)
+    return JobResult(0)
+
+
+@pytest.fixture
+def rlhf(tmp_path, monkeypatch, capsys):
+    """rlhf(run name, *overrides) runs that command in a project, checks its exit code and returns its messages."""
+    (tmp_path / "project" / "held_out").mkdir(parents=True)
+    monkeypatch.chdir(tmp_path / "project")
+    monkeypatch.setattr(job, "run_job", fake_ranks)
+    monkeypatch.setattr(manifest, "git_commit", lambda: None)
+    monkeypatch.setattr(manifest, "PACKAGES", ())
+    write_model(Path("base"), "weights")
+    write_json(Path("adapter/adapter_config.json"), {"base_model_name_or_path": str(Path("base").resolve())})
+    for name in "data.jsonl held_out/a.jsonl p1.jsonl x.jsonl chat.jinja reward.py tools.py loss.py".split():
+        Path(name).write_text("{}\n")
+    Path("adapter/adapter_model.safetensors").write_text("weights")
+
+    def run(name, *overrides, exit_code=0):
+        code = cli.main([*COMMANDS[name], f"run_dir=runs/{name}", *overrides])
+        shown = capsys.readouterr().err
+        assert code == exit_code, shown
+        return shown
+
+    return run
+
+
+def replaced():
+    return sorted(path.name for path in Path("runs/.replaced").glob("*"))
+
+
+def table(capsys, *words):
+    assert status.main(list(words)) == 0
+    rows = capsys.readouterr().out.partition("\n\n")[0].splitlines()[1:]
+    return {row.split()[0]: row for row in rows}
+
+
+@pytest.mark.parametrize(
+    ("chain", "changes"),
+    [
+        (["sft"], {"base/model.safetensors": "model.path", "held_out/b.jsonl": "data.eval_path"}),
+        (["sft"], {"chat.jinja": "data.template", "data.jsonl": "data.path"}),
+        (["sft", "dpo"], {WEIGHTS: "model.path", "loss.py": "dpo.loss"}),
+        (["sft", "dpo", "ppo"], {"p2.jsonl": "data.path", "x.jsonl": "ppo.ptx.data.path", "reward.py": "sources[0]"}),
+        (["merge"], {"adapter/adapter_model.safetensors": "merge.adapter", "base/model.safetensors": "the base of"}),
+        (["sft", "export"], {WEIGHTS: "model.path"}),
+        (["sft", "generate"], {WEIGHTS: "model.path", "tools.py": "environment.tools[0].path"}),
+        (["sft", "generate", "score"], {"runs/generate/rows.jsonl": "data.path"}),
+        (["sft", "evaluate"], {WEIGHTS: "evaluate.policies[1]"}),
+    ],
+)
+def test_a_changed_input_is_named(rlhf, chain, changes):
+    for name in chain:
+        rlhf(name)
+    for file, option in changes.items():
+        Path(file).write_text("changed")
+        shown = rlhf(chain[-1], exit_code=2)
+        assert option in shown
+    assert "resume=redo" in shown
+    assert "resume=keep" in shown
+    assert option in rlhf(chain[-1], "resume=keep")
+    assert not replaced()
+
+
+def test_touched_copied_and_deleted_inputs_are_no_change(rlhf, tmp_path, monkeypatch, capsys):
+    names = ("sft", "dpo", "merge", "export")
+    for name in names:
+        rlhf(name)
+    shutil.copytree(".", tmp_path / "copy", copy_function=shutil.copy)  # with new times
+    for file in ("base/model.safetensors", WEIGHTS, "data.jsonl"):
+        Path(file).write_text("only in the original")
+    assert "outdated" not in str(table(capsys, str(tmp_path / "copy")))
+    monkeypatch.chdir(tmp_path / "copy")
+    Path("runs/sft/model/notes.txt").write_text("no part of the model")
+    rlhf("sft")
+    rlhf("merge")
+    Path("data.jsonl").unlink()
+    shutil.rmtree("runs/sft")
+    for name in ("dpo", "export"):
+        assert "finished already" in rlhf(name)
+    assert "finished already" in rlhf("dpo", "resume=redo")
+    rlhf("dpo", "--dry-run")
+
+
+def test_the_check_reads_no_weights(rlhf, monkeypatch):
+    rlhf("sft")
+    rlhf("dpo")
+    rlhf("sft", "resume=redo", "optim.lr=0.5")
+    read = []
+    digest_file = files.digest_file
+    monkeypatch.setattr(files, "digest_file", lambda path: read.append(path.name) or digest_file(path))
+    rlhf("sft", "optim.lr=0.5")
+    rlhf("dpo", exit_code=2)
+    assert "data.jsonl" in read
+    assert "model.safetensors" not in read
+
+    monkeypatch.setattr(files, "LARGE_BYTES", 0)
+    monkeypatch.setattr(files, "SETTLED_SECONDS", 0)
+    os.utime("base/model.safetensors", (1, 1))
+    rlhf("sft")
+    rlhf("sft")
+    assert read.count("model.safetensors") == 1, "touched weights are read once"
+
+
+def test_redo_repeats_exactly_what_depends_on_a_change(rlhf, capsys):
+    for name in ("sft", "dpo", "ppo"):
+        rlhf(name, "resume=redo")
+    old = Path("runs/dpo/model/model.safetensors").read_text()
+    rlhf("sft", "resume=redo", "train.save_every=7")
+    assert "would be moved to" in rlhf("dpo", "resume=redo", "optim.lr=0.5", "--dry-run", exit_code=2)  # no real model
+    rlhf("dpo", "resume=redo", "data.path=missing.jsonl", exit_code=2)
+    with lock(Path("runs/dpo")):
+        assert "in use" in rlhf("dpo", "resume=redo", "optim.lr=0.5", exit_code=2)
+    assert "model.path is in it" in rlhf("dpo", "resume=redo", "model.path=runs/dpo", exit_code=2)
+    rlhf("sft", "resume=redo", "run_dir=runs/dpo", exit_code=2)
+    assert not replaced()
+
+    rlhf("dpo", "resume=redo", "optim.lr=0.5")
+    rlhf("ppo", "resume=redo")
+    assert replaced() == ["dpo.1", "ppo.1"]
+    assert Path("runs/.replaced/dpo.1/model/model.safetensors").read_text() == old
+    assert table(capsys).keys() == {"sft", "dpo", "ppo"}
+
+    rlhf("dpo", "resume=redo")  # without the option
+    assert Path("runs/dpo/model/model.safetensors").read_text() == old
+    rlhf("sft", "resume=redo", "train.seed=1")  # gives the same weights here
+    rlhf("dpo", "resume=redo")
+    assert replaced() == ["dpo.1", "dpo.2", "ppo.1", "sft.1"]
+
+
+def test_redo_resumes_an_unfinished_run_unless_it_has_changed(rlhf):
+    for data, expected in ("{}\n", []), ("changed", ["sft.1"]):
+        rlhf("sft")
+        update_manifest(Path("runs/sft"), status="interrupted")
+        Path("runs/sft/checkpoints/step_00000001").mkdir(parents=True, exist_ok=True)
+        Path("data.jsonl").write_text(data)
+        rlhf("sft", "resume=redo")
+        assert (replaced(), read_manifest(Path("runs/sft"))["status"]) == (expected, "complete")
+
+
+def test_other_nodes_wait_until_the_first_has_set_the_run_aside(rlhf, monkeypatch):
+    rlhf("sft")
+    Path("data.jsonl").write_text("changed")
+    words = [*COMMANDS["sft"][1:], "run_dir=runs/sft", "resume=redo", "launch.nodes=2", "launch.num_processes=1"]
+    seen = []
+    is_waiting = threading.Event()
+    monkeypatch.setattr(job.time, "sleep", lambda seconds: is_waiting.set())
+    monkeypatch.setattr(job, "run_job", lambda *_: seen.append(replaced()) or JobResult(130))
+    follower = threading.Thread(target=job.run, args=("sft", [*words, "launch.node_rank=1"]))
+    follower.start()
+    assert is_waiting.wait(60)
+    assert not replaced()
+    job.run("sft", [*words, "launch.node_rank=0"])
+    follower.join()
+    assert seen == [["sft.1"], ["sft.1"]]
+    assert not Path("runs/.replaced/sft.1/.lock_1").exists()
+
+
+def test_status_and_report_follow_the_chain(rlhf, capsys):
+    for name in ("sft", "dpo", "ppo", "generate"):
+        rlhf(name)
+    rlhf("sft", "resume=redo", "optim.lr=0.5")
+    rows = table(capsys, "runs")
+    assert {name for name, row in rows.items() if "outdated" in row} == {"dpo", "ppo", "generate"}
+    assert {name for name, row in rows.items() if "sft (replaced)" in row} == {"dpo", "generate"}
+    assert cli.main(["report", "runs"]) == 0
+    page = Path("report.html").read_text()
+    assert "dpo: model.path: runs/sft has changed" in page
+    assert "ppo: model.path: runs/dpo is outdated" in page
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_runs_of_a_release_are_outdated_only_after_a_change(release, tmp_path, monkeypatch):
+    unpack(release, tmp_path / "made")
+    monkeypatch.chdir((tmp_path / "made").rename(tmp_path / "moved"))
+    runs = [path.resolve() for path in Path("runs").iterdir()]
+    outdated = Outdated()
+    assert [reason for run in runs for reason in outdated.reasons(run)] == []
+    assert outdated.unchecked == {}
+
+    for file in ("reward.py", "prompts.jsonl", WEIGHTS):
+        Path(file).write_text("changed")
+    update_manifest(Path("runs/sft"), finished="2999-01-01")
+    stage, *words = read_json(release, "commands.json")["ppo"]
+    compared = compare_request(Path("runs/ppo"), read_manifest(Path("runs/ppo")), compose_stage(stage, words).values)
+    changed = {named.path for named, state in compared if state == "changed"}
+    assert changed == {"reward.py", "prompts.jsonl", "runs/sft"}
+    assert len(Outdated().reasons(Path("runs/ppo").resolve())) == 4  # and its reward model is outdated
