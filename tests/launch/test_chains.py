@@ -72,7 +72,16 @@ def rlhf(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(manifest, "PACKAGES", ())
     write_model(Path("base"), "weights")
     write_json(Path("adapter/adapter_config.json"), {"base_model_name_or_path": str(Path("base").resolve())})
-    for name in "data.jsonl held_out/a.jsonl p1.jsonl x.jsonl chat.jinja reward.py tools.py loss.py".split():
+    for name in [
+        "data.jsonl",
+        "held_out/a.jsonl",
+        "p1.jsonl",
+        "x.jsonl",
+        "chat.jinja",
+        "reward.py",
+        "tools.py",
+        "loss.py",
+    ]:
         Path(name).write_text("{}\n")
     Path("adapter/adapter_model.safetensors").write_text("weights")
 
