@@ -87,16 +87,24 @@ def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
 
 
 def update_manifest(run_dir: Path, **changes: Any) -> None:
-    """Change some entries of the manifest; a `status` that ends the run sets `finished`.
-
-    A run that completes also records the files of its model, so that later runs need not read them to compare them.
-    """
+    """Change some entries of the manifest; a `status` that ends the run sets `finished`."""
     manifest = read_manifest(run_dir) | changes
     if changes.get("status") in ("complete", "failed", "interrupted"):
-        manifest["finished"] = utc_now()
-    if changes.get("status") == "complete" and (output := manifest.get("output") or {}).get("format") in ("hf", "peft"):
-        manifest["output_files"] = stamp_files(model_files(run_dir / output["path"]))
+        manifest = finished_manifest(run_dir, manifest)
     write_json(run_dir / MANIFEST, manifest)
+
+
+def finished_manifest(run_dir: Path, manifest: dict[str, Any]) -> dict[str, Any]:
+    """Add the time and, if the run has made a model, its files, so that later runs need not read them to compare."""
+    output = manifest.get("output") or {}
+    has_model = manifest["status"] == "complete" and output.get("format") in ("hf", "peft")
+    files = {"output_files": stamp_files(model_files(run_dir / output["path"]))} if has_model else {}
+    return manifest | files | {"finished": utc_now()}
+
+
+def is_checkpoint(place: Path) -> bool:
+    """Whether a directory is a checkpoint. Once its model is written, it also has the manifest of a finished run."""
+    return (place / "loop_state.json").is_file()
 
 
 def utc_now() -> str:
@@ -231,7 +239,9 @@ def find(path: str | Path, *kinds: str) -> Artifact:
         stage, status, output = manifest.get("stage", "?"), manifest.get("status"), manifest.get("output")
         if status != "complete":
             wrong = f"{run_dir} is a run of `rlhf {stage}` that is not finished (status: {status or 'not started'})"
-            raise ModelError(f"{wrong}; run its command again to finish it")
+            newest = max(run_dir.glob("checkpoints/step_*"), default=None)
+            instead = f", or name its newest checkpoint: {newest}" if newest else ""
+            raise ModelError(f"{wrong}; run its command again to finish it{instead}")
         if not output or not {"kind", "path"} <= output.keys():
             wrong = f"{run_dir / MANIFEST} is corrupt: it does not name the output of the run"
             raise ModelError(f"{wrong}; run that stage again")

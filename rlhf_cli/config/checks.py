@@ -1,7 +1,7 @@
 """Whether a request can work: its files, its models and how they fit together, its batches, this machine.
 
 `artifacts` says what lies at a path; here stands what each stage needs. All problems are collected, and nothing is
-loaded.
+loaded, except to write the model of a checkpoint that is named for the first time.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from rlhf_cli import artifacts, schema
 from rlhf_cli.artifacts import Artifact
+from rlhf_cli.config.checkpoints import prepare_checkpoint
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.export.llama_cpp import missing_tools
@@ -39,8 +40,11 @@ class Problems(list[Problem]):
         self, key: str, question: Callable[..., Artifact], path: str | None, *kinds: str, **options: Any
     ) -> Artifact | None:
         """What `artifacts` answers about a path. None for no path, and for one that it refuses, which is a problem."""
+        if path is None:
+            return None
         try:
-            return None if path is None else question(path, *kinds, **options)
+            prepare_checkpoint(path)
+            return question(path, *kinds, **options)
         except ModelError as error:
             self.add(key, str(error))
             return None
@@ -209,6 +213,8 @@ def _check_rewards(problems: Problems, reward: schema.RewardConfig) -> RewardMod
                 models.append((f"{key}.path", source, found))
         elif source.type == "function" and source.path:
             _check_python_file(problems, f"{key}.path", source.path)
+        if source.tokenizer and artifacts.is_checkpoint(Path(source.tokenizer).expanduser()):
+            problems.ask(f"{key}.tokenizer", artifacts.find, source.tokenizer)
         _check_headers(problems, key, source.headers_env)
     return models if len(problems) == before else None
 

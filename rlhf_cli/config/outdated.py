@@ -32,17 +32,26 @@ def compare_request(run_dir: Path, manifest: Mapping[str, Any], config: Mapping[
     return compared
 
 
-def compare_stored(run_dir: Path, manifest: Mapping[str, Any], config: Mapping[str, Any]) -> Iterator[ComparedInput]:
-    """Compare a run's inputs without its command, from any working directory. config: its config.yaml."""
+def compare_stored(
+    run_dir: Path, manifest: Mapping[str, Any], config: Mapping[str, Any], options: tuple[str, ...] = ("",)
+) -> Iterator[ComparedInput]:
+    """Compare a run's inputs without its command, from any working directory.
+
+    Args:
+        config: Its config.yaml.
+        options: Prefixes of the options whose inputs are compared.
+    """
     for recorded, files in recorded_inputs(run_dir, manifest).values():
-        yield _compare(manifest, _relocated(recorded, run_dir, manifest), files)
+        if recorded.option.startswith(options):
+            yield _compare(manifest, _relocated(recorded, run_dir, manifest), files)
     if "made_from" in manifest or not config:
         return
     written_root, root = _roots(Path(config.get("run_dir") or "/"), run_dir.resolve())
     for named in named_inputs(config):
         path = Path(named.path).expanduser()
         # The working directory is known only if the run is still at the end of its relative run_dir.
-        if named.kind != "base" and (path.is_absolute() or written_root == Path()):
+        is_located = path.is_absolute() or written_root == Path()
+        if named.kind != "base" and named.option.startswith(options) and is_located:
             yield _compare_old(run_dir, manifest, named.path, named._replace(path=str(root / path)))
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from rlhf_cli.artifacts import MANIFEST, RERUN, TOKENIZER_FILES, find, model_files, read_manifest, run_of
+from rlhf_cli.artifacts import MANIFEST, RERUN, TOKENIZER_FILES, find, is_checkpoint, model_files, read_manifest, run_of
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.sources import open_source, paths_of
@@ -120,6 +120,9 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
 def files_of(named: Input) -> dict[str, Path]:
     """The files that are read, by name and in order; {} for what is missing or on the Hub."""
     place = named.place
+    if named.kind in MODEL_KINDS and is_checkpoint(place):  # one that has replaced it has no model/ yet
+        parts = [path for path in sorted(place.glob("*/*.safetensors")) if path.parent.name != "model"]
+        return {str(path.relative_to(place)): path for path in parts}
     if named.kind in MODEL_KINDS:
         files = model_files(model_folder(named))
         if named.kind == "tokenizer":

@@ -86,6 +86,8 @@ def train_model(
     state = LoopState(data_digest=data.digest)
     checkpoint = run.resume(state, needs_best=config.train.early_stopping.patience > 0)
     run.warn(few_steps(length_in_epochs(config.train, int(data.train.repeats.sum()), run.ranks.world_size)))
+    if labels:
+        run.update_manifest(labels=list(labels))  # for export/checkpoint_model.py
     run.announce("loading the model")
     model = build_model(config, bundle, data.train, labels, run, checkpoint)
     if checkpoint is not None and uses_lisa:

@@ -59,15 +59,15 @@ def model_path(config: SupervisedConfig) -> str:
 def build_model(
     config: SupervisedConfig,
     bundle: TokenizerBundle,
-    rows: TokenRows | ComparisonRows,
+    rows: TokenRows | ComparisonRows | None,
     labels: tuple[str, ...] | None,
     run: Run,
     checkpoint: Path | None,
 ) -> nn.Module:
     """The model with its adapters and with requires_grad set, ready for the engine. labels: as for model_config.
 
-    rows: the training data. checkpoint: to continue from. It has whole weights where frozen parameters were
-    trained before (LISA).
+    rows: the training data; None if the model is only saved. checkpoint: to continue from. It has whole weights where
+    frozen parameters were trained before (LISA).
     """
     settings = config.model
     seed = config.train.seed
@@ -90,7 +90,8 @@ def build_model(
             base = Start("") if settings.init == "scratch" else model_start(config)
             model.config.name_or_path = base.path
             model.config._commit_hash = base.revision
-    check_rows(model.config, config.data, settings.attn_implementation)
+    if rows is not None:
+        check_rows(model.config, config.data, settings.attn_implementation)
     if settings.gradient_checkpointing:
         enable_gradient_checkpointing(model)
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)

@@ -69,7 +69,7 @@ def special_tokens_in(rows: TokenRows | ComparisonRows, tokenizer: Any) -> tuple
 def train_untrained_tokens(
     model: nn.Module,
     config: SupervisedConfig,
-    rows: TokenRows | ComparisonRows,
+    rows: TokenRows | ComparisonRows | None,
     tokenizer: Any,
     run: Run,
     resumes: bool,
@@ -79,7 +79,7 @@ def train_untrained_tokens(
     Args:
         model: The result of `make_trainable`.
         config: The stage's config.
-        rows: The training data.
+        rows: The training data; None if only the recorded tokens count.
         tokenizer: Its tokenizer.
         run: Its manifest records the tokens.
         resumes: Whether a checkpoint will be loaded. It has the rows of the recorded tokens, so these are used.
@@ -90,6 +90,8 @@ def train_untrained_tokens(
     layers = [layer for layer in ends if _is_frozen(layer)]
     ids = from_main(lambda: _recorded_ids(run)) if resumes else None
     if ids is None:
+        if rows is None:
+            return
         targets, context = from_main(lambda: special_tokens_in(rows, tokenizer))
         ids = _untrained_in(head(model), targets)
         if ids and len(layers) == 2:

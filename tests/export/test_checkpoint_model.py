@@ -1,0 +1,109 @@
+"""A checkpoint that is named as a model has the files of a run that ended at its step."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from rlhf_cli import cli
+from rlhf_cli.artifacts import find, model_files, read_manifest, update_manifest
+from rlhf_cli.config import checkpoints
+from rlhf_cli.errors import ModelError
+from rlhf_cli.report.outdated import Outdated
+from tests.releases import RELEASES, rewind, unpack
+from tests.support import stage_cases
+from tests.support.rl_cases import Runs
+
+SHORT = ["optim.schedule=constant", "optim.warmup_ratio=0", "optim.min_warmup_steps=0", "train.save_every=1"]
+LORA = ["lora.enabled=true", "lora.r=2"]
+FIRST = Path("checkpoints/step_00000001")
+
+
+@pytest.fixture(autouse=True)
+def forked_conversion(run_on_ranks, monkeypatch):
+    def convert(checkpoint, config_path):
+        function = "rlhf_cli.export.checkpoint_model:write_model"
+        run_on_ranks(1, function, directory=str(checkpoint), config_path=str(config_path))
+
+    monkeypatch.setattr(checkpoints, "convert", convert)
+
+
+def assert_same_model(checkpoint, run_dir):
+    checkpoints.prepare_checkpoint(str(checkpoint))
+    found = find(checkpoint)
+    expected = find(run_dir)
+    assert (found.kind, found.base, found.template) == (expected.kind, expected.base, expected.template)
+    files = model_files(Path(found.path))
+    assert files.keys() == model_files(Path(expected.path)).keys()
+    for name in files.keys() - {"adapter_config.json"}:  # PEFT writes its targets in any order
+        assert files[name].read_bytes() == Path(expected.path, name).read_bytes(), name
+
+
+@pytest.mark.parametrize(
+    ("stage", "options"),
+    [
+        ("sft", None),
+        ("sft", [*LORA, "model.dtype=bf16"]),
+        ("sft", ["model.trainable.mode=lisa", "model.trainable.lisa_layers=1"]),
+        ("rm", ["model.trainable.mode=last_layers"]),
+        ("rm", LORA),
+    ],
+    ids=["scratch", "lora", "lisa", "reward", "reward_lora"],
+)
+def test_supervised_checkpoints(stage, options, policy, pairs, run_on_ranks, tmp_path):
+    words = stage_cases.rm_words(pairs) if stage == "rm" else stage_cases.words(pairs)
+    if options is not None:
+        words = [*stage_cases.words_from(policy, words), *options]
+    for steps in (1, 2):
+        overrides = [*words, *SHORT, f"train.max_steps={steps}", "train.eval_every=1", "data.limit=32"]
+        overrides.append("data.validation_split_percentage=25")
+        run_on_ranks(1, f"tests.support.stage_cases:run_{stage}", run_dir=f"{tmp_path}/{steps}", overrides=overrides)
+    assert_same_model(tmp_path / "2" / FIRST, tmp_path / "1")
+
+
+@pytest.mark.parametrize("options", [LORA, ["ppo.ema=0.5"]], ids=["lora", "average"])
+def test_policy_checkpoints(options, run_on_ranks, tmp_path):
+    small = ["ppo.num_iterations=1", "ppo.rollout_batch_size=8", "generation.max_new_tokens=3", "train.save_every=1"]
+    Runs("ppo", tmp_path, run_on_ranks).run(tmp_path / "run", *small, *options)
+    assert_same_model(tmp_path / "run" / FIRST, tmp_path / "run")
+
+
+@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])
+def test_checkpoints_of_a_release(release, tmp_path):
+    unpack(release, tmp_path)
+    for name, part in ("sft", "optimizer"), ("ppo", "policy"):
+        (checkpoint,) = (tmp_path / "runs" / name).glob("checkpoints/step_*")
+        checkpoints.prepare_checkpoint(str(checkpoint))
+        weights = load_file(checkpoint / "model/model.safetensors")
+        masters = load_file(next((checkpoint / part).glob("*.safetensors")))
+        assert all(torch.equal(value.flatten(), masters[f"master/{key}"]) for key, value in weights.items())
+
+
+def test_an_unfinished_run_names_a_checkpoint_that_can_be_merged(forked_rank, tmp_path, monkeypatch, capfd):
+    unpack(RELEASES[-1], tmp_path)
+    monkeypatch.chdir(tmp_path)
+    rewind(Path("runs/rm"))
+    checkpoint = Path("runs/rm/checkpoints/step_00000002")
+    assert cli.main(["merge-lora", "merge.adapter=runs/rm", "run_dir=merged"]) == 2
+    assert str(checkpoint) in capfd.readouterr().err
+    untouched = shutil.copytree(checkpoint, tmp_path / "untouched")
+    assert cli.main(["merge-lora", f"merge.adapter={checkpoint}", "run_dir=merged"]) == 0
+    assert read_manifest(Path("merged"))["output"]["kind"] == "reward"
+    assert read_manifest(Path("runs/rm"))["status"] == "running"
+    assert not Outdated().reasons(tmp_path / "merged")
+
+    shutil.rmtree(checkpoint)
+    shutil.copytree(untouched, checkpoint)
+    next(checkpoint.glob("optimizer/*.safetensors")).write_text("other weights")
+    assert "merge.adapter" in Outdated().reasons(tmp_path / "merged")[0]
+    with pytest.raises(Exception, match="digest differs"):
+        checkpoints.prepare_checkpoint(str(checkpoint))
+
+    Path("runs/sft/model/model.safetensors").write_text("other weights")
+    update_manifest(Path("runs/sft"), finished="2999-01-01")
+    with pytest.raises(ModelError, match=r"model\.path: .*runs/sft has changed"):
+        checkpoints.prepare_checkpoint(str(checkpoint))
