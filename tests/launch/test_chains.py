@@ -1,7 +1,7 @@
 """Runs whose inputs change: outdated runs, resume=keep and resume=redo, and `rlhf status`.
 
 No model is trained. In place of the ranks, `fake_ranks` writes a manifest as they do, and a model that is a function
-of the learning rate and of all inputs.
+of optim.eps and of all inputs.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 import shutil
 import threading
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -51,7 +52,7 @@ def fake_ranks(run_dir, launch):
     config = read_yaml(run_dir / "config.yaml")
     inputs = manifest.begin(run_dir, config, 1)["made_from"]["inputs"]
     digests = [stamp["digest"] for entry in inputs for stamp in entry["files"].values()]
-    result = json.dumps({"made_from": digests, "lr": config.get("optim", {}).get("lr")})
+    result = json.dumps({"made_from": digests, "eps": config.get("optim", {}).get("eps")})
     if config["stage"] in ("generate", "score", "evaluate"):
         (run_dir / "rows.jsonl").write_text(result)
         output = {"kind": "responses", "path": "rows.jsonl", "format": "jsonl"}
@@ -72,16 +73,8 @@ def rlhf(tmp_path, monkeypatch, capsys):
     monkeypatch.setattr(manifest, "PACKAGES", ())
     write_model(Path("base"), "weights")
     write_json(Path("adapter/adapter_config.json"), {"base_model_name_or_path": str(Path("base").resolve())})
-    for name in [
-        "data.jsonl",
-        "held_out/a.jsonl",
-        "p1.jsonl",
-        "x.jsonl",
-        "chat.jinja",
-        "reward.py",
-        "tools.py",
-        "loss.py",
-    ]:
+    data = ("data.jsonl", "held_out/a.jsonl", "p1.jsonl", "x.jsonl")
+    for name in (*data, "chat.jinja", "reward.py", "tools.py", "loss.py"):
         Path(name).write_text("{}\n")
     Path("adapter/adapter_model.safetensors").write_text("weights")
 
@@ -154,11 +147,11 @@ def test_touched_copied_and_deleted_inputs_are_no_change(rlhf, tmp_path, monkeyp
 def test_the_check_reads_no_weights(rlhf, monkeypatch):
     rlhf("sft")
     rlhf("dpo")
-    rlhf("sft", "resume=redo", "optim.lr=0.5")
+    rlhf("sft", "resume=redo", "optim.eps=0.5")
     read = []
     digest_file = files.digest_file
     monkeypatch.setattr(files, "digest_file", lambda path: read.append(path.name) or digest_file(path))
-    rlhf("sft", "optim.lr=0.5")
+    rlhf("sft", "optim.eps=0.5")
     rlhf("dpo", exit_code=2)
     assert "data.jsonl" in read
     assert "model.safetensors" not in read
@@ -171,20 +164,21 @@ def test_the_check_reads_no_weights(rlhf, monkeypatch):
     assert read.count("model.safetensors") == 1, "touched weights are read once"
 
 
-def test_redo_repeats_exactly_what_depends_on_a_change(rlhf, capsys):
+def test_redo_repeats_exactly_what_depends_on_a_change(rlhf, capsys, monkeypatch):
+    monkeypatch.setattr(job, "subprocess", mock.Mock(**{"run.return_value.returncode": 0}))  # of the dry run
     for name in ("sft", "dpo", "ppo"):
         rlhf(name, "resume=redo")
     old = Path("runs/dpo/model/model.safetensors").read_text()
     rlhf("sft", "resume=redo", "train.save_every=7")
-    assert "would be moved to" in rlhf("dpo", "resume=redo", "optim.lr=0.5", "--dry-run", exit_code=2)  # no real model
+    assert "would be moved to" in rlhf("dpo", "resume=redo", "optim.eps=0.5", "--dry-run")
     rlhf("dpo", "resume=redo", "data.path=missing.jsonl", exit_code=2)
     with lock(Path("runs/dpo")):
-        assert "in use" in rlhf("dpo", "resume=redo", "optim.lr=0.5", exit_code=2)
+        assert "in use" in rlhf("dpo", "resume=redo", "optim.eps=0.5", exit_code=2)
     assert "model.path is in it" in rlhf("dpo", "resume=redo", "model.path=runs/dpo", exit_code=2)
     rlhf("sft", "resume=redo", "run_dir=runs/dpo", exit_code=2)
     assert not replaced()
 
-    rlhf("dpo", "resume=redo", "optim.lr=0.5")
+    rlhf("dpo", "resume=redo", "optim.eps=0.5")
     rlhf("ppo", "resume=redo")
     assert replaced() == ["dpo.1", "ppo.1"]
     assert Path("runs/.replaced/dpo.1/model/model.safetensors").read_text() == old
@@ -228,7 +222,7 @@ def test_other_nodes_wait_until_the_first_has_set_the_run_aside(rlhf, monkeypatc
 def test_status_and_report_follow_the_chain(rlhf, capsys):
     for name in ("sft", "dpo", "ppo", "generate"):
         rlhf(name)
-    rlhf("sft", "resume=redo", "optim.lr=0.5")
+    rlhf("sft", "resume=redo", "optim.eps=0.5")
     rows = table(capsys, "runs")
     assert {name for name, row in rows.items() if "outdated" in row} == {"dpo", "ppo", "generate"}
     assert {name for name, row in rows.items() if "sft (replaced)" in row} == {"dpo", "generate"}
