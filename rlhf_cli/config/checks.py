@@ -17,9 +17,10 @@ from typing import Any, TypeVar
 
 from rlhf_cli import artifacts, schema
 from rlhf_cli.artifacts import Artifact
-from rlhf_cli.config.checkpoints import prepare_checkpoint
+from rlhf_cli.config.stored import read_stored
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
+from rlhf_cli.export.checkpoints import prepare_checkpoint
 from rlhf_cli.export.llama_cpp import missing_tools
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 
@@ -43,7 +44,7 @@ class Problems(list[Problem]):
         if path is None:
             return None
         try:
-            prepare_checkpoint(path)
+            prepare_checkpoint(path, read_stored)
             return question(path, *kinds, **options)
         except ModelError as error:
             self.add(key, str(error))

@@ -33,10 +33,10 @@ from rlhf_cli.artifacts import (
     with_derived_values,
 )
 from rlhf_cli.config.choices import Origin, record_choices
-from rlhf_cli.config.outdated import ComparedInput, compare_request
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
+from rlhf_cli.run.outdated import ComparedInput, compare_request
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten, public, written
 from rlhf_cli.schema.stages.info import applying

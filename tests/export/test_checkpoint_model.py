@@ -11,8 +11,9 @@ from safetensors.torch import load_file
 
 from rlhf_cli import cli
 from rlhf_cli.artifacts import find, model_files, read_manifest, update_manifest
-from rlhf_cli.config import checkpoints
+from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
+from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
 from tests.releases import RELEASES, rewind, unpack
 from tests.support import stage_cases
@@ -33,7 +34,7 @@ def forked_conversion(run_on_ranks, monkeypatch):
 
 
 def assert_same_model(checkpoint, run_dir):
-    checkpoints.prepare_checkpoint(str(checkpoint))
+    checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
     found = find(checkpoint)
     expected = find(run_dir)
     assert (found.kind, found.base, found.template) == (expected.kind, expected.base, expected.template)
@@ -77,7 +78,7 @@ def test_checkpoints_of_a_release(release, tmp_path):
     unpack(release, tmp_path)
     for name, part in ("sft", "optimizer"), ("ppo", "policy"):
         (checkpoint,) = (tmp_path / "runs" / name).glob("checkpoints/step_*")
-        checkpoints.prepare_checkpoint(str(checkpoint))
+        checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
         weights = load_file(checkpoint / "model/model.safetensors")
         masters = load_file(next((checkpoint / part).glob("*.safetensors")))
         assert all(torch.equal(value.flatten(), masters[f"master/{key}"]) for key, value in weights.items())
@@ -101,9 +102,9 @@ def test_an_unfinished_run_names_a_checkpoint_that_can_be_merged(forked_rank, tm
     next(checkpoint.glob("optimizer/*.safetensors")).write_text("other weights")
     assert "merge.adapter" in Outdated().reasons(tmp_path / "merged")[0]
     with pytest.raises(Exception, match="digest differs"):
-        checkpoints.prepare_checkpoint(str(checkpoint))
+        checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
 
     Path("runs/sft/model/model.safetensors").write_text("other weights")
     update_manifest(Path("runs/sft"), finished="2999-01-01")
     with pytest.raises(ModelError, match=r"model\.path: .*runs/sft has changed"):
-        checkpoints.prepare_checkpoint(str(checkpoint))
+        checkpoints.prepare_checkpoint(str(checkpoint), read_stored)

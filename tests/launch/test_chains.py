@@ -18,13 +18,13 @@ import pytest
 from rlhf_cli import cli, files
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.outdated import compare_request
 from rlhf_cli.config.run_dir import lock
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.report import status
 from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime import manifest
 from tests.releases import RELEASES, read_json, unpack
 

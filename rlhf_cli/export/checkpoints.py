@@ -6,21 +6,28 @@ import fcntl
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
+
+import yaml
 
 from rlhf_cli.artifacts import MANIFEST, is_checkpoint, read_manifest
-from rlhf_cli.config.outdated import compare_stored
-from rlhf_cli.config.run_dir import freeze
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, tell
+from rlhf_cli.run.outdated import compare_stored
+from rlhf_cli.schema import written
 
 # The inputs from which a model, its tokenizer and its chat template are built.
 MODEL_OPTIONS = ("model.path", "the base of model.path", "model.tokenizer.path", "data.template")
 
 
-def prepare_checkpoint(path: str) -> None:
-    """If `path` is a checkpoint without a model, write its model into it. Raises ModelError."""
+def prepare_checkpoint(path: str, read_config: Callable[[Path], dict[str, Any]]) -> None:
+    """If `path` is a checkpoint without a model, write its model into it. Raises ModelError.
+
+    Args:
+        read_config: Returns the config of a run directory in today's schema.
+    """
     place = Path(path).expanduser()
     if not is_checkpoint(place) or _has_model(place):
         return
@@ -29,7 +36,9 @@ def prepare_checkpoint(path: str) -> None:
             with suppress(OSError):  # a file system without locks
                 fcntl.flock(lock, fcntl.LOCK_EX)  # other nodes and runs wait for the first
             if not _has_model(place):
-                config_path = _freeze_config(place.resolve().parent.parent, Path(scratch))
+                values = _located_config(place.resolve().parent.parent, read_config)
+                config_path = Path(scratch, "config.yaml")
+                config_path.write_text(yaml.safe_dump(written(values)), encoding="utf-8")
                 tell(f"{path}: writing the model of this checkpoint into it, once; loading PyTorch")
                 convert(place.resolve(), config_path)
     except (OSError, ConfigError, ModelError) as error:
@@ -48,12 +57,12 @@ def _has_model(checkpoint: Path) -> bool:
     return (checkpoint / MANIFEST).is_file() and (checkpoint / "model").is_dir()
 
 
-def _freeze_config(run_dir: Path, directory: Path) -> Path:
-    """Write the run's config with paths that hold in this working directory."""
+def _located_config(run_dir: Path, read_config: Callable[[Path], dict[str, Any]]) -> dict[str, Any]:
+    """The run's config with paths that hold in this working directory."""
     manifest = read_manifest(run_dir)
     if not manifest:
         raise ModelError(f"it needs the files of its run, and {run_dir} holds none; move it back into its run")
-    values = read_stored(run_dir)
+    values = read_config(run_dir)
     for named, state in list(compare_stored(run_dir, manifest, values, MODEL_OPTIONS)):
         if state == "changed":
             raise ModelError(f"{named.option}: {named.path} has changed since the run read it; restore it")
@@ -63,4 +72,4 @@ def _freeze_config(run_dir: Path, directory: Path) -> Path:
             for key in sections:
                 section = section[key]
             section[name] = named.path
-    return freeze(directory, values)
+    return values
