@@ -24,6 +24,7 @@ import site
 import sys
 import sysconfig
 from collections.abc import Callable, Mapping
+from itertools import accumulate
 from pathlib import Path, PosixPath
 from types import BuiltinMethodType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any
@@ -94,8 +95,10 @@ def _import_statement(value: Any, name: str) -> str | None:
     else:
         own_name = str(getattr(value, "__name__", ""))
         module = getattr(value, "__module__", "")
-        is_there = _is_installed(module) and getattr(sys.modules[module], own_name, None) is value
-        statement = f"from {module} import {own_name}" if is_there else None
+        # The outermost package that has it is its public place, which later releases keep.
+        packages = accumulate(module.split("."), "{}.{}".format) if _is_installed(module) else ()
+        found = (package for package in packages if getattr(sys.modules.get(package), own_name, None) is value)
+        statement = next((f"from {package} import {own_name}" for package in found), None)
     return statement if statement is None or name == own_name else f"{statement} as {name}"
 
 

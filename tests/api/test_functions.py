@@ -153,6 +153,11 @@ def test_a_tool_keeps_its_name_types_and_docstring(define, tmp_path):
     assert typing.get_type_hints(copy) == {"a": int, "unit": typing.Literal["m", "s"], "return": str}
 
 
+def test_our_own_names_are_imported_from_their_public_modules(define):
+    text, _ = as_source({"key": define("from rlhf_cli.objectives import policy_loss\nf = lambda x: policy_loss(x)")})
+    assert "from rlhf_cli.objectives import policy_loss\n" in text
+
+
 def test_a_source_that_was_edited_since_it_ran_is_not_trusted(define, tmp_path):
     function = define("def f(text): return 1")
     (tmp_path / "script.py").write_text("def f(text): return 2")
