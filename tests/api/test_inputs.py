@@ -9,10 +9,11 @@ import datasets
 import pytest
 from PIL import Image
 
-from rlhf_cli import api, schema
+from rlhf_cli import api, cli, schema
 from rlhf_cli.api.inputs import with_files
+from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.read.sources import open_source, read_rows
-from rlhf_cli.errors import ConfigError
+from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.reward import open_reward
 
 ROWS = [
@@ -111,6 +112,50 @@ def test_the_same_inputs_are_no_change_and_others_are_rejected(tmp_path):
     with pytest.raises(ConfigError, match=r"reward\.sources"):
         api.score(scoring(run_dir, function=lambda prompts, responses: [0.0] * len(responses)))
     assert files(tmp_path) == before
+
+
+def failing_at(iteration):
+    def reward(completions, trainer_state, **others):
+        if trainer_state.global_step == iteration:
+            raise ValueError("a bug")
+        return [float(len(text)) for text in completions]
+
+    return reward
+
+
+@pytest.mark.usefixtures("forked_rank")
+def test_a_fixed_function_resumes_with_edited_and_starts_again_with_redo(tmp_path, policy):
+    run_dir = tmp_path / "run"
+
+    def train(function, *more):
+        sizes = ["grpo.rollout_batch_size=4", "grpo.samples_per_prompt=2", "generation.max_new_tokens=4"]
+        config = api.compose("grpo", [*sizes, "grpo.num_iterations=2", "launch.num_processes=1", *more])
+        config.run_dir = run_dir
+        config.model.path = policy
+        config.data.path = [{"prompt": "what is this?"}, {"prompt": "what is that?"}]
+        config.reward.sources = [function]
+        api.grpo(config)
+
+    with pytest.raises(RunFailed):
+        train(failing_at(1))
+    started = read_manifest(run_dir)["started"]
+    before = files(tmp_path)
+    with pytest.raises(ConfigError, match="resume=edited"):
+        train(failing_at(None))
+    with pytest.raises(ConfigError, match=r"optim\.lr"):
+        train(failing_at(None), "resume=edited", "optim.lr=0.5")
+    assert files(tmp_path) == before
+
+    train(failing_at(None), "resume=edited")
+    assert (read_manifest(run_dir)["status"], read_manifest(run_dir)["started"]) == ("complete", started)
+    train(failing_at(None), "resume=redo")  # no change
+    assert cli.main(["grpo", f"run_dir={run_dir}"]) == 0
+    assert read_manifest(run_dir)["started"] == started
+
+    before = files(tmp_path / "run.inputs")
+    train(failing_at(9), "resume=redo")
+    assert read_manifest(run_dir)["started"] > started
+    assert before.items() < files(tmp_path / "run.inputs").items()  # the replaced run keeps its files
 
 
 def test_open_reward_calls_a_function_in_this_process(tmp_path):
