@@ -11,7 +11,8 @@ from rlhf_cli.artifacts import REPLACED
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message, tell
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.outdated import Outdated
-from rlhf_cli.report.runs import find_runs, read_runs
+from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
+from rlhf_cli.schema.stages.info import REWARD
 
 HELP = """\
 usage: rlhf status [DIR ...]
@@ -39,7 +40,7 @@ def main(words: list[str]) -> int:
         box = boxes[str(run.path)]
         state = f"{run.status}, outdated" if box.is_outdated else run.status
         parents = ", ".join(dict.fromkeys(parent.name for _, parent in box.parents))
-        rows.append((run.name, run.algorithm, state, box.metric or "-", parents or "-", _size(run.path)))
+        rows.append((run.name, run.algorithm, state, box.metric or _other_result(run), parents or "-", _size(run.path)))
         notes += [f"{run.name} is outdated: {reason}" for reason in outdated.reasons(run.path)]
         for problem in run.problems:
             tell(f"note: {run.name}: {problem}")
@@ -53,6 +54,14 @@ def main(words: list[str]) -> int:
     for line in [*lines, *([""] if notes else []), *notes]:
         print(message(line))
     return EXIT_DONE
+
+
+def _other_result(run: RunRecord) -> str:
+    """The result of a run that has neither a held-out metric nor a loss."""
+    for label, names in (("training reward", REWARD), ("mean score", ("mean",)), ("responses", ("responses",))):
+        if (value := run.last(*names)) is not None:
+            return f"{label} {round(value, 3):g}"
+    return "-"
 
 
 def _size(directory: Path) -> str:

@@ -223,7 +223,9 @@ def test_status_and_report_follow_the_chain(rlhf, capsys):
     for name in ("sft", "dpo", "ppo", "generate"):
         rlhf(name)
     rlhf("sft", "resume=redo", "optim.eps=0.5")
+    update_manifest(Path("runs/ppo"), metrics={"objective/scores": 0.25})
     rows = table(capsys, "runs")
+    assert "training reward 0.25" in rows["ppo"]
     assert {name for name, row in rows.items() if "outdated" in row} == {"dpo", "ppo", "generate"}
     assert {name for name, row in rows.items() if "sft (replaced)" in row} == {"dpo", "generate"}
     assert cli.main(["report", "runs"]) == 0
