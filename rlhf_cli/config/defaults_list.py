@@ -11,19 +11,25 @@ from hydra.core.override_parser.types import Override
 from hydra.errors import ConfigCompositionException, MissingConfigException
 
 from rlhf_cli.config.recipes import default_choices, options, wrong_choice
-from rlhf_cli.config.search_path import ConfigFile, SearchPath
+from rlhf_cli.config.search_path import ConfigFile, SearchPath, is_shipped_group
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, StageInfo
+from rlhf_cli.schema import StageInfo
 from rlhf_cli.schema.options import nearest
 
 NO_CHOICE = "null"
 
 
 class Entry(NamedTuple):
-    """A file of the final defaults list. package: the key under which its values go, "" for the top level."""
+    """A file of the final defaults list.
+
+    Attributes:
+        package: The key under which its values go; "" for the top level.
+        group: GROUP or GROUP@PACKAGE, if the file is a group's choice and has no defaults list of its own.
+    """
 
     file: ConfigFile
     package: str
+    group: str | None
 
 
 class DefaultsList(NamedTuple):
@@ -43,21 +49,20 @@ class DefaultsList(NamedTuple):
 
 
 def defaults_list(
-    stage: StageInfo, search: SearchPath, primary: ConfigFile | None, typed: Sequence[Override], is_frozen: bool
+    stage: StageInfo, search: SearchPath, root: str, typed: Sequence[Override], is_frozen: bool
 ) -> DefaultsList:
     """Expand the defaults lists. Files that are missing or invalid are added to `search.problems`.
 
     Args:
-        primary: The file of conf=.
+        root: The name of the primary config in `search.files`.
         typed: The command line's words about groups.
         is_frozen: The primary file is a run's complete config, which needs no default groups.
 
     Raises:
         ConfigError: Hydra rejects the lists.
     """
-    root = "the command line" if primary is None else primary.path.name
-    search.files[root] = primary or ConfigFile(Path(root))
-    presets = _take_presets(stage, search.files[root])
+    only_presets = all(search.is_shipped(f"{word.key_or_group}/{word.value()}") for word in typed)
+    presets = _take_presets(stage, search, search.files[root]) if only_presets else {}
     while True:
         try:
             return _expand(stage, search, root, presets, typed, is_frozen)
@@ -72,7 +77,7 @@ def defaults_list(
             raise ConfigError(Problem("defaults", f"a file includes itself; check the lists of {names}")) from None
 
 
-def _take_presets(stage: StageInfo, primary: ConfigFile) -> dict[str, str]:
+def _take_presets(stage: StageInfo, search: SearchPath, primary: ConfigFile) -> dict[str, str]:
     """If a list names only shipped presets, remove and return them: they then take the place of the stage's own.
 
     Such files are older than composition by Hydra. Their values override the presets wherever `_self_` stands.
@@ -85,7 +90,7 @@ def _take_presets(stage: StageInfo, primary: ConfigFile) -> dict[str, str]:
             return {}
         ((key, option),) = entry.items()
         group = str(key).removeprefix("override ").strip().lstrip("/")
-        if wrong_choice(stage, group, str(option)):
+        if wrong_choice(stage, group, str(option)) or not search.is_shipped(f"{group}/{option}"):
             return {}
         presets[group] = option
     primary.defaults = []
@@ -104,33 +109,37 @@ def _expand(
     overrides = Overrides(search, list(typed))
     typed_choices = dict(overrides.override_choices)
 
-    def expand(name: str) -> list[tuple[str | None, Entry]]:
-        """Each file with its group's key."""
+    def expand(name: str) -> list[Entry]:
         results, _ = _create_defaults_list(search, name, overrides, prepend_hydra=False, skip_missing=False)
         overrides.append_group_defaults = []  # Hydra appends them to every root
-        return [(r.override_key, Entry(search.files[str(r.config_path)], r.package or "")) for r in results]
+        return [Entry(search.files[str(r.config_path)], r.package or "", r.override_key) for r in results]
 
     def expand_groups(groups: dict[str, str]) -> list[Entry]:
         name = f"the groups of `rlhf {stage.name}`"
         search.files[name] = ConfigFile(Path(name), defaults=[{group: option} for group, option in groups.items()])
-        return [entry for _, entry in expand(name)]
+        return expand(name)
 
     own = expand(root)
     listed = dict(overrides.known_choices)
     unlisted = {group: option for group, option in (default_choices(stage) | presets).items() if group not in listed}
+    for group in unlisted.keys() - overrides.override_choices.keys():  # not named, so no file of the user's hides it
+        name = f"{group}/{unlisted[group]}"
+        if name not in search.files:
+            search.read(name, search.directories[-1] / f"{name}.yaml")
     last = expand_groups({group: unlisted[group] for group in typed_choices if group in unlisted})
     used = unlisted.keys() & {*overrides.override_choices, *overrides.deletions} if is_frozen else unlisted
     first = expand_groups({g: o for g, o in unlisted.items() if g in used and g not in overrides.known_choices})
-    moved = [entry for group, entry in own if group in typed_choices and entry.file.is_shipped]
-    middle = [entry for _, entry in own if entry not in moved]
+    moved = [entry for entry in own if entry.group in typed_choices and entry.file.is_shipped]
+    middle = [entry for entry in own if entry not in moved]
     entries = [*middle, *first] if is_frozen else [*first, *middle]
 
     unknown_groups = _unknown_groups(stage, search, own, overrides)
     overrides.ensure_overrides_used()
     overrides.ensure_deletions_used()
     deleted = dict.fromkeys(overrides.deletions)
-    by_recipes = [entry for file in search.files.values() if file.is_recipe for entry in file.defaults]
-    named = {group: option for group, option in listed.items() if {f"/{group}": option} not in by_recipes}
+    in_recipes = [entry for file in search.files.values() if file.is_recipe for entry in file.defaults]
+    by_recipes = [(group.lstrip("/"), option) for entry in in_recipes for group, option in entry.items()]
+    named = {group: option for group, option in listed.items() if (group, option) not in by_recipes}
     if not search.files[root].is_shipped:
         named = presets | named
     return DefaultsList(
@@ -146,24 +155,20 @@ def _as_text(choices: dict[str, object]) -> dict[str, str]:
 
 
 def _unknown_groups(
-    stage: StageInfo, search: SearchPath, own: Sequence[tuple[str | None, Entry]], overrides: Overrides
+    stage: StageInfo, search: SearchPath, own: Sequence[Entry], overrides: Overrides
 ) -> dict[Path | None, Problem]:
     """Problems with the shipped presets in the user's lists that are for other stages, by the preset's file."""
-    chosen = [(group, entry.file.path.stem) for group, entry in own if group and entry.file.is_shipped]
+    chosen = [(entry.group, entry.file.path.stem) for entry in own if entry.group and entry.file.is_shipped]
     for group, metadata in overrides.override_metadata.items():
-        if not metadata.used and not metadata.external_override and _is_shipped_group(group):
+        if not metadata.used and not metadata.external_override and is_shipped_group(group):
             metadata.used = True
             chosen.append((group, str(overrides.override_choices[group])))
     problems = {}
     for group, option in chosen:
-        if _is_shipped_group(group) and (wrong := wrong_choice(stage, group, option)):
+        if is_shipped_group(group) and (wrong := wrong_choice(stage, group, option)):
             name = f"{group}/{option}"
             problems[search.find(name)] = Problem(f"defaults.{group}", f"{wrong} (in {search.place_of_entry(name)})")
     return problems
-
-
-def _is_shipped_group(group: str) -> bool:
-    return any(group in default_choices(stage) for stage in STAGES.values())
 
 
 def _missing(stage: StageInfo, search: SearchPath, name: str, is_option: bool) -> Problem:

@@ -15,6 +15,7 @@ import yaml
 from rlhf_cli.config.defaults_list import Entry
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import unknown_option
+from rlhf_cli.config.recipes import default_choices
 from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
@@ -35,6 +36,7 @@ class Layer(NamedTuple):
         package: The key under which the file's content stands in the config.
         section: The key of the config's section that this layer is a copy of: `stages.NAME`, or "" for the top level.
         written: The full keys as the file spells them.
+        is_preset: It is the shipped choice of one of the stage's groups.
     """
 
     values: dict[str, Any]
@@ -42,6 +44,7 @@ class Layer(NamedTuple):
     package: str = ""
     section: str = ""
     written: tuple[str, ...] = ()
+    is_preset: bool = False
 
     def place(self, *keys: str) -> str:
         """FILE:LINE of the first of these keys that is in the file, or else of what contains it."""
@@ -52,17 +55,13 @@ class Layer(NamedTuple):
         return self.file.place(*candidates)
 
 
-def stage_named(name: str) -> StageInfo | None:
-    return STAGES.get(name.replace("_", "-"))
-
-
 def not_a_stage(name: str) -> str:
     return f"is not a stage; {nearest(name, STAGES)}stages: {', '.join(STAGES)}"
 
 
 def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list[Layer]:
     """The file's top level, followed by its section for this stage if it has one. Adds to `problems`."""
-    file, package = entry
+    file, package, group = entry
     values = file.values
     for name in reversed(package.split(".") if package else []):
         values = {name: values}
@@ -75,7 +74,7 @@ def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list
     by_stage = {}
     for name, section in _split_keys(sections).items():
         key = f"{BY_STAGE}.{name}"
-        other = stage_named(str(name))
+        other = STAGES.get(name)
         if other is None or not isinstance(section, dict | None):
             wrong = not_a_stage(str(name)) if other is None else "must be a section of options"
             problems.append(Problem(key, f"{wrong} (in {top.place(key)})"))
@@ -89,7 +88,7 @@ def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list
     top.values.pop(BY_STAGE, None)
     if by_stage:
         top.values[BY_STAGE] = by_stage
-    return [top, *own]
+    return [top._replace(is_preset=file.is_shipped and group in default_choices(stage)), *own]
 
 
 def split_unknown(schema: Any, values: Mapping[str, Any], prefix: str = "") -> tuple[dict[str, Any], dict[str, Any]]:

@@ -15,11 +15,11 @@ from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
 
 from rlhf_cli.config.applicable import applicable_options
-from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, stage_named
+from rlhf_cli.config.layers import BY_STAGE, VARS, Layer
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.config.words import ANY_VALUE, Words
 from rlhf_cli.errors import ConfigError, Problem, within
-from rlhf_cli.schema import StageInfo, flatten, to_dict
+from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
 from rlhf_cli.schema.options import filled, nearest
 
 SLOWEST = 20.0  # seconds in which ${...} must be resolved; it takes a quarter of one
@@ -75,7 +75,7 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
             config.merge_with(layer.values)
         _note(sources, layer)
     with _located(lambda key: ""):
-        problems = _apply(stage, config, words, sources)
+        problems = _apply(stage, config, words, layers, sources)
     if stage.alias:  # for ${grpo.NAME}
         config[stage.alias] = f"${{{stage.stage}}}"
 
@@ -86,16 +86,24 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
         patterns.append(pattern)
         return now.strftime(str(pattern))
 
-    def hydra_value(key: str) -> str:
-        if key not in hydra:
-            raise KeyError(f"${{hydra:{key}}} is not available; allowed: {', '.join(hydra)}")
-        return hydra[key]
+    def hydra_value(key: str, available: Mapping[str, str] = hydra) -> str:
+        if key not in available:
+            raise KeyError(f"${{hydra:{key}}} is not available; allowed: {', '.join(available)}")
+        return available[key]
 
-    is_for_others = _for_other_stages(stage, layers, sources)
-    names = [str(name) for name in config if name not in (VARS, BY_STAGE, stage.alias)]
+    def shared_hydra_value(key: str) -> str:
+        return hydra_value(key, {name: value for name, value in hydra.items() if name != "job.name"})
+
+    def resolve() -> dict[str, Any]:
+        if BY_STAGE in config:
+            with _resolvers({"oc.env": _as_reference, "now": _not_shared, "hydra": shared_hydra_value}):
+                _guard_other_stages(stage, config)
+        names = [str(name) for name in config if name not in (VARS, BY_STAGE, stage.alias)]
+        with _resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value, "not_shared": _not_shared}):
+            return _resolved(config, names, "", _for_other_stages(stage, layers, sources), unresolved)
+
     try:
-        with _resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value}):
-            values = within(SLOWEST, lambda: _resolved(config, names, "", is_for_others, unresolved))
+        values = within(SLOWEST, resolve)
     except TimeoutError as error:
         reason = f"{error}; check for circular or deeply nested ${{...}} references"
         files = dict.fromkeys(str(layer.file.path) for layer in layers if layer.file and not layer.file.is_shipped)
@@ -134,13 +142,14 @@ def _located(where: Callable[[str], str]) -> Iterator[None]:
         raise ConfigError(Problem(key, f"cannot be merged: {str(error).splitlines()[0]}{where(key)}")) from None
 
 
-def _apply(stage: StageInfo, config: DictConfig, words: Words, sources: Sources) -> list[Problem]:
-    """Delete and set what the command line names. A deleted option has the schema's default again."""
+def _apply(
+    stage: StageInfo, config: DictConfig, words: Words, layers: Sequence[Layer], sources: Sources
+) -> list[Problem]:
+    """Delete and set what the command line names. A deleted option has the stage's default again."""
     problems = []
     for written, expected in words.deleted.items():
         key = canonical(stage, written)
         value = _unresolved_value(config, key)
-        default = _unresolved_value(_schema_defaults(stage), key)
         if value is ABSENT:
             problems.append(Problem(written, "cannot be deleted, since no file sets it"))
         elif expected is not ANY_VALUE and not _is_same(value, expected):
@@ -148,17 +157,52 @@ def _apply(stage: StageInfo, config: DictConfig, words: Words, sources: Sources)
         else:
             parent, _, name = key.rpartition(".")
             del OmegaConf.select(config, parent)[name]
-            if default is not ABSENT:
-                OmegaConf.update(config, key, default)
+            if any(f"{option}.".startswith(f"{key}.") for option in stage.options):  # not an entry of a mapping
+                defaults = _schema_defaults(stage).copy()
+                defaults.merge_with(*(layer.values for layer in layers if layer.is_preset))
+                OmegaConf.update(config, key, _unresolved_value(defaults, key))
             _note(sources, Layer({key: None}))
-    for written, value in (words.by_stage | words.written).items():
+    variables = {key: value for key, value in words.written.items() if key.startswith(f"{VARS}.")}
+    for written, value in (variables | words.by_stage | words.written).items():
         key = canonical(stage, written)
         if key.startswith(f"{VARS}.") and written not in words.added and _unresolved_value(config, key) is ABSENT:
             known = [name for name in sources.by_key if name.startswith(f"{VARS}.")]
             problems.append(Problem(key, f"is in no config file; {nearest(key, known)}to add it, write +{key}=..."))
+        _copy_referenced_sections(config, key)
         OmegaConf.update(config, key, value, merge=True, force_add=True)
         _note(sources, Layer({key: value}))
     return problems
+
+
+def _copy_referenced_sections(config: DictConfig, key: str) -> None:
+    """Replace `optim: ${vars.optim}` by its content, which setting one option of it would otherwise discard."""
+    section: Any = config
+    for name in key.split(".")[:-1]:
+        if not isinstance(section, DictConfig) or name not in section:
+            return
+        if OmegaConf.is_interpolation(section, name) and isinstance(section[name], DictConfig):
+            section[name] = OmegaConf.to_container(section[name])
+        section = section[name]
+
+
+def _guard_other_stages(stage: StageInfo, config: DictConfig) -> None:
+    """Make `${stages.OTHER.KEY}` fail if that value depends on which stage is running, rather than give a wrong one."""
+    shared = OmegaConf.create({name: _unresolved_value(config, name) for name in (VARS, BY_STAGE) if name in config})
+    for key, value in flatten(_unresolved_value(shared, BY_STAGE), f"{BY_STAGE}."):
+        if "${" in str(value) and not key.startswith(f"{BY_STAGE}.{stage.name}."):
+            try:
+                selected = OmegaConf.select(shared, key)
+                if OmegaConf.is_config(selected):
+                    OmegaConf.to_container(selected, resolve=True)
+            except (OmegaConfBaseException, RecursionError):
+                OmegaConf.update(config, key, f"${{not_shared:{key}}}", merge=False)
+
+
+def _not_shared(key: str) -> None:
+    raise KeyError(
+        f"{key} can be read by another stage only if it depends on nothing but `{VARS}`, `{BY_STAGE}` and the"
+        f" environment, and all of those exist; move what it needs to `{VARS}`"
+    )
 
 
 def _unresolved_value(config: DictConfig, key: str) -> Any:
@@ -178,7 +222,7 @@ def _is_same(value: object, typed: object) -> bool:
 
 def _for_other_stages(stage: StageInfo, layers: Sequence[Layer], sources: Sources) -> Callable[[str], bool]:
     """Whether a key is skipped: a file's top level sets it, and only other stages that are under `stages` have it."""
-    listed = {stage_named(name) for layer in layers for name in layer.values.get(BY_STAGE, ())}
+    listed = {STAGES.get(name) for layer in layers for name in layer.values.get(BY_STAGE, ())}
     options = {other: list(applicable_options(other)) for other in {*listed, stage} if other} if listed else {}
 
     def has(owner: StageInfo, key: str) -> bool:

@@ -53,24 +53,31 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
     named = [Path(word.removeprefix(CONFIG_DIR)).expanduser() for word in arguments if word.startswith(CONFIG_DIR)]
     search = SearchPath(named)
     problems = [Problem("--config-dir", f"no such directory: {path}") for path in named if not path.is_dir()]
+    root = "the command line"
     primary = None
     is_frozen = False
     try:
         if len(confs) == 1:
-            primary = search.read(confs[0], _find_primary(stage, confs[0], search))
+            in_config_dir = _in_config_dir(confs[0], search)
+            primary = search.read(confs[0], in_config_dir or find_recipe(stage, confs[0]))
+            primary.package = primary.package or "_global_"
             is_frozen = _check_stage(stage, primary)
+            root = confs[0] if in_config_dir else primary.path.name
+            if not (in_config_dir or primary.is_shipped or is_frozen):
+                named.insert(0, primary.path.parent)
     except ConfigError as error:
         problems += error.problems
         primary = None
     problems += search.problems
-    search = SearchPath([primary.path.parent, *named] if primary and not (primary.is_shipped or is_frozen) else named)
+    search = SearchPath(named)
+    search.files[root] = primary or ConfigFile(Path(root))
 
     words = parse_words(stage, [word for word in arguments if not word.startswith((CONF, CONFIG_DIR))], search)
     if len(confs) > 1:
         advice = "name one recipe, whose defaults list can include others"
         words.problems.append(Problem("conf", f"is given {len(confs)} times; {advice}"))
     try:
-        files = defaults_list(stage, search, primary, words.groups, is_frozen)
+        files = defaults_list(stage, search, root, words.groups, is_frozen)
         layers = [layer for entry in files.entries for layer in file_layers(stage, entry, search.problems)]
     except ConfigError as error:
         raise ConfigError(words.problems + problems + search.problems + error.problems) from None
@@ -90,13 +97,12 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
     return Request(name, words, search.directories, layers, own_layers, problems + search.problems, hydra, origin)
 
 
-def _find_primary(stage: StageInfo, conf: str, search: SearchPath) -> Path:
-    """conf: a path, a name in a --config-dir, a shipped recipe, or a run directory."""
-    if not (conf.endswith(SUFFIXES) and Path(conf).expanduser().is_file()):
-        path = search.find(conf)
-        if path and any(path.is_relative_to(directory) for directory in search.own_directories):
-            return path
-    return find_recipe(stage, conf)
+def _in_config_dir(conf: str, search: SearchPath) -> Path | None:
+    """The file of conf=NAME in a --config-dir. A path that exists as it is goes first."""
+    if conf.endswith(SUFFIXES) and Path(conf).expanduser().is_file():
+        return None
+    path = search.find(conf)
+    return path if path and any(path.is_relative_to(directory) for directory in search.own_directories) else None
 
 
 def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
@@ -127,7 +133,7 @@ def _origin(stage: StageInfo, layers: list[Layer], words: Words, files: Defaults
     values: Any = {}
     try:
         for layer in layers:
-            if layer.file and layer.file is not recipe and (layer.file.is_recipe or not layer.file.is_shipped):
+            if layer.file is not recipe and not layer.is_preset:
                 given.merge_with({key: value for key, value in layer.values.items() if key not in (VARS, BY_STAGE)})
         for key, value in words.written.items():
             OmegaConf.update(given, canonical(stage, key), value, merge=True, force_add=True)

@@ -18,6 +18,7 @@ from omegaconf.errors import OmegaConfBaseException
 from rlhf_cli.config import recipes
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.files import UTF16_MARKS, read_yaml
+from rlhf_cli.schema import STAGES
 
 SUFFIXES = (".yaml", ".yml")
 
@@ -54,7 +55,14 @@ class ConfigFile:
 
     @cached_property
     def is_shipped(self) -> bool:
-        return self.path.resolve().is_relative_to(recipes.conf_dir().resolve())
+        """Whether it is a stage's file, a preset or a recipe. In a checkout, users put their own files beside these."""
+        root = recipes.conf_dir().resolve()
+        path = self.path.resolve()
+        if path.parent == root:
+            return any(path.stem == stage.key for stage in STAGES.values())
+        return path.parent.parent == root / "recipe" or (
+            path.parent.parent == root and is_shipped_group(path.parent.name)
+        )
 
     @property
     def is_recipe(self) -> bool:
@@ -68,6 +76,10 @@ class ConfigFile:
     def place(self, *keys: str) -> str:
         """FILE:LINE of the first of these keys that the file has; only FILE if it has none."""
         return next((f"{self.path}:{self.nodes[key][0]}" for key in keys if key in self.nodes), str(self.path))
+
+
+def is_shipped_group(group: str) -> bool:
+    return any(group in recipes.default_choices(stage) for stage in STAGES.values())
 
 
 def _walk(node: yaml.Node | None, prefix: str) -> Iterator[tuple[str, tuple[int, yaml.Node]]]:
@@ -100,6 +112,10 @@ class SearchPath(ConfigRepository):
         names = [name] if name.endswith(SUFFIXES) else [name + suffix for suffix in SUFFIXES]
         paths = (directory / name for directory in self.directories for name in names)
         return next((path for path in paths if path.is_file()), None)
+
+    def is_shipped(self, name: str) -> bool:
+        path = self.find(name)
+        return path is not None and ConfigFile(path).is_shipped
 
     def own_options(self, group: str) -> list[str]:
         """The choices of a group in the user's directories."""

@@ -11,12 +11,12 @@ from hydra.core.override_parser.types import Override
 from hydra.errors import HydraException
 
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
-from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, not_a_stage, stage_named
+from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, not_a_stage
 from rlhf_cli.config.recipes import default_choices, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema import StageInfo
+from rlhf_cli.schema import STAGES, StageInfo
 from rlhf_cli.schema.bare_paths import with_quoted_paths
 from rlhf_cli.schema.options import nearest
 
@@ -111,13 +111,17 @@ def _read_for_stage(
 ) -> Problem | None:
     """stages.NAME.KEY=VALUE is checked by every stage, and applies only to the one that it names."""
     name, _, rest = word.removeprefix(f"{BY_STAGE}.").partition(".")
-    other = stage_named(name)
+    name, equals, _ = name.partition("=")
+    other = STAGES.get(name)
     if other is None:
-        return Problem(f"{BY_STAGE}.{name.partition('=')[0]}", not_a_stage(name))
+        return Problem(f"{BY_STAGE}.{name}", not_a_stage(name))
+    if equals or not rest:
+        return Problem(f"{BY_STAGE}.{name}", f"is a section; name one of its options, e.g. {BY_STAGE}.{name}.run_dir")
     alone = Words()
     if problem := _read(other, prefix + rest, search, {rest.partition("=")[0]: rest.partition("=")[2]}, alone):
         return problem._replace(key=f"{BY_STAGE}.{name}.{problem.key}".rstrip("."))
-    parsed.by_stage |= {f"{BY_STAGE}.{name}.{canonical(other, key)}": value for key, value in alone.written.items()}
+    values = alone.written | dict.fromkeys(alone.deleted, "???")
+    parsed.by_stage |= {f"{BY_STAGE}.{name}.{canonical(other, key)}": value for key, value in values.items()}
     return _read(stage, prefix + rest, search, given, parsed) if other is stage else None
 
 
@@ -132,11 +136,14 @@ def _read_choice(
     group = override.key_or_group
     is_preset = key in default_choices(stage) and choice in options(group, stage)
     own = search.own_options(group)
-    if isinstance(choice, str) and not is_preset and choice not in own and "@" not in key and "/" not in choice:
-        if not own:
-            return Problem(key, str(unknown_choice(stage.name, key, text)))
-        allowed = sorted({*own, *(options(group, stage) if group in default_choices(stage) else ())})
-        return Problem(key, f"has no option {choice!r}; {nearest(choice, allowed)}allowed: {', '.join(allowed)}")
+    is_shipped = search.is_shipped(f"{group}/{choice}")
+    is_usable = is_preset or (search.find(f"{group}/{choice}") and (key != group or not is_shipped))
+    if isinstance(choice, str) and not is_usable:
+        if group not in default_choices(stage) or (own and nearest(choice, own)):
+            allowed = own or search.get_group_options(group)
+            return Problem(key, f"has no option {choice!r}; {nearest(choice, allowed)}allowed: {', '.join(allowed)}")
+        yours = f"; your own: {', '.join(own)}" if own else ""
+        return Problem(key, f"{unknown_choice(stage.name, group, text)}{yours}")
     adds = "+" if prefix and not is_preset else ""  # +lora=r16 has always meant lora=r16
     parsed.groups.append(_parse(adds + key, _quoted(choice) if isinstance(choice, str) else text, "list"))
     return None

@@ -1,6 +1,7 @@
 """A user's own config files compose as in Hydra, which is the reference here."""
 
 import random
+import shutil
 import warnings
 from datetime import datetime
 from pathlib import Path
@@ -288,3 +289,81 @@ def test_info_shows_where_each_value_came_from(project, capsys):
         f'optim.schedule: "cosine" # {conf_dir()}/optim/auto.yaml:2',
         "train.max_steps: null # default",
     } <= set(lines)
+
+
+@pytest.mark.parametrize(
+    ("first", "key"), [("train.seed=3", "train.seed"), ("lora=r16", "lora.enabled"), ("conf=smollm2", "optim.lr")]
+)
+def test_only_redo_takes_an_omitted_word_for_a_change(project, first, key):
+    start(first)
+    assert values("sft", "run_dir=run")[key] == values("sft", first)[key]
+    assert values("sft", "run_dir=run", "resume=redo")[key] == values("sft")[key] != values("sft", first)[key]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        ("defaults: [{lora@stages.sft.lora: r16}]", "defaults: [{lora@stages.sft.lora: none}]"),
+        ("", "defaults: [lora/r16]"),
+    ],
+)
+def test_another_preset_is_another_config_however_it_is_included(project, first, second):
+    project(mine=first)
+    run_dir = start("conf=mine.yaml")
+    project(mine=second)
+    with pytest.raises(ConfigError, match=r"lora\.enabled: was"):
+        run_status(run_dir, compose_stage("sft", ["conf=mine.yaml", "run_dir=run"]).values, "auto")
+
+
+def test_deleting_gives_the_value_of_the_stages_presets(project):
+    project(mine="grpo: {kl_coef: 0.5, samples_per_prompt: 2}")
+    assert values("grpo", "conf=mine.yaml", "~grpo.kl_coef", "~grpo.samples_per_prompt") == values("grpo")
+    assert values("grpo", "conf=mine.yaml", "~grpo") == values("grpo")
+
+
+@pytest.mark.parametrize("name", ["${optim.lr}", "${hydra:job.name}", "${now:%H}", "${vars.rate}"])
+def test_a_value_of_another_stage_must_be_the_same_in_both(project, name):
+    stages = {"sft": {"run_dir": f"runs/{name}"}, "rm": {"model.path": "${stages.sft.run_dir}"}}
+    project(mine=yaml.safe_dump({"vars": {"rate": "${optim.lr}"}, "stages": stages}))
+    assert values("sft", "conf=mine.yaml")["run_dir"].startswith("runs/")
+    assert "stages.sft.run_dir" in problems("rm", "conf=mine.yaml")["model.path"]
+
+
+def test_a_stage_has_one_name(project):
+    project(chain=CHAIN)
+    assert "merge-lora?" in problems("sft", "conf=chain.yaml", "stages.merge_lora.run_dir=x")["stages.merge_lora"]
+    assert list(problems("merge-lora", "conf=chain.yaml", "~stages.sft.run_dir")) == ["merge.adapter"]
+
+
+def test_a_file_beside_the_shipped_ones_is_the_users_own(tmp_path, monkeypatch):
+    conf = shutil.copytree(conf_dir(), tmp_path / "conf")
+    monkeypatch.setattr("rlhf_cli.config.recipes.conf_dir", lambda: conf)
+    (conf / "mine.yaml").write_text("train: {seed: 3}")
+    assert compose_stage("sft", [f"conf={conf}/mine.yaml"]).origin.given == {"train": {"seed": 3}}
+
+
+def test_a_file_that_nothing_names_is_not_read(project):
+    project(mine="", optim__ppo="lr: 0.5")
+    assert values("ppo", "conf=mine.yaml") == values("ppo")
+    assert values("ppo", "conf=mine.yaml", "optim=ppo")["optim.lr"] == 0.5
+
+
+@pytest.mark.parametrize(
+    ("text", "words", "key", "expected"),
+    [
+        ("defaults: [{optim: llama2}, _self_]\noptim.lr: 0.1", ["optim=fast"], "optim.lr", 0.1),
+        ("defaults: [_self_, {data: hh}]\ndata.max_length: 100", [], "data.max_length", 200),
+        ("defaults: [_self_, {lora: none}]\nlora.r: 4", ["+experiment=big.yaml"], "lora.r", 16),
+        ("vars.o: {lr: 0.1, eps: 0.2}\noptim: ${vars.o}", ["optim.eps=0.3", "vars.o.lr=0.4"], "optim.lr", 0.4),
+    ],
+)
+def test_with_own_files_the_order_is_hydras(project, text, words, key, expected):
+    experiment = "# @package _global_\ndefaults: [{override /lora: r16}]"
+    project(mine=text, optim__fast="lr: 0.9", data__hh="max_length: 200", experiment__big=experiment)
+    assert values("sft", "conf=mine.yaml", *words)[key] == expected
+    assert "data.path=dir/a.jsonl" in problems("sft", "conf=mine.yaml", "data=dir/a.jsonl")["data"]
+
+
+def test_a_name_in_a_config_dir_keeps_that_directory_as_the_root(project):
+    project(conf__common="train.seed: 1", conf__big__common="train.seed: 2", conf__big__main="defaults: [/common]")
+    assert values("sft", "--config-dir=conf", "conf=big/main")["train.seed"] == 1
