@@ -116,6 +116,8 @@ def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
     is_frozen = primary.path.name == "config.yaml" and "stage" in values and "defaults" not in primary.nodes
     if is_frozen:  # the same run again, elsewhere: its place is the one thing that is not repeated
         values.pop("run_dir", None)
+        if values.get("resume") != "never":  # redo, keep and edited were meant for one start
+            values["resume"] = "auto"
     return is_frozen
 
 

@@ -138,9 +138,10 @@ def restore(
         return values, []  # rejected when the run directory is opened
     stage = STAGES[origin.command]
     given = copy.deepcopy(origin.given)
-    for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete=values["resume"] == "redo")):
+    is_complete = values["resume"] == "redo"
+    for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete)):
         mark_given(given, key)
-    restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given), origin.given)
+    restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
 
     today = dict(flatten(values))
     kept = [_describe(spelled(key), value) for key, value in flatten(restored) if today.get(key) != value]
@@ -166,18 +167,26 @@ def mark_given(given: dict[str, Any], key: str) -> None:
     given[name] = None
 
 
-def _overlay(schema: Any, today: Mapping[str, Any], stored: Any, given: Any) -> dict[str, Any]:
-    """One section: today's values where they are given, and the stored ones elsewhere."""
+def _overlay(
+    schema: Any, today: Mapping[str, Any], stored: Any, given: Any, is_complete: bool = False
+) -> dict[str, Any]:
+    """One section: today's values where they are given, and the stored ones elsewhere.
+
+    Args:
+        is_complete: A given `auto` replaces a stored number, rather than standing for it.
+    """
     if not (isinstance(given, Mapping) and isinstance(stored, Mapping)):
         return dict(today)
     result: dict[str, Any] = {}
     for field in dataclasses.fields(schema):
         name = field.name
         if dataclasses.is_dataclass(field.type):
-            result[name] = _overlay(field.type, today[name], stored[name], given.get(name, {}))
+            result[name] = _overlay(field.type, today[name], stored[name], given.get(name, {}), is_complete)
         elif name not in given:
             result[name] = stored[name]
-        elif isinstance(field.default, Unset) and today[name] == AUTO and name != "micro_batch_size":
+        elif (
+            isinstance(field.default, Unset) and today[name] == AUTO and name != "micro_batch_size" and not is_complete
+        ):
             result[name] = stored[name]  # the run has made this choice already
         elif item := item_class(field.type):
             result[name] = _overlay_entries(item, today[name], stored[name], given[name])

@@ -292,7 +292,7 @@ def test_info_shows_where_each_value_came_from(project, capsys):
 
 
 @pytest.mark.parametrize(
-    ("first", "key"), [("train.seed=3", "train.seed"), ("lora=r16", "lora.enabled"), ("conf=smollm2", "optim.lr")]
+    ("first", "key"), [("optim.lr=0.1", "optim.lr"), ("lora=r16", "lora.enabled"), ("conf=smollm2", "optim.lr")]
 )
 def test_only_redo_takes_an_omitted_word_for_a_change(project, first, key):
     start(first)
@@ -367,3 +367,8 @@ def test_with_own_files_the_order_is_hydras(project, text, words, key, expected)
 def test_a_name_in_a_config_dir_keeps_that_directory_as_the_root(project):
     project(conf__common="train.seed: 1", conf__big__common="train.seed: 2", conf__big__main="defaults: [/common]")
     assert values("sft", "--config-dir=conf", "conf=big/main")["train.seed"] == 1
+
+
+def test_a_repeated_config_does_not_inherit_the_consent_to_replace_a_run(project):
+    run_dir = start("resume=redo")
+    assert values("sft", f"conf={run_dir}")["resume"] == "auto"
