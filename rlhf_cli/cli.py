@@ -43,6 +43,7 @@ HELP_FLAGS = {"--help", "-h"}
 HELP_ALL_FLAGS = {"--help-all", "--help_all"}
 # Modules with a `main(words) -> exit code` that parses its own arguments, including --help.
 TOOLS = {
+    "status": "rlhf_cli.report.status",
     "quickstart": "rlhf_cli.quickstart",
     "download": "rlhf_cli.download.command",
     "install-vllm": "rlhf_cli.install.vllm",
@@ -143,7 +144,7 @@ def _run(command: str, words: list[str]) -> int:
 
 
 def _tool(command: str, words: list[str]) -> int:
-    if command != "download" and not HELP_FLAGS & {*words}:
+    if command not in ("download", "status") and not HELP_FLAGS & {*words}:
         require_linux()
     try:
         return int(importlib.import_module(TOOLS[command]).main(words))
