@@ -40,7 +40,9 @@ def assert_same_model(checkpoint, run_dir):
     assert (found.kind, found.base, found.template) == (expected.kind, expected.base, expected.template)
     files = model_files(Path(found.path))
     assert files.keys() == model_files(Path(expected.path)).keys()
-    for name in files.keys() - {"adapter_config.json"}:  # PEFT writes its targets in any order
+    targets = found.settings.get("target_modules", [])
+    assert targets == sorted(targets), "in every process"
+    for name in files:
         assert files[name].read_bytes() == Path(expected.path, name).read_bytes(), name
 
 

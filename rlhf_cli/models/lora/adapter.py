@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import json
 import logging
 import math
 import warnings
@@ -31,9 +32,9 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from transformers.pytorch_utils import Conv1D
 
-from rlhf_cli.artifacts import find
+from rlhf_cli.artifacts import ADAPTER, find
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import directory_aside
+from rlhf_cli.files import directory_aside, write_json
 from rlhf_cli.models.architecture import (
     has_tied_head,
     head,
@@ -363,6 +364,9 @@ def save_adapter(
     settings.revision = getattr(plain_model(model).config, "_commit_hash", None)  # of a base on the hub
     with directory_aside(directory) as aside:
         model.save_pretrained(str(aside), state_dict=state_dict, save_embedding_layers=False)
+        # PEFT writes sets in an order that differs between processes, which would give equal adapters other digests.
+        ordered = {name: sorted(value) for name, value in vars(settings).items() if isinstance(value, set)}
+        write_json(aside / ADAPTER, json.loads((aside / ADAPTER).read_text(encoding="utf-8")) | ordered)
         _complete_file(model, aside / WEIGHTS, row_tensors(model, state_dict))
         (aside / "README.md").unlink()  # PEFT's empty model card
         base = None
