@@ -121,9 +121,10 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     if outdated and (stage.trains or not is_lost):
         if resume == "keep" and not (changes or is_lost):
             return RunStatus("finished", [f"outdated, but kept: {reason}" for reason in outdated])
-        if stage.trains or stage.repeat_note or not changes:
+        if stage.trains or not (stage.repeat_note or changes):  # the others make again what is affected
             raise _outdated(run_dir, outdated, can_keep=not (changes or is_lost))
-    can_repeat = bool(changes) or all(entry.state == "same" for entry in compared)
+    uploads = values.get("export", {}).get("push_to_hub")  # which must not be skipped silently
+    can_repeat = changes or uploads or all(entry.state != "missing" for entry in compared)
     if is_lost:
         if not stage.trains:
             return RunStatus("new", [f"finished, but {output} is missing; creating it again"])

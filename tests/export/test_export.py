@@ -289,7 +289,7 @@ def test_new_weights_are_not_recorded_as_uploaded_when_their_upload_fails(tmp_pa
     words = [f"model.path={source}", "export.format=hf", "export.push_to_hub=tuned", f"run_dir={out}"]
     api.export(api.compose("export", words))
     assert read_manifest(out)["hub"]["repository"] == "me/tuned"
-    weights = out / "model/model.safetensors"
+    weights = tmp_path / "sft/model/model.safetensors"
     save_file({name: 2 * tensor for name, tensor in load_file(weights).items()}, weights, {"format": "pt"})
     hub.rejects_commits = True
     with pytest.raises(RunFailed, match="no space left"):
@@ -300,8 +300,8 @@ def test_new_weights_are_not_recorded_as_uploaded_when_their_upload_fails(tmp_pa
 def test_a_changed_or_unchecked_export_is_made_again(tmp_path, llama, launched):
     source = write_policy(tmp_path / "sft")
 
-    def conversions(verify="never", *more):
-        options = [*more, f"model.path={source}", f"export.llama_cpp={llama.folder}", f"export.verify={verify}"]
+    def conversions(verify="never"):
+        options = [f"model.path={source}", f"export.llama_cpp={llama.folder}", f"export.verify={verify}"]
         api.export(api.compose("export", [*options, f"run_dir={tmp_path / 'out'}"]))
         return sum("--outtype" in command for command in llama.commands)
 
@@ -312,9 +312,7 @@ def test_a_changed_or_unchecked_export_is_made_again(tmp_path, llama, launched):
     assert conversions() == 2
     assert (tmp_path / "out/gguf.old1/mine.gguf").read_text() == "the user's"
     write_policy(source, TURNS)
-    with pytest.raises(ConfigError, match=r"model\.path: .* has changed"):
-        conversions()
-    assert conversions("never", "resume=redo") == 3
+    assert conversions() == 3
     assert conversions("always") == conversions("always") == 4
     assert read_manifest(tmp_path / "out")["verification"]["checks"]
 

@@ -105,7 +105,6 @@ def table(capsys, *words):
         (["sft", "dpo"], {WEIGHTS: "model.path", "loss.py": "dpo.loss"}),
         (["sft", "dpo", "ppo"], {"p2.jsonl": "data.path", "x.jsonl": "ppo.ptx.data.path", "reward.py": "sources[0]"}),
         (["merge"], {"adapter/adapter_model.safetensors": "merge.adapter", "base/model.safetensors": "the base of"}),
-        (["sft", "export"], {WEIGHTS: "model.path"}),
         (["sft", "generate"], {WEIGHTS: "model.path", "tools.py": "environment.tools[0].path"}),
         (["sft", "generate", "score"], {"runs/generate/rows.jsonl": "data.path"}),
         (["sft", "evaluate"], {WEIGHTS: "evaluate.policies[1]"}),
@@ -142,6 +141,7 @@ def test_touched_copied_and_deleted_inputs_are_no_change(rlhf, tmp_path, monkeyp
         assert "finished already" in rlhf(name)
     assert "finished already" in rlhf("dpo", "resume=redo")
     rlhf("dpo", "--dry-run")
+    assert "model.path" in rlhf("export", "export.push_to_hub=me/model", exit_code=2)
 
 
 def test_the_check_reads_no_weights(rlhf, monkeypatch):
