@@ -184,7 +184,7 @@ def test_the_shakespeare_chain_for_real_and_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("RLHF_CACHE", "cache")
+    monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
     Path("plays.txt").write_text(PLAY * 100, encoding="utf-8")
     write_rows(Path("labels.jsonl"), ({"text": f"speak {i}!", "label": ["happy", "sad"][i % 2]} for i in range(40)))
     calls, _ = recorded(
