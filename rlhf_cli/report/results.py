@@ -7,6 +7,7 @@ from datetime import datetime
 from statistics import fmean
 
 from rlhf_cli.report.runs import Group, RunRecord, entries
+from rlhf_cli.runtime.output.plots import Point
 from rlhf_cli.runtime.output.tables import Cell, Table, with_error
 from rlhf_cli.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 
@@ -108,7 +109,7 @@ def key_metric(run: RunRecord) -> Cell:
         kls = [f"{point.y:.3f}" for point in run.series("eval_kl_per_token") or run.series("distill/reverse_kl")]
         return f"KL {' → '.join(dict.fromkeys([kls[0], kls[-1]]))}" if kls else None
     if run.is_rl:
-        rewards = [f"{point.y:.3f}" for point in run.series(*EVAL_REWARD)]
+        rewards = [f"{point.y:.3f}" for point in _comparable(run, *EVAL_REWARD)]
         return f"reward {' → '.join(dict.fromkeys([rewards[0], rewards[-1]]))}" if rewards else None
     if (accuracy := _accuracy(run)) is not None:
         return f"accuracy {accuracy}"
@@ -147,19 +148,25 @@ def _kl_change(run: RunRecord) -> Cell:
     return _change(run, "eval_kl_per_token")
 
 
+def _comparable(run: RunRecord, *names: str) -> list[Point]:
+    """A metric's points since the last edit of the user's code (resume=edited), which may have changed its scale."""
+    edited_after = max((change.get("step") or 0 for change in entries(run.manifest, "code_changes")), default=0)
+    return [point for point in run.series(*names) if not edited_after or point.x > edited_after]
+
+
 def _change(run: RunRecord, *names: str) -> Cell:
-    shown = [with_error(point.y, point.error) for point in run.series(*names)]
+    shown = [with_error(point.y, point.error) for point in _comparable(run, *names)]
     return f"{shown[0]} → {shown[-1] if len(shown) > 1 else '–'}" if shown else None
 
 
 def _best(run: RunRecord) -> Cell:
-    best = max(run.series(*EVAL_REWARD), key=lambda point: point.y, default=None)
+    best = max(_comparable(run, *EVAL_REWARD), key=lambda point: point.y, default=None)
     return best and f"{best.y:.3f} after {best.x:.0f}"
 
 
 def _loss_change(run: RunRecord) -> Cell:
     """The newest loss on held-out rows; before it that of the model that the run started from, where it is known."""
-    newest, losses = _last(".4f", "eval_loss")(run), run.series("eval_loss")
+    newest, losses = _last(".4f", "eval_loss")(run), _comparable(run, "eval_loss")
     return f"{losses[0].y:.4f} → {newest}" if len(losses) > 1 and losses[0].x == 0 else newest
 
 

@@ -122,6 +122,7 @@ class RlState:
 
     def forget_scores(self) -> None:
         """Drop what must not be compared with the results of edited code."""
+        self.first_eval.pop("eval_reward", None)
         self.best_eval = {}
         self.best_step = None
         self.lowest_reward = 0.0

@@ -169,6 +169,7 @@ class LoopState:
 
     def forget_scores(self) -> None:
         """Drop what must not be compared with the results of edited code."""
+        self.first_eval.pop("eval_loss", None)
         self.best_eval = {}
         self.best_step = None
         self.evaluations_without_gain = 0
