@@ -61,8 +61,10 @@ def defaults_list(
     Raises:
         ConfigError: Hydra rejects the lists.
     """
-    only_presets = all(search.is_shipped(f"{word.key_or_group}/{word.value()}") for word in typed)
-    presets = _take_presets(stage, search, search.files[root]) if only_presets else {}
+    only_presets = all(word.is_delete() or search.is_shipped(f"{word.key_or_group}/{word.value()}") for word in typed)
+    # Otherwise Hydra's order is the same as ours, and no word may change which of the two wins.
+    has_early_self = "_self_" in search.files[root].defaults[:-1]
+    presets = _take_presets(stage, search, search.files[root]) if only_presets or has_early_self else {}
     while True:
         try:
             return _expand(stage, search, root, presets, typed, is_frozen)

@@ -45,6 +45,7 @@ class Request(NamedTuple):
     file_problems: list[Problem]
     hydra: dict[str, str]
     origin: Origin
+    notes: list[str]
 
 
 def read_request(stage: StageInfo, arguments: list[str]) -> Request:
@@ -94,7 +95,9 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
         layers = [_as_stored(stage, layer, files) if layer.file is primary else layer for layer in layers]
     hydra = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
     hydra |= {f"runtime.choices.{group}": option for group, option in files.choices.items()}
-    return Request(name, words, search.directories, layers, own_layers, problems + search.problems, hydra, origin)
+    problems += search.problems
+    notes = [f"{path} hides the shipped preset" for path in search.hiding_files()]
+    return Request(name, words, search.directories, layers, own_layers, problems, hydra, origin, notes)
 
 
 def _in_config_dir(conf: str, search: SearchPath) -> Path | None:

@@ -117,6 +117,12 @@ class SearchPath(ConfigRepository):
         path = self.find(name)
         return path is not None and ConfigFile(path).is_shipped
 
+    def hiding_files(self) -> list[Path]:
+        """The user's files that were read in place of a shipped preset."""
+        own = {name: file.path for name, file in self.files.items() if file.text and not file.is_shipped}
+        presets = (name for name in own if is_shipped_group(name.rpartition("/")[0]))
+        return [own[name] for name in presets if (self.directories[-1] / f"{name}.yaml").is_file()]
+
     def own_options(self, group: str) -> list[str]:
         """The choices of a group in the user's directories."""
         return _options(self.own_directories, group)

@@ -346,6 +346,7 @@ def test_a_file_that_nothing_names_is_not_read(project):
     project(mine="", optim__ppo="lr: 0.5")
     assert values("ppo", "conf=mine.yaml") == values("ppo")
     assert values("ppo", "conf=mine.yaml", "optim=ppo")["optim.lr"] == 0.5
+    assert compose_stage("ppo", ["conf=mine.yaml", "optim=ppo"]).notes == ["optim/ppo.yaml hides the shipped preset"]
 
 
 @pytest.mark.parametrize(
@@ -353,7 +354,7 @@ def test_a_file_that_nothing_names_is_not_read(project):
     [
         ("defaults: [{optim: llama2}, _self_]\noptim.lr: 0.1", ["optim=fast"], "optim.lr", 0.1),
         ("defaults: [_self_, {data: hh}]\ndata.max_length: 100", [], "data.max_length", 200),
-        ("defaults: [_self_, {lora: none}]\nlora.r: 4", ["+experiment=big.yaml"], "lora.r", 16),
+        ("defaults: [_self_, {lora: none}]\nlora.r: 4", ["+experiment=big.yaml", "~deepspeed"], "lora.r", 4),
         ("vars.o: {lr: 0.1, eps: 0.2}\noptim: ${vars.o}", ["optim.eps=0.3", "vars.o.lr=0.4"], "optim.lr", 0.4),
     ],
 )
