@@ -6,6 +6,8 @@ resume, the run's stored values replace all that the user did not set (`config/s
 
 from __future__ import annotations
 
+import copy
+import dataclasses
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
@@ -23,7 +25,7 @@ from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import assigned, restore
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
-from rlhf_cli.schema.options import collect
+from rlhf_cli.schema.options import assignments, collect
 
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when
 # nothing would read it; a recipe may keep those that another word switches off.
@@ -66,7 +68,7 @@ class Composed(NamedTuple):
         problems: Words that cannot be right (typos, types, choices).
         unmet: What the sections' checks find, required values among it.
         origin: What the user set.
-        notes: For the user, about stored values that replace today's defaults.
+        notes: For the user, about hidden presets, and stored values that replace today's defaults.
         spelling: The user's names for options.
         fresh: Composes the same request without the values of the stored run.
         sources: Where the values came from; None for a config from Python.
@@ -109,7 +111,7 @@ def compose_stage(
     written = request.words.written
     spelling = Spelling(stage, (*(key for layer in request.own_layers for key in layer.written), *written))
     problems = [*request.words.problems, *request.file_problems]
-    notes: list[str] = []
+    notes = list(request.notes)
     try:
         merged = merge(stage, request.layers, request.words, request.hydra, now)
         config, unfit, unmet = _typed(spelling, merged, request)
@@ -123,7 +125,8 @@ def compose_stage(
         origin = request.origin._replace(time=time if merged.uses_time else None)
         unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
         if resumed:
-            values, notes = restore(to_dict(config), origin, resumed, spelling.shown)
+            values, kept = restore(to_dict(config), origin, resumed, spelling.shown)
+            notes += kept
             config, stored_unfit, unmet = collect(stage.config, values)
             unfit += [Problem(key, f"{message} (in {resumed / 'config.yaml'})") for key, message in stored_unfit]
     except ConfigError as error:
@@ -186,6 +189,9 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     source: what `config` was composed as before the edits; None if it was built from the schema's defaults.
     """
     schema = STAGES[stage_name].config
+    if source is not None and config.resume == "redo" != source.values["resume"]:
+        source = source.fresh()
+        config = _with_unassigned_from(source.config, config)
     values = to_dict(config)
     origin = source.origin if source else Origin(stage_name, None, {}, {})
     notes = source.notes if source else []
@@ -202,6 +208,24 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     unfit = spelling.applied(unfit)
     unmet = spelling.applied(unmet)
     return Composed(edited, to_dict(edited), None, unfit, unmet, origin, notes if resumes else [], spelling, fresh)
+
+
+def _with_unassigned_from(fresh: Any, section: Any) -> Any:
+    """A copy of a config without the stored run's values that `compose_stage` filled in before resume=redo was set.
+
+    Lists and mappings stay as they are, since a program may have changed them in place.
+    """
+    assigned_names = assignments(section)
+    if assigned_names is None:  # a section that the program built
+        return section
+    result = copy.copy(section)
+    for name in (field.name for field in dataclasses.fields(section)):
+        value = getattr(section, name)
+        if dataclasses.is_dataclass(value):
+            setattr(result, name, _with_unassigned_from(getattr(fresh, name), value))
+        elif name not in assigned_names and not isinstance(value, list | dict):
+            setattr(result, name, getattr(fresh, name))
+    return result
 
 
 def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:
