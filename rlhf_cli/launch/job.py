@@ -65,10 +65,12 @@ def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
 
 def _to_run(composed: Composed, run_dir: Path | None) -> Composed:
     """The request, without the stored run's values if it replaces that run."""
-    return composed.fresh() if composed.config.resume == "redo" and _state(composed, run_dir) == "changed" else composed
+    return (
+        composed.fresh() if composed.config.resume == "redo" and state_of(composed, run_dir) == "changed" else composed
+    )
 
 
-def _state(composed: Composed, run_dir: Path | None) -> str | None:
+def state_of(composed: Composed, run_dir: Path | None) -> str | None:
     """The state of the request's run directory; None if `start` will reject it. Raises OutdatedRun."""
     where = run_dir or _named_run_dir(composed.config, composed.recipe)
     try:
@@ -81,7 +83,7 @@ def _state(composed: Composed, run_dir: Path | None) -> str | None:
 
 def _checked(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
     problems = request_problems(composed.config, weights_needed=weights_needed)
-    if problems and not (composed.problems or composed.unmet) and _state(composed, run_dir) == "finished":
+    if problems and not (composed.problems or composed.unmet) and state_of(composed, run_dir) == "finished":
         return composed.config  # nothing is started, so its inputs may be gone
     if composed.problems or composed.unmet or problems:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))

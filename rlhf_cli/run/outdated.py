@@ -8,7 +8,15 @@ from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.compat import old_inputs
-from rlhf_cli.runtime.inputs import Input, current_stamps, differs, files_of, named_inputs, recorded_inputs
+from rlhf_cli.runtime.inputs import (
+    Input,
+    current_stamps,
+    differs,
+    files_of,
+    named_inputs,
+    recorded_inputs,
+    variable_names,
+)
 
 State = Literal["same", "changed", "missing"]
 
@@ -23,13 +31,18 @@ def compare_request(run_dir: Path, manifest: Mapping[str, Any], config: Mapping[
     named = {entry.option: entry for entry in named_inputs(config)}
     if "made_from" not in manifest:
         return [_compare_old(run_dir, manifest, entry.path, entry) for entry in named.values()]
-    compared = []
+    compared = {}
     for option, (recorded, files) in recorded_inputs(run_dir, manifest).items():
         # An adapter names its base by an absolute path, which in a copied project is still the original's.
         now = _relocated(recorded, run_dir, manifest) if recorded.kind == "base" else named.get(option)
         if now is not None:
-            compared.append(_compare(manifest, now, files))
-    return compared
+            compared[option] = _compare(manifest, now, files)
+    names = manifest["made_from"].get("names") or {}
+    for option, name in variable_names(config).items():
+        has_same_files = option in compared and compared[option].state == "same"
+        if names.get(option, name) != name and option in named and not has_same_files:
+            compared[option] = ComparedInput(named[option], "changed")
+    return list(compared.values())
 
 
 def compare_stored(
@@ -57,7 +70,8 @@ def compare_stored(
 
 def _compare(manifest: Mapping[str, Any], named: Input, recorded: Mapping[str, Any]) -> ComparedInput:
     now = current_stamps(named, recorded)
-    if differs(named.kind, recorded, now) or (not now and _is_being_replaced(manifest, named)):
+    is_gone = not now.keys() & recorded.keys()
+    if differs(named.kind, recorded, now) or (is_gone and _is_being_replaced(manifest, named)):
         return ComparedInput(named, "changed")
     return ComparedInput(named, "same" if len(now) >= len(recorded) else "missing")
 
@@ -70,9 +84,16 @@ def _compare_old(run_dir: Path, manifest: Mapping[str, Any], written: str, named
 
 
 def _is_being_replaced(manifest: Mapping[str, Any], named: Input) -> bool:
-    """Whether a later, unfinished run has taken the place of the one that made the input."""
-    parent = read_manifest(named.run_dir) if named.run_dir else {}
-    return parent.get("status") != "complete" and str(parent.get("started") or "") > str(manifest.get("started"))
+    """Whether the input is gone because a later run has taken the place of the one that made it."""
+    owners = [folder.parent for folder in named.place.parents[:2] if folder.name == "checkpoints"]
+    for owner in [*owners, named.run_dir or named.place]:
+        parent = read_manifest(owner)
+        if not parent and (owner / "config.yaml").is_file():  # it ended before it wrote its manifest
+            return True
+        is_later = str(parent.get("started") or "") > str(manifest.get("started"))
+        if is_later and (owner in owners or parent.get("status") != "complete"):
+            return True
+    return False
 
 
 def _relocated(named: Input, run_dir: Path, manifest: Mapping[str, Any]) -> Input:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.artifacts import MANIFEST, RERUN, TOKENIZER_FILES, find, is_checkpoint, model_files, read_manifest, run_of
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.read.hub import is_saved_dataset
-from rlhf_cli.data.read.sources import open_source, paths_of
+from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.files import Stamps, stamp_files
-from rlhf_cli.schema import STAGES, SourceConfig, flatten, split_function
+from rlhf_cli.schema import STAGES, flatten, split_function
 from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
+from rlhf_cli.schema.options import FromEnv
 
 Kind = Literal["model", "base", "tokenizer", "data", "code", "template"]
 MODEL_KINDS = ("model", "base", "tokenizer")
@@ -102,7 +105,10 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
     templates = {key: value for key, value in settings.items() if key.endswith(".template")}
     for number, source in enumerate(settings.get("reward.sources") or []):
         key = f"reward.sources[{number}]"
-        yield Input(f"{key}.path", "code" if source.get("type") == "function" else "model", source.get("path") or "")
+        if source.get("type") == "function":
+            yield _code(key, source.get("path"), source.get("function"))
+        else:
+            yield Input(f"{key}.path", "model", source.get("path") or "")
         yield Input(f"{key}.tokenizer", "tokenizer", source.get("tokenizer") or "")
         templates[f"{key}.template"] = source.get("template")
     for key, value in templates.items():
@@ -112,9 +118,19 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
     for key, value in stage.custom_functions(settings).items():
         if function := split_function(value):
             yield Input(key, "code", function.file)
-    yield Input("environment.path", "code", settings.get("environment.path") or "")
+    yield _code("environment", settings.get("environment.path"), settings.get("environment.factory"))
     for number, tool in enumerate(settings.get("environment.tools") or []):
-        yield Input(f"environment.tools[{number}].path", "code", tool.get("path") or "")
+        yield _code(f"environment.tools[{number}]", tool.get("path"), tool.get("function"))
+
+
+def _code(section: str, path: str | None, function: str | None) -> Input:
+    """A function's file: `path`, or its module if that is in the working directory or on PYTHONPATH."""
+    *module, _ = (function or "").split(".")
+    if not path and module and module[0] != "rlhf_cli":
+        stems = [Path(folder, *module) for folder in ["", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]]
+        files = (file for stem in stems for file in (stem / "__init__.py", Path(f"{stem}.py")))
+        path = next((str(file) for file in files if file.is_file()), None)
+    return Input(f"{section}.path", "code", path or "")
 
 
 def files_of(named: Input) -> dict[str, Path]:
@@ -136,7 +152,7 @@ def files_of(named: Input) -> dict[str, Path]:
         paths = [path for path in sorted(place.rglob("*.arrow")) if not path.name.startswith("cache-")]
     else:
         try:
-            paths = list(open_source(SourceConfig(), str(place), split=named.split).files)
+            paths = list(local_files(str(place), named.split))
         except RlhfError:  # it is gone, or it is a training run, whose samples come from its model
             return model_files(model_folder(named)) if named.run_dir else {}
     return {f"{number}/{path.name}": path for number, path in enumerate(paths)}
@@ -183,10 +199,16 @@ def record_inputs(config: Mapping[str, Any], earlier: Mapping[str, RecordedInput
     return records
 
 
-def as_entry(run_dir: Path, records: Mapping[str, RecordedInput]) -> dict[str, Any]:
-    """The manifest's `made_from`. Its run_dir tells later whether the project has moved."""
+def variable_names(config: Mapping[str, Any]) -> dict[str, str]:
+    """A digest of each input's name that comes from the environment, by option; config.yaml has only the variable."""
+    named = (entry for entry in _named(dict(flatten(config))) if isinstance(entry.path, FromEnv))
+    return {entry.option: sha256(os.fsencode(entry.path)).hexdigest() for entry in named}
+
+
+def as_entry(run_dir: Path, records: Mapping[str, RecordedInput], names: Mapping[str, str]) -> dict[str, Any]:
+    """The manifest's `made_from`. Its run_dir tells later whether the project has moved. names: `variable_names`."""
     inputs = [record.input._asdict() | {"files": record.files} for record in records.values()]
-    return {"run_dir": str(run_dir.resolve()), "inputs": inputs}
+    return {"run_dir": str(run_dir.resolve()), "inputs": inputs, "names": dict(names)}
 
 
 def recorded_inputs(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, RecordedInput]:

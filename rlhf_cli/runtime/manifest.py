@@ -24,7 +24,7 @@ from rlhf_cli.artifacts import (
 )
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.runtime.inputs import RecordedInput, as_entry, differs, record_inputs, recorded_inputs
+from rlhf_cli.runtime.inputs import RecordedInput, as_entry, differs, record_inputs, recorded_inputs, variable_names
 from rlhf_cli.schema import STAGES, flatten, public, split_function
 
 SCHEMA_VERSION = MANIFEST_VERSION
@@ -46,6 +46,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
     # Partial results are discarded when an input changes, but checkpoints and judgements stay.
     earlier = recorded_inputs(run_dir, old) if goes_on or (run_dir / JUDGEMENTS).is_file() else {}
     records = record_inputs(config, earlier)
+    names = variable_names(config) | ((old.get("made_from") or {}).get("names", {}) if goes_on else {})
     edits = _edited_code(old, earlier, records) if goes_on else []
     if edits and config.get("resume") != "edited":
         problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"
@@ -64,7 +65,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "template": None,
         "parents": found,
         "inputs": inputs(config, found),
-        "made_from": as_entry(run_dir, _as_first_read(earlier, records)),
+        "made_from": as_entry(run_dir, _as_first_read(earlier, records), names),
         "reward": None,
         "data": old.get("data", []),
         "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py

@@ -6,6 +6,7 @@ of optim.eps and of all inputs.
 
 from __future__ import annotations
 
+import copy
 import json
 import os
 import shutil
@@ -15,7 +16,7 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli import cli, files
+from rlhf_cli import api, cli, files
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import lock
@@ -26,6 +27,7 @@ from rlhf_cli.report import status
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime import manifest
+from rlhf_cli.schema.options import filled
 from tests.releases import RELEASES, read_json, unpack
 
 REWARD = "reward.sources=[{type: function, path: reward.py, function: f}]"
@@ -49,7 +51,7 @@ def write_model(folder, weights):
 
 
 def fake_ranks(run_dir, launch):
-    config = read_yaml(run_dir / "config.yaml")
+    config = filled(read_yaml(run_dir / "config.yaml"))
     inputs = manifest.begin(run_dir, config, 1)["made_from"]["inputs"]
     digests = [stamp["digest"] for entry in inputs for stamp in entry["files"].values()]
     result = json.dumps({"made_from": digests, "eps": config.get("optim", {}).get("eps")})
@@ -251,3 +253,73 @@ def test_runs_of_a_release_are_outdated_only_after_a_change(release, tmp_path, m
     changed = {named.path for named, state in compared if state == "changed"}
     assert changed == {"reward.py", "prompts.jsonl", "runs/sft"}
     assert len(Outdated().reasons(Path("runs/ppo").resolve())) == 4  # and its reward model is outdated
+
+
+@pytest.mark.parametrize(("first", "second"), [("org/a", "org/b"), ("org/a", "base"), ("base", "org/b")])
+def test_a_variable_that_names_another_model_is_a_change(rlhf, monkeypatch, first, second):
+    monkeypatch.setenv("MODEL", first)
+    rlhf("sft", "model.path=${oc.env:MODEL}")
+    assert "finished already" in rlhf("sft", "model.path=${oc.env:MODEL}")
+    monkeypatch.setenv("MODEL", second)
+    assert "model.path" in rlhf("sft", "model.path=${oc.env:MODEL}", exit_code=2)
+
+
+def test_a_variable_may_follow_a_moved_input(rlhf, monkeypatch):
+    monkeypatch.setenv("MODEL", "base")
+    rlhf("sft", "model.path=${oc.env:MODEL}")
+    Path("base").rename("moved")
+    monkeypatch.setenv("MODEL", "moved")
+    assert "finished already" in rlhf("sft", "model.path=${oc.env:MODEL}")
+
+
+def test_a_function_that_is_named_by_its_module_is_compared(rlhf):
+    words = ["data.path=data.jsonl", "reward.sources=[{type: function, function: reward.f}]"]
+    rlhf("score", *words)
+    Path("reward.py").write_text("changed")
+    assert "reward.py has changed" in rlhf("score", *words, exit_code=2)
+
+
+def test_an_unreadable_file_does_not_hide_a_change(rlhf):
+    rlhf("sft", "data.path=p*.jsonl")
+    Path("p2.jsonl").touch()
+    assert "data.path" in rlhf("sft", "data.path=p*.jsonl", exit_code=2)
+
+
+def test_a_run_from_a_checkpoint_is_outdated_once_the_checkpoints_run_is_replaced(rlhf):
+    rlhf("sft")
+    model = Path("runs/sft/checkpoints/step_00000001/model")
+    write_model(model, "early")
+    rlhf("dpo", f"model.path={model}")
+    shutil.rmtree(model.parent)
+    assert "finished already" in rlhf("dpo", f"model.path={model}")
+    update_manifest(Path("runs/sft"), started="2999-01-01T00:00:00+00:00")
+    assert "outdated" in rlhf("dpo", f"model.path={model}", exit_code=2)
+
+
+def test_a_parent_that_failed_before_its_manifest_has_replaced_the_old_one(rlhf):
+    rlhf("sft")
+    rlhf("dpo")
+    shutil.rmtree("runs/sft/model")
+    Path("runs/sft/manifest.json").unlink()
+    assert "outdated" in rlhf("dpo", exit_code=2)
+
+
+def test_an_outdated_sweep_starts_nothing(rlhf):
+    rlhf("sft", "-m", "train.seed=1,2")
+    Path("data.jsonl").write_text("changed")
+    assert "resume=redo" in rlhf("sft", "-m", "train.seed=3,1,2", exit_code=2)
+    assert not Path("runs/sft/train.seed=3").exists()
+
+
+def test_redo_from_python_follows_what_the_script_assigns(rlhf):
+    def train(*words, **optim):
+        config = api.compose("sft", [*COMMANDS["sft"][1:], "run_dir=runs/sft", *words])
+        config.resume = "redo"
+        for name, value in optim.items():
+            setattr(config.optim, name, value)
+        stored = read_yaml(api.sft(copy.deepcopy(config)) / "config.yaml")
+        return len(replaced()), stored["optim"]["lr"], stored["lora"]["enabled"]
+
+    assert train("lora=r16", lr=0.1) == train("lora=r16", lr=0.1) == (0, 0.1, True)
+    assert train(lr=0.1) == (1, 0.1, False)
+    assert train() == train() == (2, "auto", False)

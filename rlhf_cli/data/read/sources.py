@@ -252,6 +252,13 @@ def open_source(
     return source
 
 
+def local_files(path: str, split: str) -> tuple[Path, ...]:
+    """The files that `path` refers to, whether they can be read or not. Raises DataError."""
+    source = Source(SourceConfig(), path, "data.path", 0, split)
+    _locate(source)
+    return source.files
+
+
 def _locate(source: Source) -> None:
     path = source.path
     local = or_bundled(Path(path).expanduser())
