@@ -167,7 +167,7 @@ def _with_place(problem: Problem, sources: Sources) -> Problem:
     layer = sources.layer(problem.key)
     if layer is None or layer.file is None or (layer.file.is_shipped and not layer.file.is_recipe):
         return problem
-    return Problem(problem.key, f"{problem.message} (in {sources.place(problem.key)})")
+    return problem._replace(message=f"{problem.message} (in {sources.place(problem.key)})")
 
 
 def _switched_off(stage: StageInfo, config: Any, request: Request) -> list[Problem]:

@@ -167,8 +167,8 @@ SPECIAL = {
     "scale_rewards": "none",
     "template": "chatml",
 }
-# Options that are read only if the command has more than the suggestion: held-out rows, or a reward source.
-DEPENDENT = ("train.eval_every", "reward.batch_size")
+# Options that are read only if the command has more than the suggestion: held-out rows, a reward source, or tools.
+DEPENDENT = ("train.eval_every", "reward.batch_size", "reward.clip", "environment.max_turns")
 
 
 @pytest.mark.parametrize("stage", STAGES)

@@ -79,7 +79,7 @@ def test_words(
 
 
 def test_completion() -> None:
-    assert completions(["s"]) == ["sft", "score"]
+    assert completions(["s"]) == ["sft", "score", "status"]
     assert completions(["chat", "runs/ppo", "te"]) == ["temperature=", "template="]
     assert "optim.lr=" in completions(["sft", "optim."])
     assert "deepspeed=zero3" in completions(["sft", "conf=x", "deepspeed=z"])
