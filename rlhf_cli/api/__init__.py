@@ -15,7 +15,6 @@ from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.install.system import require_linux
 from rlhf_cli.launch import job
 from rlhf_cli.report.page import write_report
-from rlhf_cli.schema.options import track_assignments
 
 
 class _Interrupted(RunFailed, KeyboardInterrupt):
@@ -35,7 +34,6 @@ def compose(stage: str, overrides: list[str]) -> Any:
     if composed.problems:
         raise ConfigError(composed.problems)
     composed.config._composed = composed  # a resumed run has to tell the caller's values from defaults
-    track_assignments(composed.config)
     return composed.config
 
 

@@ -6,8 +6,6 @@ resume, the run's stored values replace all that the user did not set (`config/s
 
 from __future__ import annotations
 
-import copy
-import dataclasses
 from collections.abc import Callable
 from datetime import datetime
 from functools import partial
@@ -25,7 +23,7 @@ from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import assigned, restore
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
-from rlhf_cli.schema.options import assignments, collect
+from rlhf_cli.schema.options import collect
 
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when
 # nothing would read it; a recipe may keep those that another word switches off.
@@ -190,8 +188,8 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     """
     schema = STAGES[stage_name].config
     if source is not None and config.resume == "redo" != source.values["resume"]:
-        source = source.fresh()
-        config = _with_unassigned_from(source.config, config)
+        reason = "without it, compose() fills in a stored run's values, which would hide what the program has changed"
+        raise ConfigError(Problem("resume", f'pass "resume=redo" among the overrides of compose(); {reason}'))
     values = to_dict(config)
     origin = source.origin if source else Origin(stage_name, None, {}, {})
     notes = source.notes if source else []
@@ -208,24 +206,6 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     unfit = spelling.applied(unfit)
     unmet = spelling.applied(unmet)
     return Composed(edited, to_dict(edited), None, unfit, unmet, origin, notes if resumes else [], spelling, fresh)
-
-
-def _with_unassigned_from(fresh: Any, section: Any) -> Any:
-    """A copy of a config without the stored run's values that `compose_stage` filled in before resume=redo was set.
-
-    Lists and mappings stay as they are, since a program may have changed them in place.
-    """
-    assigned_names = assignments(section)
-    if assigned_names is None:  # a section that the program built
-        return section
-    result = copy.copy(section)
-    for name in (field.name for field in dataclasses.fields(section)):
-        value = getattr(section, name)
-        if dataclasses.is_dataclass(value):
-            setattr(result, name, _with_unassigned_from(getattr(fresh, name), value))
-        elif name not in assigned_names and not isinstance(value, list | dict):
-            setattr(result, name, getattr(fresh, name))
-    return result
 
 
 def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:

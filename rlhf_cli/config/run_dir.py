@@ -124,7 +124,7 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
         if stage.trains or not (stage.repeat_note or changes):  # the others make again what is affected
             raise _outdated(run_dir, outdated, can_keep=not (changes or is_lost))
     uploads = values.get("export", {}).get("push_to_hub")  # which must not be skipped silently
-    can_repeat = changes or uploads or all(entry.state != "missing" for entry in compared)
+    can_repeat = changes or uploads or outdated or all(entry.state != "missing" for entry in compared)
     if is_lost:
         if not stage.trains:
             return RunStatus("new", [f"finished, but {output} is missing; creating it again"])

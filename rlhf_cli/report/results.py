@@ -155,7 +155,10 @@ def _comparable(run: RunRecord, *names: str) -> list[Point]:
 
 
 def _change(run: RunRecord, *names: str) -> Cell:
-    shown = [with_error(point.y, point.error) for point in _comparable(run, *names)]
+    points = run.series(*names)
+    shown = [with_error(point.y, point.error) for point in points]
+    if names == EVAL_REWARD and len(_comparable(run, *names)) < len(points):
+        return f"– → {shown[-1]}"
     return f"{shown[0]} → {shown[-1] if len(shown) > 1 else '–'}" if shown else None
 
 

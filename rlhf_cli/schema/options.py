@@ -91,29 +91,12 @@ class Unread(Problem):
 class Options:
     """The base of configs and their sections. It rejects an assignment that nothing would read."""
 
-    __slots__ = ("_assigned",)  # see `track_assignments`; not among vars(section)
-
     if not typing.TYPE_CHECKING:  # mypy would allow every attribute
 
         def __setattr__(self, name: str, value: Any) -> None:
             if name not in self.__dataclass_fields__ and not name.startswith("_"):
                 _require_alias(type(self), name)
             super().__setattr__(name, value)
-            if name in self.__dataclass_fields__ and hasattr(self, "_assigned"):
-                self._assigned |= {name}
-
-
-def track_assignments(section: Any) -> None:
-    """From now on, remember which options of a config and its sections are assigned to, even with the same value."""
-    section._assigned = frozenset()
-    for field in dataclasses.fields(section):
-        if dataclasses.is_dataclass(field.type):
-            track_assignments(getattr(section, field.name))
-
-
-def assignments(section: Any) -> frozenset[str] | None:
-    """The names that were assigned to since `track_assignments`; None for another section."""
-    return getattr(section, "_assigned", None)
 
 
 def _require_alias(cls: type, name: str) -> None:

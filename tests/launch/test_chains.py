@@ -19,7 +19,8 @@ import pytest
 from rlhf_cli import api, cli, files
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import lock
+from rlhf_cli.config.run_dir import lock, run_status
+from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
@@ -313,8 +314,7 @@ def test_an_outdated_sweep_starts_nothing(rlhf):
 
 def test_redo_from_python_follows_what_the_script_assigns(rlhf):
     def train(*words, **optim):
-        config = api.compose("sft", [*COMMANDS["sft"][1:], "run_dir=runs/sft", *words])
-        config.resume = "redo"
+        config = api.compose("sft", [*COMMANDS["sft"][1:], "run_dir=runs/sft", "resume=redo", *words])
         for name, value in optim.items():
             setattr(config.optim, name, value)
         stored = read_yaml(api.sft(copy.deepcopy(config)) / "config.yaml")
@@ -323,3 +323,15 @@ def test_redo_from_python_follows_what_the_script_assigns(rlhf):
     assert train("lora=r16", lr=0.1) == train("lora=r16", lr=0.1) == (0, 0.1, True)
     assert train(lr=0.1) == (1, 0.1, False)
     assert train() == train() == (2, "auto", False)
+    config = api.compose("sft", ["run_dir=runs/sft"])
+    config.resume = "redo"
+    with pytest.raises(ConfigError, match=r"^resume: .*compose"):
+        api.sft(config)
+
+
+def test_an_export_with_one_changed_and_one_deleted_input_is_not_left_as_finished(rlhf):
+    rlhf("export", "model.path=adapter")
+    Path("adapter/adapter_model.safetensors").write_text("changed")
+    shutil.rmtree("base")
+    values = compose_stage("export", ["run_dir=runs/export"]).values
+    assert run_status(Path("runs/export"), values, "auto").state == "unfinished"

@@ -6,7 +6,7 @@ import json
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.report.page import render
-from rlhf_cli.report.results import key_metric
+from rlhf_cli.report.results import key_metric, reward_change
 from rlhf_cli.report.runs import read_runs
 from tests.support.rl_cases import Runs, function, rows, said
 from tests.support.tool_cases import write_calling_policy, write_tools
@@ -34,6 +34,7 @@ def test_raft_scores_again_and_records_the_step(run_on_ranks, tmp_path):
     assert "eval_reward_before" not in metrics
     (run,) = read_runs([run_dir])
     assert key_metric(run) == f"reward {metrics['eval_reward']:.3f}"
+    assert reward_change(run).startswith("– → ")
     run.lines.clear()  # charts are slow
     assert "letters.py was edited after step 1" in render([run])
     assert "outdated</strong>" not in render([run])
