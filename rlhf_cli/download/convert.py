@@ -23,6 +23,10 @@ VERSION = 1  # goes up when a converter writes something else: data sets of an o
 TURN = re.compile(r"\n\n(Human|Assistant):")
 REVIEW = re.compile(r"aclImdb/(train|test)/(pos|neg)/(\d+)_\d+\.txt")
 SPLITS = ("train", "eval")
+SENTENCE_FILES = {
+    "film.jsonl": "hutto_ICWSM_2014/movieReviewSnippets_GroundTruth.txt",
+    "editorials.jsonl": "hutto_ICWSM_2014/nytEditorialSnippets_GroundTruth.txt",
+}
 
 T = TypeVar("T")
 Row = dict[str, Any]
@@ -171,6 +175,25 @@ def tldr(sources: Sources, target: Path) -> list[Written]:
     return written
 
 
+def sentences(sources: Sources, target: Path) -> list[Written]:
+    """Convert two files of Hutto and Gilbert's archive (lines of id, rating and sentence) to rows of {"text"}."""
+    (path,) = sources["archive"]
+    written = []
+    for name, member in SENTENCE_FILES.items():
+        try:
+            with tarfile.open(path, "r:gz") as archive:
+                content = archive.extractfile(member)
+                lines = content.read().splitlines() if content else []
+            texts = [line.decode("utf-8").split("\t")[2].strip() for line in lines]
+        except (tarfile.TarError, OSError, EOFError, zlib.error, UnicodeDecodeError, LookupError) as error:
+            raise DownloadError(f"{path}: {member} cannot be read: {error}") from error
+        with _create(target / name) as out:
+            for text in texts:
+                _put(out, {"text": text})
+        written.append(Written(name, len(texts), {}))
+    return written
+
+
 # name in the catalogue: (converter, what its `files` must name; none: any names)
 CONVERTERS: dict[str, tuple[Callable[[Sources, Path], list[Written]], set[str]]] = {
     "copy": (copy, set()),
@@ -178,6 +201,7 @@ CONVERTERS: dict[str, tuple[Callable[[Sources, Path], list[Written]], set[str]]]
     "alpaca": (alpaca, {"train"}),
     "imdb": (imdb, {"archive"}),
     "tldr": (tldr, set(SPLITS)),
+    "sentences": (sentences, {"archive"}),
 }
 
 

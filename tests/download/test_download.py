@@ -371,6 +371,23 @@ def test_imdb(place: Place) -> None:
     assert not (place.root / "x_1.txt").exists()
 
 
+def test_sentences(place: Place) -> None:
+    def packed(**files: str) -> dict[str, bytes]:
+        archive = io.BytesIO()
+        with tarfile.open(fileobj=archive, mode="w:gz") as tar:
+            for name, text in files.items():
+                info = tarfile.TarInfo(f"hutto_ICWSM_2014/{name}Snippets_GroundTruth.txt")
+                info.size = len(text.encode())
+                tar.addfile(info, io.BytesIO(text.encode()))
+        return {f"{len(files)}.tar.gz": archive.getvalue()}
+
+    film = "1\t2.5\tA fine café.\r\n2\t-1\tDull\r\n"
+    assert "nytEditorialSnippets" in convert(place, "sentences", code=1, archive=packed(movieReview=film))[1]
+    convert(place, "sentences", archive=packed(movieReview=film, nytEditorial="1_1\t0\tTaxes rise."))
+    assert read(place.plays / "film.jsonl")[1] == [{"text": "A fine café."}, {"text": "Dull"}]
+    assert read(place.plays / "editorials.jsonl")[1] == [{"text": "Taxes rise."}]
+
+
 def test_tldr_and_alpaca(place: Place) -> None:
     post = {"id": "t3_1", "subreddit": "tea", "title": "Hot", "post": "I spilt\nit.", "summary": "Spilt tea."}
     line = (json.dumps(post) + "\n").encode()
