@@ -45,11 +45,17 @@ def outcome_of(rewards, **more):
     [
         ([[1, None, None, None], [1, 1, 1, 1], [1, 0, 0, 0]], 1),
         ([[1, 1, 1, 1], [2, None, None, None], [1, 0, 0, 0]], 0),
-        ([[9, 9, 9, None, None, None, None], [1] * 7, [0] * 7], 0),
+        ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 0),
+        ([[1, 1] + [None] * 62, [0, 0] + [1] * 62, [1, 1] + [0] * 62], 1),
     ],
 )
 def test_a_barely_scored_evaluation_wins_only_if_it_is_clearly_better(rewards, result):
     assert outcome_of(rewards).iteration == result
+
+
+def test_the_reason_does_not_claim_to_beat_a_barely_scored_evaluation():
+    assert "of the evaluations with enough scores" in outcome_of([[9, None, None, None], [1] * 4, [0] * 4]).reason
+    assert "enough scores" not in outcome_of([[0] * 4, [1] * 4, [0] * 4]).reason
 
 
 def test_an_unscored_evaluation_is_never_the_best():

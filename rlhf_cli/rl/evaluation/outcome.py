@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import LAST_WORSE, RESULT_WORSE
-from rlhf_cli.rl.evaluation.selection import beats_last, difference, evaluation_at, is_above, is_scored
+from rlhf_cli.rl.evaluation.selection import beats_last, difference, evaluation_at, is_above, is_scored, num_scored
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.run.advice import Alarm
 from rlhf_cli.schema import RlConfig
@@ -72,7 +72,7 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         return Outcome(state.iteration, False, f"{last}. {lost_to_last or none_kept}")
     metric = f"eval_{plan.measure}"
     lost = _lost_policy(state, state.best_step, plan.measure, num_errors=0.0)
-    highest = f"the highest {metric}" + (" of the saved policies" if lost else "")
+    highest = f"the highest {metric}" + (" of the saved policies" if lost else _among_scored(state, plan.measure))
     if state.halted:
         return _best(state, f"It had {highest} before an alarm stopped the run", lost)
     if plan.rule == "highest":
@@ -89,6 +89,12 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     lead = difference(rival, state.evaluations[-1], plan.measure)
     who = "and" if rival is best else f"and iteration {rival['iteration']}"
     return _best(state, f"It has {highest}, {who} is above the last policy by {lead}", lost)
+
+
+def _among_scored(state: RlState, measure: str) -> str:
+    """A qualifier if some evaluation has so few scores that `is_above` may ignore its mean; otherwise ""."""
+    counts = [count for evaluation in state.evaluations if (count := num_scored(evaluation, measure))]
+    return " of the evaluations with enough scores" if counts and 2 * min(counts) < max(counts) else ""
 
 
 def _lost_policy(state: RlState, iteration: int, measure: str, num_errors: float) -> str:

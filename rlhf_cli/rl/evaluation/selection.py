@@ -12,7 +12,7 @@ from typing import NamedTuple, TypedDict
 import numpy as np
 
 ROUNDING = 1e-9  # if a single prompt differs, the mean difference equals its standard error
-MIN_ALARM_PROMPTS = 8
+MIN_PROMPTS = 8  # whose standard error means anything
 
 
 class Evaluation(TypedDict):
@@ -78,7 +78,7 @@ def is_above(first: Evaluation, second: Evaluation, measure: str) -> bool:
     lead = difference(first, second, measure)
     counts = [num_scored(evaluation, measure) for evaluation in (first, second)]
     is_clear = lead.exceeds(1.0) or difference(second, first, measure).exceeds(1.0)
-    if is_clear or 2 * lead.num_prompts >= max(counts):
+    if (is_clear and lead.num_prompts >= MIN_PROMPTS) or 2 * lead.num_prompts >= max(counts):
         return lead.mean > 0
     return counts[0] > counts[1]
 
@@ -115,7 +115,7 @@ def find_overoptimization(evaluations: Sequence[Evaluation], measure: str, limit
     for earlier in evaluations[:-1]:
         rise = difference(evaluations[-1], earlier, "reward")
         fall = difference(earlier, evaluations[-1], measure)
-        is_clear = fall.num_prompts >= MIN_ALARM_PROMPTS and fall.exceeds(t_quantile(limit, fall.num_prompts))
+        is_clear = fall.num_prompts >= MIN_PROMPTS and fall.exceeds(t_quantile(limit, fall.num_prompts))
         if is_clear and rise.exceeds(1.0):
             found.append(Overoptimization(earlier["iteration"], rise, fall))
     return max(found, key=lambda entry: entry.fall.mean, default=None)
