@@ -184,9 +184,7 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
             f"merge.base: {name} is not the model that {config.adapter} was trained on, or has changed since"
             f" (digest {digest[:12]}, the run started from {trained_on[:12]}); set merge.base to that model"
         )
-    is_own_base = (digest and digest == trained_on) or (
-        name in known and config.base_revision in (None, settings.revision)
-    )
+    is_own_base = (digest and digest == trained_on) or (name in known and revision == settings.revision)
     if not is_own_base and isinstance(reward := adapter_run.get("reward"), Mapping):  # its accuracy was not measured
         adapter_run = {**adapter_run, "reward": {key: value for key, value in reward.items() if key != "verdict"}}
     has_tokenizer = any(adapter.glob("tokenizer*"))

@@ -447,6 +447,9 @@ def test_the_verdict_stays_only_with_the_base_that_it_was_measured_on(tmp_path: 
     change_json(tmp_path / "adapter" / "manifest.json", base_digest=None)  # as after training on a Hub id
     assert has_verdict()
     assert not has_verdict(base=copy)
+    change_json(tmp_path / "adapter" / "model" / "adapter_config.json", revision="v1")
+    assert has_verdict()
+    assert not has_verdict(base=read_manifest(tmp_path / "adapter")["base_model"]), "that is the default revision"
 
 
 def test_a_merge_that_went_wrong_is_not_published(
