@@ -179,6 +179,15 @@ def test_only_a_reward_model_that_saw_many_rows_can_know_them_by_heart(tmp_path,
     assert knows_held_out_rows(tmp_path / "run", num_rows=2000) == expected
 
 
+def test_the_rows_that_several_reward_models_saw_add_up(tmp_path):
+    manifests = {name: {"output": {"task": "sequence_classification"}} for name in "ab"}
+    leaks = [{"run_dir": str(tmp_path / name), "rows": 30} for name in manifests]
+    for name, manifest in (manifests | {"run": {"eval_rows_seen": leaks}}).items():
+        (tmp_path / name).mkdir()
+        write_json(tmp_path / name / "manifest.json", {"schema_version": MANIFEST_VERSION} | manifest)
+    assert knows_held_out_rows(tmp_path / "run", num_rows=2000)
+
+
 def test_probes_change_only_the_final_answer():
     tokenizer = byte_bpe()
     texts = ["Q", "<think>hm</think>Yes it is"]

@@ -34,13 +34,13 @@ def rows_seen_before(run_dir: Path) -> dict[Path, int]:
 
 
 def knows_held_out_rows(run_dir: Path, num_rows: int) -> bool:
-    """Whether an earlier reward model in the chain was trained on enough evaluation rows to win by memory."""
+    """Whether earlier reward models in the chain were trained on enough evaluation rows to win by memory."""
+    num_seen = 0
     for earlier, count in rows_seen_before(run_dir).items():
         with suppress(ModelError):  # without a manifest, nothing says that it saw the labels
-            task = (read_manifest(earlier).get("output") or {}).get("task")
-            if task == "sequence_classification" and count > MOST_SEEN * num_rows:
-                return True
-    return False
+            if (read_manifest(earlier).get("output") or {}).get("task") == "sequence_classification":
+                num_seen += count
+    return num_seen > MOST_SEEN * num_rows
 
 
 @dataclass
