@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.data.kept_images import image_paths
 from rlhf_cli.files import read_rows
 
 ROLLOUTS = "rollouts"  # the folder in a run directory
@@ -23,6 +24,7 @@ class StoredResponse:
     Attributes:
         group: Equal for the responses of a file that were sampled for one prompt and compared with each other.
         prompt_row: Identifies the prompt throughout the run.
+        images: The paths of the prompt's images.
         text: What the policy generated, without tool results. `reward.rules` are matched against it.
         score: The reward after normalization, penalties and rules.
         by_source: Each reward source's own score, where the source applies.
@@ -40,6 +42,7 @@ class StoredResponse:
     reference: Any = None
     by_source: Mapping[str, float] = field(default_factory=dict)
     row: Mapping[str, Any] = field(default_factory=dict)
+    images: tuple[str, ...] = ()
 
 
 class ResponseFile(NamedTuple):
@@ -131,6 +134,7 @@ def response_of(row: Mapping[str, Any], default_group: int = 0) -> StoredRespons
         reference=row.get("reference"),
         by_source={name.removeprefix(SOURCE_PREFIX): score for name, score in scores.items() if score is not None},
         row=row,
+        images=tuple(image_paths(row.get("prompt_messages"))),
     )
 
 

@@ -171,3 +171,12 @@ def test_the_slope_is_that_of_least_squares_with_dummy_variables():
     effect = Regression(design, target, [design.center(control)]).test(design.center(column))
     dummies = [factor == level for factor in factors for level in set(factor)]
     assert effect.slope == pytest.approx(np.linalg.lstsq(np.array([column, control, *dummies]).T, target)[0][0])
+
+
+def test_a_copy_has_the_same_prompt_and_images_in_whatever_row():
+    def row(number, image):
+        messages = [{"role": "user", "content": [{"type": "image", "path": image}]}]
+        return {"prompt": "Name it.", "prompt_row": number, "prompt_messages": messages, "response": "A cat."}
+
+    corpus = Corpus([[response_of(row(number, image)) for number, image in enumerate(["a.png", "a.png", "b.png"])]])
+    assert [response.prompt_row for response in corpus.responses] == [0, 2]
