@@ -69,7 +69,7 @@ def test_all_pages_together_have_the_groups_that_a_direct_search_finds(query, is
         ("sort=oldest", ["ba", "e", "cd"]),
         ("sort=highest", ["cd", "ba", "e"]),
         ("sort=lowest", ["ba", "cd", "e"]),
-        ("sort=spread", ["ba", "cd", "e"]),
+        ("sort=spread", ["cd", "ba", "e"]),
         ("sort=highest&source=gold", ["ab", "dc", "e"]),
         ("sort=highest&ending=length", ["b", "d"]),
     ],
@@ -79,7 +79,7 @@ def test_order(query, order, index, tmp_path):
         return row(text, score, ending=ending) | {"reward/gold": gold}
 
     write_iteration(tmp_path, 1, [scored("a", -3, 9, "eos"), scored("b", 2, 0, "length")])
-    write_iteration(tmp_path, 2, [row("e", None, 1), scored("c", 4, 1, "eos"), scored("d", 1, 2, "length")])
+    write_iteration(tmp_path, 2, [row("e", None, 1), scored("c", 7, 1, "eos"), scored("d", 1, 2, "length")])
     assert ["".join(group) for group in matches(index, query)] == order
 
 
