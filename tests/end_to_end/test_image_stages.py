@@ -21,7 +21,7 @@ from rlhf_cli.models.vision.features import run_tower
 from rlhf_cli.reward.columns import with_ignored_images
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import LoadedModelConfig
-from rlhf_cli.stages.evaluate import annotated_pairs
+from rlhf_cli.stages.evaluate.stage import annotated_pairs
 from rlhf_cli.stages.ppo.measure import measure_rollout
 from tests.support.family_runs import ZERO3, documented_reward_model, gradient_norm, logged, tensors
 from tests.support.image_families import (

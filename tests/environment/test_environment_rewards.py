@@ -17,7 +17,7 @@ from rlhf_cli.rl.scoring import ScoredResponses, rule_hits
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import RewardConfig, build
-from rlhf_cli.stages.evaluate import rank_crashes_last
+from rlhf_cli.stages.evaluate.stage import rank_crashes_last
 from rlhf_cli.stages.ppo.rewards import final_scores
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.raft.selection import select

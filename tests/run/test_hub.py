@@ -29,7 +29,7 @@ from rlhf_cli.run.revisions import with_commits
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict
-from rlhf_cli.stages.evaluate import open_candidates
+from rlhf_cli.stages.evaluate.stage import open_candidates
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import ppo_config
 from tests.support.reward_models import write_encoder, write_policy

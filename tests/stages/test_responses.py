@@ -163,10 +163,10 @@ def test_policies_are_asked_what_all_can_read() -> None:
         prompts = [Prompt(np.zeros(1, np.int32), None, text, {}, f"f:{text}") for text in names]
         return Questions(prompts, None, [], "")  # type: ignore[arg-type]
 
-    found = evaluate.common_questions([asked("a", "b", "c"), asked("c", "a")])
+    found = evaluate.stage.common_questions([asked("a", "b", "c"), asked("c", "a")])
     assert [[prompt.text for prompt in questions.prompts] for questions in found] == [["a", "c"], ["a", "c"]]
     with pytest.raises(DataError, match="no prompt is the same for all"):
-        evaluate.common_questions([asked("a"), asked("b")])
+        evaluate.stage.common_questions([asked("a"), asked("b")])
 
 
 @pytest.fixture(scope="module")

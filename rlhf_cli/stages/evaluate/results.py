@@ -1,0 +1,155 @@
+"""evaluation.json, responses.jsonl and the terminal's summary. Shapes: N prompts, K responses to each."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from rlhf_cli.data.shown_images import prompt_end
+from rlhf_cli.environment.metrics import episode_metrics
+from rlhf_cli.ops.diversity import distinct_n
+from rlhf_cli.ops.ranking import beaten_share, pass_at_k, ranking_accuracy, win_rate
+from rlhf_cli.reward.judge.pairs import (
+    describe_agreement,
+)
+from rlhf_cli.reward.rewards import nan_to_none
+from rlhf_cli.rl.responses import (
+    response_columns,
+)
+from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.tables import ACCURACY, JUDGE, REWARD, comparison, short_names
+from rlhf_cli.schema import EvaluateConfig
+from rlhf_cli.stages.evaluate.candidate import Candidate
+
+VERSION = 1  # of evaluation.json; a file without one has the same layout
+RATERS = "judge_vs_raters"
+SHOWN_PROMPTS, SHOWN_CHARS = 3, 300  # in the terminal
+
+
+def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[str, Any]:
+    """evaluation.json: figures of each policy with their standard errors over prompts, and how often each one beats the
+    first."""
+    first = candidates[0]
+    win_rates: dict[str, Any] = {}
+    for candidate in candidates[1:]:
+        theirs = measures(config, first)
+        shares = {name: shares_won(ours, theirs[name]) for name, ours in measures(config, candidate).items()}
+        if candidate.judged is not None:
+            shares[JUDGE] = candidate.judged
+        known = {name: share[~np.isnan(share)] for name, share in shares.items()}
+        win_rates[candidate.name] = {name: win_rate(share)._asdict() for name, share in known.items() if len(share)}
+        if JUDGE in win_rates[candidate.name]:
+            win_rates[candidate.name][JUDGE] |= candidate.agreement
+    stats = {candidate.name: candidate.reward_stats for candidate in candidates if candidate.reward_stats}
+    return {
+        "version": VERSION,
+        "prompts": len(first.questions.prompts),
+        "samples_per_prompt": config.evaluate.samples_per_prompt,
+        "policies": {candidate.name: metrics_of(config, candidate) for candidate in candidates},
+        "win_rates": win_rates,
+    } | ({"reward_stats": stats} if stats else {})
+
+
+def shares_won(ours: np.ndarray, theirs: np.ndarray) -> np.ndarray:
+    """(N, K) scores -> (N,) `beaten_share` of the scored responses to each prompt; NaN if a side has none."""
+    shares = np.full(len(ours), np.nan)
+    for prompt, (a, b) in enumerate(zip(ours, theirs, strict=True)):
+        a, b = a[~np.isnan(a)], b[~np.isnan(b)]
+        if len(a) and len(b):
+            shares[prompt] = beaten_share(a[None], b[None])[0]
+    return shares
+
+
+def measures(config: EvaluateConfig, candidate: Candidate) -> dict[str, np.ndarray]:
+    """The rewards that are shown, (N, K) each: of several sources each one, and their sum if more than one counts."""
+    if candidate.scores is None:
+        return {}
+    found = {f"{REWARD}/{name}": scores for name, scores in candidate.by_source.items()}
+    if len(found) < 2:
+        return {REWARD: candidate.scores}
+    return found | ({REWARD: candidate.scores} if sum(s.weight != 0 for s in config.reward.sources) > 1 else {})
+
+
+def metrics_of(config: EvaluateConfig, candidate: Candidate) -> dict[str, float]:
+    """Figures of one policy; distinct_2 is that of the first response to each prompt, in tokens."""
+    settings, samples, metrics = config.evaluate, candidate.samples, dict[str, float]()
+
+    def add(name: str, values: Any) -> None:
+        """values: (N,), or N x K, whose means over K are independent of each other; nan = tells nothing."""
+        by_prompt = np.asarray(values, np.float64).reshape(len(candidate.questions.prompts), -1)
+        of_prompts = np.nanmean(by_prompt[~np.isnan(by_prompt).all(1)], 1)
+        if not len(of_prompts):
+            return
+        metrics[name] = float(of_prompts.mean())
+        if len(of_prompts) > 1:
+            metrics[f"{name}_stderr"] = float(of_prompts.std(ddof=1) / math.sqrt(len(of_prompts)))
+
+    for name, scores in measures(config, candidate).items():
+        add(name, scores)
+    if candidate.scores is not None:
+        for source, (name, theirs) in zip(config.reward.sources, candidate.by_source.items(), strict=True):
+            if source.weight == 0:  # it is watched: does it see what the reward sees?
+                scored = ~np.isnan(theirs + candidate.scores)
+                accuracies = [
+                    ranking_accuracy(own[known], -total[known]) if known.any() else math.nan
+                    for own, total, known in zip(theirs, candidate.scores, scored, strict=True)
+                ]
+                add(f"{ACCURACY}/{name}", accuracies)
+        correct = (candidate.scores > settings.passes_above).sum(1).tolist()
+        num_scored = (~np.isnan(candidate.scores)).sum(1).tolist()
+        for k in settings.pass_at_k:
+            add(
+                f"pass@{k}",
+                [pass_at_k(n, c, k) if n >= k else math.nan for n, c in zip(num_scored, correct, strict=True)],
+            )
+    if candidate.kl is not None:
+        add("kl", candidate.kl)
+    add("length", [sample.num_sampled for sample in samples])
+    add("ended", [sample.is_finished for sample in samples])
+    first = samples[:: settings.samples_per_prompt]
+    metrics["distinct_2"] = distinct_n([sample.text_ids.tolist() for sample in first], 2)
+    return metrics | episode_metrics(samples)
+
+
+def to_rows(candidates: Sequence[Candidate], per_prompt: int) -> list[dict[str, Any]]:
+    """responses.jsonl: of each prompt the responses of all policies, with their scores as `rlhf score` writes them."""
+    rows = []
+    for number in range(len(candidates[0].samples)):
+        prompt, sample = divmod(number, per_prompt)
+        for candidate in candidates:
+            scores: dict[str, Any] = {}
+            if candidate.scores is not None:
+                scores["score"] = nan_to_none(candidate.scores[prompt, sample])
+                if len(candidate.by_source) > 1:
+                    apart = candidate.by_source.items()
+                    scores["by_source"] = {name: nan_to_none(values[prompt, sample]) for name, values in apart}
+            if candidate.judged is not None and sample == 0:
+                scores[JUDGE] = nan_to_none(candidate.judged[prompt])
+            text = candidate.texts[number]
+            rows.append(response_columns(text, candidate.samples[number], candidate.name, sample, **scores))
+    return rows
+
+
+def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Candidate], config: EvaluateConfig) -> None:
+    """The table, and the first responses to a few prompts, those first to which the policies answer differently."""
+    count, per_prompt = evaluation["prompts"], config.evaluate.samples_per_prompt
+    names = short_names([Path(candidate.name) for candidate in candidates])
+    title = f"{count} prompts, {per_prompt} {'response' if per_prompt == 1 else 'responses'} each; ± standard error"
+    title += f"; wins against {names[0]}, with 95% interval" if evaluation["win_rates"] else ""
+    display.grid(comparison(evaluation, title))
+    if asked := evaluation.get(JUDGE):
+        display.say("judge: " + ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in asked.items()))
+    if raters := evaluation.get(RATERS):
+        display.say(describe_agreement(raters))
+    answers = [[candidate.texts[i * per_prompt] for candidate in candidates] for i in range(count)]
+    alike = [len({text.transcript for text in texts}) == 1 for texts in answers]
+    on_one_line = lambda text: " ".join(text.split())
+    for i in sorted(range(count), key=alike.__getitem__)[:SHOWN_PROMPTS]:
+        display.say(f"\n{prompt_end(on_one_line(answers[i][0].shown_prompt), SHOWN_CHARS)}")
+        for name, text, candidate in zip(names, answers[i], candidates, strict=True):
+            score = "" if candidate.scores is None else f"{candidate.scores[i, 0]:7.2f}"
+            display.say(f"  {name:>{max(map(len, names))}}{score}  {on_one_line(text.transcript)[:SHOWN_CHARS]}")
