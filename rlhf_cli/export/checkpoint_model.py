@@ -1,4 +1,4 @@
-"""Write the model of a checkpoint into it: `python -m rlhf_cli.export.checkpoint_model CHECKPOINT CONFIG.yaml`.
+"""Write the model of a checkpoint into it: `python -m rlhf_cli.export.checkpoint_model CHECKPOINT... CONFIG.yaml`.
 
 A checkpoint stores only the trained parameters, as flat vectors. The model is built on the CPU as its run built it, and
 saved to CHECKPOINT/model. With a manifest beside that, the checkpoint then looks like a finished run to every reader.
@@ -47,7 +47,8 @@ def main(argv: list[str]) -> int:
     logging.disable(logging.WARNING)  # there is no log for what libraries say
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
     try:
-        write_model(Ranks(0, 1, 0, torch.device("cpu")), *argv)
+        for directory in argv[:-1]:
+            write_model(Ranks(0, 1, 0, torch.device("cpu")), directory, argv[-1])
     except Exception as error:
         return tell_error(error)
     finally:

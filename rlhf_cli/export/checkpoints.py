@@ -6,8 +6,8 @@ import fcntl
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
@@ -28,26 +28,37 @@ def prepare_checkpoint(path: str, read_config: Callable[[Path], dict[str, Any]])
     Args:
         read_config: Returns the config of a run directory in today's schema.
     """
-    place = Path(path).expanduser()
-    if not is_checkpoint(place) or _has_model(place):
+    prepare_checkpoints([path], read_config)
+
+
+def prepare_checkpoints(paths: Sequence[str], read_config: Callable[[Path], dict[str, Any]]) -> None:
+    """`prepare_checkpoint` for checkpoints of one run, in order, with a single start of PyTorch."""
+    places = {path: Path(path).expanduser().resolve() for path in paths}
+    places = {path: place for path, place in places.items() if is_checkpoint(place) and not _has_model(place)}
+    if not places:
         return
     try:
-        with (place / ".lock").open("a") as lock, tempfile.TemporaryDirectory() as scratch:
-            with suppress(OSError):  # a file system without locks
-                fcntl.flock(lock, fcntl.LOCK_EX)  # other nodes and runs wait for the first
-            if not _has_model(place):
-                values = _located_config(place.resolve().parent.parent, read_config)
+        with ExitStack() as locks, tempfile.TemporaryDirectory() as scratch:
+            for place in places.values():
+                lock = locks.enter_context((place / ".lock").open("a"))
+                with suppress(OSError):  # a file system without locks
+                    fcntl.flock(lock, fcntl.LOCK_EX)  # other nodes and runs wait for the first
+            if missing := [place for place in places.values() if not _has_model(place)]:
+                values = _located_config(missing[0].parent.parent, read_config)
                 config_path = Path(scratch, "config.yaml")
                 config_path.write_text(yaml.safe_dump(written(values)), encoding="utf-8")
-                tell(f"{path}: writing the model of this checkpoint into it, once; loading PyTorch")
-                convert(place.resolve(), config_path)
+                others = f", and likewise for {len(places) - 1} more" if len(places) > 1 else ""
+                first = next(iter(places))
+                tell(f"{first}: writing the model of this checkpoint into it, once{others}; loading PyTorch")
+                convert(missing, config_path)
     except (OSError, ConfigError, ModelError) as error:
-        raise ModelError(f"the checkpoint {path} cannot be used as a model: {error}") from None
+        failed = next((path for path, place in places.items() if not _has_model(place)), paths[-1])
+        raise ModelError(f"the checkpoint {failed} cannot be used as a model: {error}") from None
 
 
-def convert(checkpoint: Path, config_path: Path) -> None:
+def convert(checkpoints: Sequence[Path], config_path: Path) -> None:
     """Run export/checkpoint_model.py. Raises ModelError with its error."""
-    command = [sys.executable, "-m", "rlhf_cli.export.checkpoint_model", str(checkpoint), str(config_path)]
+    command = [sys.executable, "-m", "rlhf_cli.export.checkpoint_model", *map(str, checkpoints), str(config_path)]
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise ModelError(f"the conversion ended with exit code {done.returncode}\n{done.stderr.strip()}")
