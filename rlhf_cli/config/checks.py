@@ -20,8 +20,10 @@ from rlhf_cli.artifacts import Artifact
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
-from rlhf_cli.export.checkpoints import prepare_checkpoint
+from rlhf_cli.export.checkpoints import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.export.llama_cpp import missing_tools
+from rlhf_cli.run.steps import checkpoints_of
+from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
@@ -113,6 +115,10 @@ def request_warnings(config: schema.StageConfig) -> Problems:
         found = Problems().ask("", artifacts.find, config.model.path)
         if found and found.head:
             warnings.add("model.path", f"{found.named} is exported as a policy, without its head {found.head.name}")
+    for policy, paths in _evaluated_checkpoints(config).items():
+        if not paths:
+            advice = "to keep some, train with e.g. train.save_every=10 train.keep_checkpoints=8"
+            warnings.add("evaluate.checkpoints", f"{policy} has no checkpoint of another step than its model; {advice}")
     reward = _section(config, schema.RewardConfig)
     if reward is None:
         return warnings
@@ -303,6 +309,18 @@ def _check_frozen_policies(problems: Problems, config: schema.StageConfig, weigh
         policy = problems.ask(key, artifacts.find_readable, path, "policy", weights=weights_needed)
         if policy is not None and prompts is not None and generation is not None:
             _check_lengths(problems, prompts, generation, policy)
+    for paths in _evaluated_checkpoints(config).values():
+        try:
+            prepare_checkpoints(paths, read_stored)
+        except ModelError as error:
+            problems.add("evaluate.checkpoints", str(error))
+
+
+def _evaluated_checkpoints(config: schema.StageConfig) -> dict[str, list[str]]:
+    """The checkpoints that evaluate.checkpoints adds, for each training run to which it applies."""
+    settings = _section(config, EvaluationConfig)
+    policies = settings.policies[1:] if settings and settings.checkpoints else []
+    return {policy: paths for policy in policies if (paths := checkpoints_of(policy)) is not None}
 
 
 # --- ppo, raft

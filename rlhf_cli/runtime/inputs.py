@@ -19,8 +19,8 @@ from rlhf_cli.schema import STAGES, flatten, split_function
 from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.schema.options import FromEnv
 
-Kind = Literal["model", "base", "tokenizer", "data", "code", "template"]
-MODEL_KINDS = ("model", "base", "tokenizer")
+Kind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template"]
+MODEL_KINDS = ("model", "base", "checkpoints", "tokenizer")
 # Each option that names data, and those that may name its split; the first one that is set applies.
 DATA_OPTIONS = {
     "data.path": ("data.split",),
@@ -38,7 +38,7 @@ class Input(NamedTuple):
 
     Attributes:
         option: The option that names it, with the index if it is in a list. Unique within a run.
-        kind: `base` is the base model of the adapter that the option names.
+        kind: `base` is the base model of the adapter that the option names, and `checkpoints` those of its run.
         split: The split that is read, if it is data.
     """
 
@@ -93,6 +93,9 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
     keywords = {model.option: model.keywords for model in stage.model_inputs}
     for option in ("model.path", "merge.adapter", "merge.base", *keywords):
         yield from (Input(key, "model", path) for key, path in entries(option) if path not in keywords.get(option, ()))
+    if settings.get("evaluate.checkpoints"):
+        for key, path in list(entries("evaluate.policies"))[1:]:
+            yield Input(f"{key} (checkpoints)", "checkpoints", str(Path(path, "checkpoints")))
     yield Input("model.tokenizer.path", "tokenizer", settings.get("model.tokenizer.path") or "")
 
     for option, split_options in DATA_OPTIONS.items():
@@ -136,8 +139,10 @@ def _code(section: str, path: str | None, function: str | None) -> Input:
 def files_of(named: Input) -> dict[str, Path]:
     """The files that are read, by name and in order; {} for what is missing or on the Hub."""
     place = named.place
-    if named.kind in MODEL_KINDS and is_checkpoint(place):  # one that has replaced it has no model/ yet
-        parts = [path for path in sorted(place.glob("*/*.safetensors")) if path.parent.name != "model"]
+    if named.kind == "checkpoints" or (named.kind in MODEL_KINDS and is_checkpoint(place)):
+        pattern = "step_*/*/*.safetensors" if named.kind == "checkpoints" else "*/*.safetensors"
+        # A checkpoint that has replaced another has no model/ yet.
+        parts = [path for path in sorted(place.glob(pattern)) if path.parent.name != "model"]
         return {str(path.relative_to(place)): path for path in parts}
     if named.kind in MODEL_KINDS:
         files = model_files(model_folder(named))

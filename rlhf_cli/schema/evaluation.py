@@ -62,6 +62,7 @@ class JudgeConfig(Options):
 @dataclass
 class EvaluationConfig(ResponsesConfig):
     policies: list[str] = opt([], "run directories, model directories or Hub ids; the first is the baseline")
+    checkpoints: bool = opt(False, "also evaluate the stored checkpoints of each training run after the first policy")
     pass_at_k: list[int] = opt([], "pass@k for these k (arXiv 2107.03374)", ge=1)
     passes_above: float = opt(0.5, "for pass_at_k, a response is correct if its reward is above this")
     judge: JudgeConfig = section(JudgeConfig, "an LLM judge that compares each policy with the first")
@@ -72,6 +73,8 @@ class EvaluationConfig(ResponsesConfig):
         yield from distinct("policies", self.policies, "policy")
         if len(self.policies) == 1 and self.judge.url and not self.judge.annotations:
             yield Problem("judge.url", "compares each policy with the first, but there is only one; add another")
+        if len(self.policies) == 1 and self.checkpoints:
+            yield Problem("checkpoints", "applies to the policies after the first; put the initial policy first")
         most = self.samples_per_prompt
         if too_many := [k for k in self.pass_at_k if k > most]:
             yield Problem(

@@ -15,6 +15,8 @@ Cell = str | None  # None: not known, shown as –
 # What has a win rate: the reward (of several sources each one, as reward/NAME), and the judge.
 REWARD, JUDGE = "reward", "judge"
 ACCURACY = "accuracy"  # of a source that is only watched, as accuracy/NAME
+GAIN = "gain"  # of a reward over the first policy, as gain or gain/NAME
+SIDE_BY_SIDE = 4  # policies that get a column each; more get a row each
 NAMES = {
     "kl": "KL to the baseline",
     "ended": "finished",
@@ -76,14 +78,20 @@ def short_names(paths: Sequence[Path]) -> list[str]:
 
 
 def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
-    """evaluation.json of `rlhf evaluate`: a column for each policy, a row for each measure."""
+    """evaluation.json of `rlhf evaluate`: a column for each policy and a row for each measure, or the reverse."""
     policies, win_rates = evaluation["policies"], evaluation["win_rates"]
     wins = lambda measure: [share(win_rates.get(policy, {}).get(measure)) for policy in policies]
+
+    def means(measure: str) -> list[Cell]:
+        return [with_error(metrics.get(measure), metrics.get(f"{measure}_stderr")) for metrics in policies.values()]
+
     rows: list[list[Cell]] = []
     for measure in dict.fromkeys(name for metrics in policies.values() for name in metrics):
-        if not measure.endswith("_stderr"):
+        if not measure.endswith("_stderr") and not measure.startswith(GAIN):
             name = NAMES.get(measure, measure.removeprefix(f"{REWARD}/").replace(f"{ACCURACY}/", "accuracy of "))
-            rows.append([name, *(with_error(m.get(measure), m.get(f"{measure}_stderr")) for m in policies.values())])
+            rows.append([name, *means(measure)])
+            if measure.startswith(REWARD) and any(gains := means(GAIN + measure.removeprefix(REWARD))):
+                rows.append([f"gain in {name}", *gains])
             if measure.startswith(REWARD) and win_rates:
                 rows.append([f"wins by {name}", *wins(measure)])
     if any(JUDGE in rates for rates in win_rates.values()):
@@ -91,7 +99,34 @@ def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
         rates = [win_rates.get(policy, {}).get(JUDGE, {}) for policy in policies]
         agreed = [f"{found['agreed']}\u00a0of\u00a0{found['asked']}" if "asked" in found else None for found in rates]
         rows.append(["same in both orders", *agreed])
-    return Table(caption, ["", *short_names([Path(name) for name in policies])], rows)
+    names = short_names([Path(name) for name in policies])
+    if len(names) <= SIDE_BY_SIDE:
+        return Table(caption, ["", *names], rows)
+    head, *by_policy = zip(["", *names], *rows, strict=True)
+    if origins := evaluation.get("origins"):
+        steps = [str(origins[policy]["step"]) if policy in origins else None for policy in policies]
+        head = ("", "step", *head[1:])
+        by_policy = [(name, step, *cells) for (name, *cells), step in zip(by_policy, steps, strict=True)]
+    return Table(caption, head, by_policy)
+
+
+def in_parts(table: Table, width: int) -> list[Table]:
+    """Split a table by columns into tables that fit a terminal. Each repeats the first column."""
+    lines = [table.head, *table.rows]
+    widths = [3 + max(len(cell or "") for cell in column) for column in zip(*lines, strict=True)]  # with the borders
+    parts = [[0]]
+    for column in range(1, len(widths)):
+        if len(parts[-1]) > 1 and sum(widths[i] for i in [*parts[-1], column]) >= width:
+            parts.append([0])
+        parts[-1].append(column)
+    return [
+        Table(
+            table.caption if part is parts[0] else "",
+            [table.head[i] for i in part],
+            [[row[i] for i in part] for row in table.rows],
+        )
+        for part in parts
+    ]
 
 
 def cut(text: str, longest: int = LONGEST) -> str:

@@ -156,7 +156,14 @@ EVALUATE = StageInfo(
     EvaluateConfig,
     "compare policies by reward, win rate, KL, pass@k or an LLM judge",
     most_used="evaluate.policies data.path reward.sources run_dir generation.max_new_tokens",
-    may_change=("evaluate.policies", "evaluate.judge.", "evaluate.pass_at_k", "evaluate.passes_above", "reward."),
+    may_change=(
+        "evaluate.policies",
+        "evaluate.checkpoints",
+        "evaluate.judge.",
+        "evaluate.pass_at_k",
+        "evaluate.passes_above",
+        "reward.",
+    ),
     inputs=(ModelInput("evaluate.policies", "policy"),),
 )
 ANNOTATE = StageInfo(

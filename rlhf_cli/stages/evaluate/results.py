@@ -20,8 +20,18 @@ from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import (
     response_columns,
 )
+from rlhf_cli.run.steps import origin_of
 from rlhf_cli.runtime.output.metrics import Display
-from rlhf_cli.runtime.output.tables import ACCURACY, JUDGE, REWARD, comparison, short_names
+from rlhf_cli.runtime.output.tables import (
+    ACCURACY,
+    GAIN,
+    JUDGE,
+    REWARD,
+    SIDE_BY_SIDE,
+    comparison,
+    in_parts,
+    short_names,
+)
 from rlhf_cli.schema import EvaluateConfig
 from rlhf_cli.stages.evaluate.candidate import Candidate
 
@@ -45,11 +55,13 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
         if JUDGE in win_rates[candidate.name]:
             win_rates[candidate.name][JUDGE] |= candidate.agreement
     stats = {candidate.name: candidate.reward_stats for candidate in candidates if candidate.reward_stats}
+    origins = {candidate.name: origin for candidate in candidates if (origin := origin_of(candidate.name))}
     return {
         "version": VERSION,
         "prompts": len(first.questions.prompts),
         "samples_per_prompt": config.evaluate.samples_per_prompt,
-        "policies": {candidate.name: metrics_of(config, candidate) for candidate in candidates},
+        "policies": {candidate.name: metrics_of(config, candidate, first) for candidate in candidates},
+        "origins": {name: {"run_dir": str(run_dir), "step": step} for name, (run_dir, step) in origins.items()},
         "win_rates": win_rates,
     } | ({"reward_stats": stats} if stats else {})
 
@@ -74,7 +86,13 @@ def measures(config: EvaluateConfig, candidate: Candidate) -> dict[str, np.ndarr
     return found | ({REWARD: candidate.scores} if sum(s.weight != 0 for s in config.reward.sources) > 1 else {})
 
 
-def metrics_of(config: EvaluateConfig, candidate: Candidate) -> dict[str, float]:
+def prompt_means(scores: np.ndarray) -> np.ndarray:
+    """(N, K) scores -> (N,) means of the scored responses; NaN for a prompt without any."""
+    means: np.ndarray = np.ma.masked_invalid(scores).mean(1).filled(np.nan)
+    return means
+
+
+def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -> dict[str, float]:
     """Figures of one policy; distinct_2 is that of the first response to each prompt, in tokens."""
     settings, samples, metrics = config.evaluate, candidate.samples, dict[str, float]()
 
@@ -90,6 +108,8 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate) -> dict[str, float]
 
     for name, scores in measures(config, candidate).items():
         add(name, scores)
+        if candidate is not first:
+            add(GAIN + name.removeprefix(REWARD), prompt_means(scores) - prompt_means(measures(config, first)[name]))
     if candidate.scores is not None:
         for source, (name, theirs) in zip(config.reward.sources, candidate.by_source.items(), strict=True):
             if source.weight == 0:  # it is watched: does it see what the reward sees?
@@ -140,7 +160,9 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
     names = short_names([Path(candidate.name) for candidate in candidates])
     title = f"{count} prompts, {per_prompt} {'response' if per_prompt == 1 else 'responses'} each; ± standard error"
     title += f"; wins against {names[0]}, with 95% interval" if evaluation["win_rates"] else ""
-    display.grid(comparison(evaluation, title))
+    table = comparison(evaluation, title)
+    for part in in_parts(table, display.console.width) if len(candidates) > SIDE_BY_SIDE else [table]:
+        display.grid(part)
     if asked := evaluation.get(JUDGE):
         display.say("judge: " + ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in asked.items()))
     if raters := evaluation.get(RATERS):

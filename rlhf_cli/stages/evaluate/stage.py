@@ -60,6 +60,7 @@ from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.partial import Progress, input_digest, once, open_unfinished
 from rlhf_cli.run.revisions import commit_of
 from rlhf_cli.run.session import Run, as_rank
+from rlhf_cli.run.steps import with_checkpoints
 from rlhf_cli.runtime.distributed import from_main, gather_objects
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.output.tables import JUDGE
@@ -101,7 +102,7 @@ def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, floa
         write_json(run_dir / OUTPUT, evaluation)
         run.display.stop()
         show(run.display, evaluation, candidates, config)
-        show_changes(run, {candidate.name: candidate.samples for candidate in candidates})
+        show_changes(run, {each.name: each.samples for each in candidates if each.name in config.evaluate.policies})
         run.say(f"{run_dir / OUTPUT}, {run_dir / RESPONSES}")
     metrics = {
         "policies": len(candidates), "prompts": evaluation["prompts"], "seconds": round(time.monotonic() - began, 3)
@@ -149,7 +150,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
 
 def policy_models(config: EvaluateConfig) -> list[ReadModelConfig]:
     """How each policy is loaded."""
-    return [ReadModelConfig(path=path, **vars(config.model)) for path in config.evaluate.policies]
+    return [ReadModelConfig(path=path, **vars(config.model)) for path in with_checkpoints(config.evaluate)]
 
 
 def open_candidates(run: Run[EvaluateConfig], config: EvaluateConfig) -> list[Candidate]:
@@ -371,7 +372,7 @@ def describe_judging(config: EvaluateConfig, questions: Questions) -> tuple[str,
     """The dry run's estimate of the judge's requests."""
     settings = config.evaluate.judge
     judge = Judge(settings, "evaluate.judge")
-    comparisons = len(config.evaluate.policies) - 1
+    comparisons = len(with_checkpoints(config.evaluate)) - 1
     response_tokens = 2 * config.generation.max_new_tokens
     tokens = [len(judge.prompt + prompt.text) / CHARS_PER_TOKEN + response_tokens for prompt in questions.prompts]
     tokens *= 2 * comparisons
