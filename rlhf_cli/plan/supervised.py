@@ -20,7 +20,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import message
-from rlhf_cli.models.architecture import hidden_size
+from rlhf_cli.models.architecture import context_length, hidden_size
 from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.load import meta_model, resolve_dtype
@@ -40,6 +40,7 @@ from rlhf_cli.run.data.inputs import (
     shown_text,
 )
 from rlhf_cli.run.data.leakage import eval_rows_seen
+from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.run.derived import BATCH, resolve_options
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.model.build import check_rows, model_config
@@ -81,6 +82,7 @@ def dry_run(config: SupervisedConfig, world_size: int, describe_data: Callable[[
     for_gpu = torch.cuda.is_available() or world_size > 1
     rows = describe_run(config, data, architecture, world_size, for_gpu)
     rows += describe_images(bundle, config.model)
+    rows += describe_tax_text(load_tax_text(config.tax, config.data, bundle, context_length(architecture), None, data))
     rows += describe_check(config, data.train, bundle.tokenizer)
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)

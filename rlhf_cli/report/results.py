@@ -21,6 +21,8 @@ def _table(
     caption: str, columns: Mapping[str, Callable[[RunRecord], Cell]], runs: Sequence[RunRecord], words: int
 ) -> Table:
     """A row for each run, which begins with its name."""
+    if any(run.last("alignment_tax") is not None for run in runs):
+        columns = {**columns, "alignment tax": _tax}
     rows = [[run.name, *(cell(run) for cell in columns.values())] for run in runs]
     return Table(caption, ["run", *columns], rows, words)
 
@@ -149,6 +151,10 @@ def _length_baseline(run: RunRecord) -> Cell:
 
 def _auc(run: RunRecord) -> Cell:
     return with_error(run.last(AUC), run.last(f"{AUC}_stderr"))
+
+
+def _tax(run: RunRecord) -> Cell:
+    return with_error(run.last("alignment_tax"), run.last("alignment_tax_stderr"))
 
 
 def _time(run: RunRecord) -> Cell:

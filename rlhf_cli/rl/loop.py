@@ -34,7 +34,7 @@ from rlhf_cli.rl.alarms import (
     find_select_by_alarm,
     keep_watched,
 )
-from rlhf_cli.rl.evaluation.held_out import HeldOutPrompts, open_tax_text, restoring_generators
+from rlhf_cli.rl.evaluation.held_out import HeldOutPrompts, open_tax_meter, restoring_generators, tax_metrics
 from rlhf_cli.rl.evaluation.movement import make_probe, measure_probe
 from rlhf_cli.rl.evaluation.outcome import Outcome, choose_outcome, final_metrics, is_new_best, worse_than_start
 from rlhf_cli.rl.generation import SampleGenerator
@@ -130,7 +130,7 @@ class IterationLoop(Generic[StateT]):
         self.passes = ForwardPasses(models)
         self.held_out = HeldOutPrompts(prompts, self.generator, self.scorer, self.passes)
         self.eval_prompts = self.held_out.prompts
-        self.tax_text = open_tax_text(models)
+        self.tax_meter = open_tax_meter(models, state)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
         self.log = run.open_log(last_written if begun else -1)
@@ -357,7 +357,7 @@ class IterationLoop(Generic[StateT]):
         every = self.config.eval_interval(len(self.eval_prompts))
         last = state.iteration >= self.config.iterations.num_iterations or state.halted
         due = last or state.iteration == 0 or (every > 0 and state.iteration % every == 0)
-        if due and (self.eval_prompts or self.tax_text is not None) and state.evaluated != state.iteration:
+        if due and (self.eval_prompts or self.tax_meter is not None) and state.evaluated != state.iteration:
             self.run.announce("evaluating")
             # Releases did not have these evaluations, and a run trains as it did then.
             is_added = isinstance(self.config.train.eval_every, Unset) and state.iteration > 0 and not last
@@ -378,8 +378,8 @@ class IterationLoop(Generic[StateT]):
             samples = self.held_out.generate()
             metrics = self.held_out.measure(samples, self.state, self.trained_scores)
             metrics |= self.reference_metrics(samples)
-        if self.tax_text is not None:
-            metrics |= self.tax_text.evaluate(self.models.policy, self.run)
+        if self.tax_meter is not None:
+            metrics |= tax_metrics(self.tax_meter, self.models.policy)
         return metrics
 
     def trained_scores(self, samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:

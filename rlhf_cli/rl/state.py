@@ -34,6 +34,7 @@ class RlState:
         first_probe, best_probe: Their log-probabilities under the initial and the best policy.
         num_code_changes: How many of the manifest's `code_changes` precede this state.
         evaluations: The results by prompt of every evaluation. Releases up to 0.4.0 stored none.
+        tax_baseline: See supervised/tax.py.
     """
 
     data_digest: str
@@ -62,6 +63,7 @@ class RlState:
     best_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
     evaluations: list[Evaluation] = field(default_factory=list)
+    tax_baseline: dict[str, Any] | None = None
 
     @property
     def number(self) -> int:

@@ -121,7 +121,7 @@ class LearningSourceConfig(TemplatedSourceConfig):
 class TokenSourceConfig(SourceConfig):
     """Data that becomes token sequences."""
 
-    LENGTH_KEY = "data.max_length"  # how messages name `max_length`
+    LENGTH_KEY = "data.max_length"  # how messages name `max_length`; "" if no option sets it
 
     weights: list[float] | None = opt(None, WEIGHTS_HELP, gt=0)
     max_length: Length = opt(

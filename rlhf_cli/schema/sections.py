@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, Options, UnsetFloat, UnsetInt, opt, section
+from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, Options, UnsetFloat, UnsetInt, opt, section, unread
 
 
 @dataclass
@@ -93,6 +93,18 @@ class TrainConfig(ParallelConfig):
     def check(self) -> Iterator[Problem]:
         if self.early_stopping.patience and not self.eval_every:
             yield Problem("early_stopping.patience", "needs evaluations: set train.eval_every")
+
+
+@dataclass
+class TaxConfig(Options):
+    tax_path: str | list[str] | None = opt(
+        None, "held-out text in an SFT format; the change in its loss is reported as the alignment tax"
+    )
+    tax_rows: int = opt(256, "number of rows of eval.tax_path to use", ge=1)
+
+    def check(self) -> Iterator[Problem]:
+        if self.tax_path is None:
+            yield from unread(self, ("tax_rows",), "eval.tax_path")
 
 
 def mapping(value: Any) -> dict[str, Any]:

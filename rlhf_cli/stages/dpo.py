@@ -42,7 +42,7 @@ from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
 from rlhf_cli.supervised.responses import policy_reader, sequence_ranks
 from rlhf_cli.supervised.samples import SampleWriter, preference_samples
-from rlhf_cli.supervised.train import prepare_run, train_model
+from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 
 # The metrics of `evaluate_comparisons` that are logged, and the names that dashboards know them by.
 EVAL_METRICS = {
@@ -316,11 +316,12 @@ class PreferenceObjective(Objective):
 def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:
     preference_loss = PreferenceLoss.load(config.dpo, run.say)
     config, bundle, data = prepare_run(config, run)
+    tax_text = prepare_tax_text(config, bundle, data, run)
     reference = {}
     if config.loads_reference:
         reference = reference_logprobs(config, data, config.dpo.share_prompts, bundle, run)
     make_objective = partial(PreferenceObjective, config, preference_loss, data, reference, bundle, run)
-    return train_model(config, run, bundle, None, make_objective, data)
+    return train_model(config, run, bundle, None, make_objective, data, tax_text)
 
 
 def dry_run(config: DpoConfig, world_size: int) -> None:

@@ -36,7 +36,7 @@ from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
 from rlhf_cli.supervised.responses import policy_reader, sequence_ranks
 from rlhf_cli.supervised.samples import SampleWriter, image_column, preference_samples
-from rlhf_cli.supervised.train import prepare_run, train_model
+from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 
 TRAIN_MISMATCHES = "train_mismatches"
 EVAL_MISMATCHES = "eval_mismatches"
@@ -221,11 +221,12 @@ def _reward_metrics(rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.
 
 def train(config: KtoConfig, run: Run[KtoConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
+    tax_text = prepare_tax_text(config, bundle, data, run)
     report_balance(config.kto, data, run.say)
     mismatches = plan_mismatches(config, data)
     reference = reference_logprobs(config, data, config.kto.share_prompts, bundle, run, mismatches)
     make_objective = partial(FeedbackObjective, config, data, mismatches, reference, bundle, run)
-    return train_model(config, run, bundle, None, make_objective, data)
+    return train_model(config, run, bundle, None, make_objective, data, tax_text)
 
 
 def dry_run(config: KtoConfig, world_size: int) -> None:

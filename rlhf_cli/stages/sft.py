@@ -15,7 +15,7 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import SftConfig
 from rlhf_cli.supervised.samples import SampleWriter
 from rlhf_cli.supervised.text import TextObjective, TextReader
-from rlhf_cli.supervised.train import prepare_run, train_model
+from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 
 __all__ = ["dry_run", "run"]
 
@@ -47,11 +47,12 @@ class LanguageModelObjective(TextObjective):
 
 def train(config: SftConfig, run: Run[SftConfig]) -> dict[str, float]:
     config, bundle, data = prepare_run(config, run)
+    tax_text = prepare_tax_text(config, bundle, data, run)
 
     def make_objective(engine: Engine) -> LanguageModelObjective:
         return LanguageModelObjective(config, data, bundle, run)
 
-    return train_model(config, run, bundle, None, make_objective, data)
+    return train_model(config, run, bundle, None, make_objective, data, tax_text)
 
 
 run = as_rank(train)

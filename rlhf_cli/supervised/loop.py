@@ -37,6 +37,8 @@ SHOWN_EVALUATION = (  # while training; the summary has all metrics
     "eval_rewards/accuracies",
     "eval_rewards/auc",
     "eval_rewards/margins",
+    "eval_tax_loss",
+    "alignment_tax",
 )
 Metrics = dict[str, float]
 Ending = Literal["finished", "early_stopped", "interrupted"]
@@ -157,6 +159,7 @@ class LoopState:
         first_probe: `Objective.probe` before the first step.
         best_probe: `Objective.probe` of the best weights.
         num_code_changes: How many of the manifest's `code_changes` precede this state.
+        tax_baseline: See supervised/tax.py.
     """
 
     step: int = 0
@@ -173,6 +176,7 @@ class LoopState:
     first_probe: list[float] = field(default_factory=list)
     best_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
+    tax_baseline: dict[str, Any] | None = None
 
     @property
     def number(self) -> int:
@@ -201,6 +205,7 @@ class Loop:
         write_line: Receives the metrics of each logged step.
         before_step: Called before each step. It may replace `engine`.
         save_checkpoint, save_best: Called on all ranks when a checkpoint is due, and after the best evaluation so far.
+        measure_tax: Adds the alignment tax to each evaluation, and is also called before the first step.
         flops_per_token, peak: For perf/mfu; `peak` is that of one rank.
         tokens, shared_tokens, samples, seconds: Totals since the last logged line.
     """
@@ -215,6 +220,7 @@ class Loop:
     before_step: Callable[[], None] = lambda: None
     save_checkpoint: Callable[[], None] = lambda: None
     save_best: Callable[[], None] = lambda: None
+    measure_tax: Callable[[Engine], Metrics] | None = None
     flops_per_token: float = 0.0
     peak: PeakFlops = field(default_factory=lambda: PeakFlops(lambda: 1.0))
     tokens: int = 0
@@ -234,7 +240,7 @@ class Loop:
         eval_every = config.eval_every or self.objective.eval_every
         if self.run.display is not None:
             self.run.display.start(state.step, total_steps)
-        if self.objective.evaluates_first and state.step == 0:
+        if state.step == 0 and (self.objective.evaluates_first or self.measure_tax is not None):
             line: dict[str, Any] = {"step": 0, "epoch": 0.0}
             if not self._evaluate(line):
                 return "interrupted"  # there is nothing to checkpoint yet
@@ -340,8 +346,12 @@ class Loop:
         """
         began = time.monotonic()
         state = self.state
+        metrics = {}
         try:
-            metrics = self.objective.evaluate(self.engine, state.step)
+            if state.step or self.objective.evaluates_first:
+                metrics = self.objective.evaluate(self.engine, state.step)
+            if self.measure_tax is not None:
+                metrics = metrics | self.measure_tax(self.engine)
         except StopRequested:
             return False
         state.unevaluated = None
@@ -392,7 +402,7 @@ class Loop:
     def _show(self, line: dict[str, Any]) -> None:
         """Report a finished step: in the terminal, and in metrics.jsonl if its line is due."""
         if self.run.display is not None:
-            if "eval_loss" in line:
+            if any(name in line for name in SHOWN_EVALUATION):
                 self._say_evaluation(line)
             speed = line.get("perf/tokens_per_s") or self.tokens / max(self.seconds, 1e-9)
             shown = {label: f"{line[name]:.2f}" for label, name in self.objective.shown.items() if name in line}

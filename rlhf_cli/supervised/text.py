@@ -19,6 +19,11 @@ from rlhf_cli.schema import TrainConfig
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 
 
+def loss_metrics(loss: float) -> dict[str, float]:
+    """Return the metrics of a mean loss per held-out token."""
+    return {"eval_loss": loss, "eval_perplexity": math.exp(min(loss, 700.0))}
+
+
 @dataclass(frozen=True)
 class TextReader:
     """Divides rows of text into micro-batches and runs a language model on them.
@@ -62,7 +67,7 @@ class TextReader:
                 total += self.loss(engine, micro_batch).double()
         engine.module.train(was_training)
         loss = sum_over_batches(total, ranks).item() / self.rows.num_trained(range(len(self.rows)))
-        return {"eval_loss": loss, "eval_perplexity": math.exp(min(loss, 700.0))}
+        return loss_metrics(loss)
 
     @torch.no_grad()
     def logprobs(self, engine: Engine, rows: np.ndarray) -> list[list[float]]:

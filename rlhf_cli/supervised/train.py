@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.models.architecture import context_length, hidden_size, plain_model
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
@@ -23,6 +23,7 @@ from rlhf_cli.plan.supervised import check_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
+from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.run.derived import SupervisedT, resolve_run_options
 from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_path
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
@@ -35,6 +36,8 @@ from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured
 from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.supervised.loop import Loop, LoopState, Objective
 from rlhf_cli.supervised.outcome import final_alarms
+from rlhf_cli.supervised.tax import TaxMeter, within_training_memory
+from rlhf_cli.supervised.text import TextReader
 
 OPTIMIZER = "optimizer"  # its directory in a checkpoint
 SUMMARY = (
@@ -69,6 +72,15 @@ def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT
     return config, bundle, data
 
 
+def prepare_tax_text(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> TextReader | None:
+    """Load the text of `eval.tax_path`, if it is set, before any long work. Must be called on all ranks."""
+    rows = load_tax_text(config.tax, config.data, bundle, context_length(model_config(config, bundle)), run, data)
+    if rows is None:
+        return None
+    text = TextReader(rows, bundle.tokenizer.pad_token_id, config.train.micro_batch_size)
+    return within_training_memory(text, int(data.train.lengths.max()))
+
+
 def train_model(
     config: SupervisedConfig,
     run: Run[TrainingConfig],
@@ -76,12 +88,14 @@ def train_model(
     labels: tuple[str, ...] | None,
     make_objective: Callable[[Engine], Objective],
     data: Dataset,
+    tax_text: TextReader | None = None,
 ) -> dict[str, float]:
     """Build or resume the model, train it, and save it. Must be called on all ranks.
 
     Args:
         labels: The labels of a classifier; None for any other model.
         make_objective: Creates the stage's objective once the engine exists.
+        tax_text: The result of `prepare_tax_text`.
 
     Returns:
         The final metrics, which are also in the manifest; {} if the run was interrupted.
@@ -139,6 +153,8 @@ def train_model(
     loop.save_checkpoint = save_checkpoint
     if config.keeps_best:
         loop.save_best = save_best
+    if tax_text is not None:
+        loop.measure_tax = TaxMeter(tax_text, state, run).evaluate
     if uses_lisa:
         loop.before_step = partial(redraw_lisa, loop, config, dtype)
     if state.step == 0:
@@ -184,8 +200,9 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
         run.record_alarms(alarms)
     reward = evaluation.get("reward") if writer.is_reward_model else None
     metrics = dict(state.last_eval) if best_step is None else state.best_eval | {"best_step": float(best_step)}
-    if "eval_loss" in state.first_eval:
-        metrics["eval_loss_before"] = state.first_eval["eval_loss"]
+    for name in ("eval_loss", "eval_tax_loss"):
+        if name in state.first_eval:
+            metrics[f"{name}_before"] = state.first_eval[name]
     metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
     run.announce("saving the model")
     weights = gathered_state_dict(engine, only_trainable=config.lora.enabled)

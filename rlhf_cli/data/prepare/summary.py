@@ -63,11 +63,13 @@ def _report_overlong(info: Info, report: Report, key: str, limit: int) -> None:
         return
     fraction = (dropped + truncated) / info["rows"]
     fates = " and ".join(f"{n} {fate}" for n, fate in ((dropped, "dropped"), (truncated, "truncated")) if n)
-    line = f"{info['path']}: {dropped + truncated} of {info['rows']} rows ({fraction:.1%}) exceed {key}={limit}"
+    line = f"{info['path']}: {dropped + truncated} of {info['rows']} rows ({fraction:.1%}) exceed "
+    line += f"{key}={limit}" if key else f"{limit} tokens"
     line += f"{' (auto)' if isinstance(limit, AutoLength) else ''}: {fates}."
     if info.get("longest"):
         line += f" The longest has {info['longest']} tokens."
-    line += f" Raise {key}, as far as the model's context length allows, to keep them whole"
+    if key:
+        line += f" Raise {key}, as far as the model's context length allows, to keep them whole"
     report(f"warning: {line}" if fraction >= LARGE_FRACTION else f"data: {line}")
 
 

@@ -15,6 +15,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import visible
+from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.layout.sequence_shard import check_split
 from rlhf_cli.plan import fit
@@ -31,6 +32,7 @@ from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.commands import command_name
 from rlhf_cli.run.data.images import describe_images, for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
+from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run
@@ -97,6 +99,8 @@ def show_plan(
     rows += [*describe(config, prompts), describe_batch(config, world_size)]
     num_held_out = min(len(prompts.eval or ()), config.eval.num_prompts)
     rows += describe_evaluations(config, num_held_out)
+    tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None)
+    rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
     workload = training_workload(config)
     trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, workload, episode)

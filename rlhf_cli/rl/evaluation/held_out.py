@@ -30,11 +30,11 @@ from rlhf_cli.rl.scoring import SampleScorer, ScoredResponses, crashed
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.data.images import load_text
-from rlhf_cli.schema import DataConfig
-from rlhf_cli.supervised.text import TextReader
+from rlhf_cli.run.data.tax_text import load_tax_text
+from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.supervised.tax import TaxMeter
+from rlhf_cli.supervised.text import TextReader, loss_metrics
 
-TAX_LENGTH = 1024  # tokens of a row of held-out text that count
 EVALUATION = 1 << 62  # evaluations number their samples from here, so that all of them sample with the same noise
 
 TrainedScores = Callable[[Sequence[Sample], ScoredResponses], Tensor]
@@ -130,21 +130,19 @@ class HeldOutPrompts:
         write_rows(run_dir / "samples" / f"eval_{iteration:08d}.jsonl", with_kept_images(rows, run_dir))
 
 
-def open_tax_text(models: Models) -> TextReader | None:
-    """The text of eval.tax_path, if there is one. All ranks call it."""
+def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:
+    """Load the text of eval.tax_path, if it is set. All ranks call it."""
     config = models.config
-    if config.eval.tax_path is None:
+    rows = load_tax_text(config.eval, config.data, models.bundle, models.positions, models.run)
+    if rows is None:
         return None
-    data = DataConfig(
-        path=config.eval.tax_path,
-        limit=config.eval.tax_rows,
-        template=config.data.template,
-        max_length=min(models.positions, TAX_LENGTH),
-        overlong="truncate",
-        images=config.data.images,
-    )
-    text = load_text(data, "eval.tax_path", models.bundle, models.run)
-    return TextReader(text.train, models.pad_id, config.train.micro_batch_size)
+    return TaxMeter(TextReader(rows, models.pad_id, config.train.micro_batch_size), state, models.run)
+
+
+def tax_metrics(meter: TaxMeter, policy: Engine) -> dict[str, float]:
+    """Measure the alignment tax. The loss is also logged under its released names, eval_loss and eval_perplexity."""
+    metrics = meter.evaluate(policy)
+    return loss_metrics(metrics["eval_tax_loss"]) | metrics if metrics else {}
 
 
 @contextmanager

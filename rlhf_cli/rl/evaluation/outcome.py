@@ -14,7 +14,7 @@ from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import HOLD_OUT, SelectionPlan
 
 WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
-COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence")
+COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")
 
 
 class Outcome(NamedTuple):
@@ -145,7 +145,7 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
     metrics = dict(state.last_eval)
     if outcome.is_best:
         metrics = state.best_eval | {"best_iteration": float(outcome.iteration)}
-    if "eval_loss" in state.last_eval:
+    if "eval_loss" in metrics and state.tax_baseline is None:  # a release up to 0.4.0 started the run
         metrics["alignment_tax"] = metrics["eval_loss"] - state.first_eval["eval_loss"]
     names = [*COMPARED_WITH_START]
     if plan is not None and evaluation_at(state.evaluations, 0) is not None:

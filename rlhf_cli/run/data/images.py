@@ -19,7 +19,7 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.models.vision.features import CACHE_BYTES, probe_image
 from rlhf_cli.models.vision.inputs import IMAGES, vision_of
-from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_rows
+from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_rows, prepare_rows
 from rlhf_cli.run.data.record import Role
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, any_rank
@@ -96,13 +96,16 @@ def _problems_without_images(model: LoadedModelConfig) -> Iterator[Problem]:
         yield Problem("model.train_vision", UNUSED)
 
 
-def load_text(data: DataConfig, key: str, bundle: TokenizerBundle, run: Run, role: Role | None = None) -> PreparedText:
-    """`load_rows` for the text that an RL run reads beside its prompts.
+def load_text(
+    data: DataConfig, key: str, bundle: TokenizerBundle, run: Run | None, role: Role | None = None
+) -> PreparedText:
+    """`load_rows` for the text that a run reads in addition to its data. `run` is None in a dry run.
 
     Raises:
         DataError: It has images or, in a run with images, their tokens.
     """
-    text: PreparedText = load_rows(data, bundle._replace(processor=None), run, role)
+    text_only = bundle._replace(processor=None)
+    text: PreparedText = prepare_rows(data, text_only, print) if run is None else load_rows(data, text_only, run, role)
     for token in () if bundle.used_processor is None else bundle.used_processor.reserved_ids():
         if token in text.train.input_ids:
             raise DataError(

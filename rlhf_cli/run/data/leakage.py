@@ -24,9 +24,14 @@ def _row_digests(rows: TokenRows | ComparisonRows) -> tuple[np.ndarray, np.ndarr
     return rows.sequence_digests, rows.owners
 
 
+def trained_digests(data: PreparedText | PreparedComparisons) -> np.ndarray:
+    """Return the digests (N,) of the texts that a run trains on."""
+    return _row_digests(data.train)[0]
+
+
 def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> tuple[list[Leak], list[str]]:
     """Keep digests of what a run trains on in its directory -> (who trains on evaluation rows, a warning for each)."""
-    save_row_digests(run_dir, _row_digests(data.train)[0])
+    save_row_digests(run_dir, trained_digests(data))
     if data.eval is None:
         return [], []
     digests, owners = _row_digests(data.eval)

@@ -390,6 +390,8 @@ def _results(stages: Sequence[Stage]) -> list[str]:
     if any(name.startswith("eval_") for name in metrics):
         which = "best" if metrics.keys() & {"best_step", "best_iteration"} else "last"
         note += f" The `eval_` metrics are from its {which} evaluation, or its first if they end in `_before`."
+    if "alignment_tax" in metrics:
+        note += " `alignment_tax` is the increase of the loss on held-out text during that stage, in nats per token."
     if stages[trained[-1] - 1].settings.get("ppo.ema") and "best_iteration" not in metrics:
         note += " They describe the trained policy, not its moving average, which these weights come from."
     return ["## Metrics", note, _table(["Metric", "Value"], rows)] if rows else []

@@ -71,6 +71,7 @@ LENGTH = ("text/length", "raft/length")
 LEARNING_RATE_PANEL = Panel("Learning rate", "learning rate", ("learning_rate",))
 ENTROPY_PANEL = Panel("Policy entropy", "nats per token", ("policy/entropy_avg",))
 KL_PANEL = Panel("KL to the reference", "nats per response", KL, ("eval_kl",))
+TAX_PANEL = Panel("Alignment tax", "nats per token", held_out=("alignment_tax",))
 RL_PANELS = (
     Panel("Reward", "reward", REWARD, EVAL_REWARD),
     Panel("Reward over time", "reward", REWARD, EVAL_REWARD, against="seconds"),
@@ -80,6 +81,7 @@ RL_PANELS = (
     Panel("Responses that end with EOS", "fraction", ("text/eos_rate",)),
     Panel("Spaces, commas, periods", "fraction of tokens", ("text/separator_ratio",)),
     Panel("Loss on held-out text", "nats per token", held_out=("eval_loss",)),
+    TAX_PANEL,
 )
 
 INPUT_OPTIONS = "model.path data.path run_dir"

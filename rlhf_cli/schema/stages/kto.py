@@ -14,6 +14,7 @@ from rlhf_cli.schema.stages.info import (
     LEARNING_RATE_PANEL,
     PRETRAINING_OPTIONS,
     SUPERVISED_OPTIONS,
+    TAX_PANEL,
     Panel,
     StageInfo,
 )
@@ -59,6 +60,7 @@ KTO = StageInfo(
         Panel("KTO: separation of the labels", "AUC", held_out=("eval_rewards/auc",)),
         Panel("KTO: desirable responses", "implicit reward", ("rewards/chosen",), ("eval_rewards/chosen",)),
         Panel("KTO: KL estimate", "nats per response", ("kl",), ("eval_kl",)),
+        TAX_PANEL,
         LEARNING_RATE_PANEL,
     ),
     accuracy="eval_rewards/accuracies",

@@ -22,6 +22,7 @@ from rlhf_cli.schema.sections import (
     LoggingConfig,
     OptimConfig,
     ParallelConfig,
+    TaxConfig,
 )
 from rlhf_cli.schema.stages.base import ContextModel, TrainingStageConfig
 
@@ -143,7 +144,7 @@ class RlTrainConfig(ParallelConfig):
 
 
 @dataclass
-class EvalConfig(Options):
+class EvalConfig(TaxConfig):
     num_prompts: int = opt(64, "number of held-out prompts per evaluation", ge=1)
     pick: Literal["proportional", "first"] = opt(
         "proportional",
@@ -155,10 +156,6 @@ class EvalConfig(Options):
         None, "name of a reward source of weight 0 whose held-out score chooses the best policy; null = the reward"
     )
     temperature: float | None = opt(1.0, "sampling temperature for evaluation; null = generation.temperature", ge=0)
-    tax_path: str | list[str] | None = opt(
-        None, "held-out text in an SFT format; the change in its loss is reported as the alignment tax"
-    )
-    tax_rows: int = opt(256, "number of rows of eval.tax_path to use", ge=1)
 
 
 @dataclass
@@ -370,8 +367,6 @@ class RlConfig(TrainingStageConfig, Options):
                 yield from unread(source, ("held_out_only",), hold_out, f"reward.sources[{number}].")
         if self.selection is None:
             yield from unread(self.eval, ("select_by",), "`rlhf ppo`, `grpo` or `raft`", "eval.")
-        if self.eval.tax_path is None:
-            yield from unread(self.eval, ("tax_rows",), "eval.tax_path", "eval.")
         if not self.has_held_out and self.eval.tax_path is None:
             yield from unread(self.train, ("eval_every",), f"{hold_out}, or eval.tax_path", "train.")
 

@@ -10,12 +10,19 @@ from rlhf_cli.schema.data import (
 )
 from rlhf_cli.schema.generation import GenerationConfig
 from rlhf_cli.schema.options import opt, section
-from rlhf_cli.schema.stages.info import INPUT_OPTIONS, LEARNING_RATE_PANEL, SUPERVISED_OPTIONS, Panel, StageInfo
-from rlhf_cli.schema.stages.supervised import SupervisedConfig
+from rlhf_cli.schema.stages.info import (
+    INPUT_OPTIONS,
+    LEARNING_RATE_PANEL,
+    SUPERVISED_OPTIONS,
+    TAX_PANEL,
+    Panel,
+    StageInfo,
+)
+from rlhf_cli.schema.stages.supervised import LanguageModelConfig
 
 
 @dataclass
-class SftConfig(SupervisedConfig):
+class SftConfig(LanguageModelConfig):
     stage: Literal["sft"] = opt("sft", "the stage this config is for")
     data: DataConfig = section(DataConfig, "training data and tokenization")
     generation: GenerationConfig = section(GenerationConfig, "samples generated at each evaluation")
@@ -37,5 +44,5 @@ SFT = StageInfo(
     most_used=f"{INPUT_OPTIONS} {SUPERVISED_OPTIONS} data.packing",
     method="supervised fine-tuning",
     card_settings=(),
-    panels=(Panel("Fine-tuning: loss", "nats per token", ("loss",), ("eval_loss",)), LEARNING_RATE_PANEL),
+    panels=(Panel("Fine-tuning: loss", "nats per token", ("loss",), ("eval_loss",)), TAX_PANEL, LEARNING_RATE_PANEL),
 )

@@ -17,6 +17,7 @@ from rlhf_cli.schema.model import (
 from rlhf_cli.schema.options import FloatOrAuto, Options, UnsetFloat, opt, section
 from rlhf_cli.schema.sections import (
     SupervisedOptimConfig,
+    TaxConfig,
     TrainConfig,
 )
 from rlhf_cli.schema.stages.base import BatchPlan, ContextModel, TrainingStageConfig
@@ -83,6 +84,11 @@ class SupervisedConfig(TrainingStageConfig, Options):
         return self.train.early_stopping.patience > 0
 
     @property
+    def tax(self) -> TaxConfig:
+        """The text on which the alignment tax is measured; none for a model that does not predict tokens."""
+        return TaxConfig()
+
+    @property
     def options_for_last_step(self) -> str:
         """The overrides that turn `keeps_best` off."""
         return "train.early_stopping.patience=0"
@@ -127,6 +133,17 @@ class SupervisedConfig(TrainingStageConfig, Options):
 
 
 @dataclass
+class LanguageModelConfig(SupervisedConfig):
+    """What SFT, DPO and KTO share: the model predicts tokens, so it has a loss on any text."""
+
+    eval: TaxConfig = section(TaxConfig, "the alignment tax")
+
+    @property
+    def tax(self) -> TaxConfig:
+        return self.eval
+
+
+@dataclass
 class DpoOptimConfig(SupervisedOptimConfig):
     lr: FloatOrAuto = opt(
         UnsetFloat(0.0),
@@ -137,7 +154,7 @@ class DpoOptimConfig(SupervisedOptimConfig):
 
 
 @dataclass
-class PreferenceConfig(SupervisedConfig):
+class PreferenceConfig(LanguageModelConfig):
     """What DPO and KTO share: a policy is trained on the implicit rewards of given responses."""
 
     model: PolicyModelConfig = section(PolicyModelConfig, "the policy to start from, which is also the reference")
