@@ -31,6 +31,7 @@ from tests.support.own_objectives import write_objectives
 SUPERVISED = ("sft", "rm", "dpo", "kto")
 REWARDED = ("ppo", "grpo", "raft")
 RL = (*REWARDED, "distill")
+WITH_TAX = ("sft", "dpo", "kto", *RL)
 FIRST_DAY = "2024-01-15T12:00:00+00:00"
 RESUMING_DAY = "2025-02-15T12:00:00+00:00"
 
@@ -177,7 +178,8 @@ FACTORS = {
             in_stages={("raft",): ("raft.result=last",), ("ppo", "grpo"): ("ppo.result=last",)},
         ),
     },
-    "cache": {"warm": Choice(), "lost": Choice()},
+    # The alignment tax shares this factor, since one of its own would add cases.
+    "cache": {"warm": Choice(), "lost": Choice(in_stages={WITH_TAX: ("eval.tax_path=$root/tax.jsonl",)})},
     "signal": {"kill": Choice(), "stop": Choice()},
     "place": {  # of cut_runs.PLACES
         "update": Choice(),
@@ -336,6 +338,8 @@ def assert_same_results(whole, resumed):
     assert read_manifest(resumed).get("alarms") == read_manifest(whole).get("alarms")
     for samples in whole.glob("samples/step_*.jsonl"):
         assert (resumed / "samples" / samples.name).read_bytes() == samples.read_bytes()
+    for losses in whole.glob("evaluation/tax_*.jsonl"):
+        assert (resumed / "evaluation" / losses.name).read_bytes() == losses.read_bytes()
     assert stored_rollouts(resumed) == stored_rollouts(whole)
     assert read_findings(whole) or not stored_rollouts(whole), "the analysis has failed"
     assert read_findings(resumed) == read_findings(whole)
@@ -350,6 +354,8 @@ def assert_features_were_used(case, run_dir, policy):
     is_derived = case["settings"] == "derived" and case["stage"] in SUPERVISED
     assert ("optim.lr" in read_manifest(run_dir)["derived"]) == is_derived
     assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
+    has_tax = case["cache"] == "lost" and case["stage"] in WITH_TAX
+    assert ("alignment_tax_stderr" in read_manifest(run_dir)["metrics"]) == has_tax
     trained = tensors(run_dir / "model")
     has_rows = case["weights"] == "untrained_tokens" and case["stage"] in ("sft", "dpo", "kto")
     assert any("trainable_tokens" in name for name in trained) == has_rows

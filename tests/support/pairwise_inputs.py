@@ -114,6 +114,7 @@ def write_policy(
 
 def write_shared_inputs(root: Path) -> None:
     (root / "code.py").write_text(CODE)
+    write_rows(root / "tax.jsonl", [{"text": "The king sees the rose. " * count} for count in (1, 2, 3)])
     write_decoder(root / "reward_model/model", jinja=CHATML)
     write_run(root / "reward_model", template="chatml_tools")
 
