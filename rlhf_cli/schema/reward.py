@@ -95,6 +95,12 @@ class RewardSourceConfig(Options):
         "judge, mode=rank: responses that each one is compared with (an even number); null = its whole group",
         ge=2,
     )
+    prompt: str | None = opt(
+        None,
+        "judge, mode=rank: the question that compares two responses, with {prompt}, {a}, {b}, {rubric} and, with"
+        " use_reference, {reference}; it must ask for [[A]], [[B]] or [[C]] (a tie), or for that letter alone; null ="
+        " the built-in one",
+    )
     temperature: float | None = opt(None, "judge: sampling temperature; null = the server's default", ge=0)
     max_tokens: int | None = opt(None, "judge: maximum tokens per verdict, reasoning included; null = no limit", ge=1)
     reasoning_effort: str | None = opt(None, "judge: passed to reasoning models, e.g. low; null = the server's default")
@@ -140,6 +146,7 @@ class RewardSourceConfig(Options):
             "show_reasoning",
             "mode",
             "opponents",
+            "prompt",
             "temperature",
             "max_tokens",
             "reasoning_effort",
@@ -200,12 +207,21 @@ class RewardSourceConfig(Options):
         if not self.model:
             yield Problem("model", "is required by type judge: the model's name on the server")
         if self.mode != "rank":
-            yield from unread(self, ("opponents",), "mode: rank")
+            yield from unread(self, ("opponents", "prompt"), "mode: rank")
         elif self.opponents is not None and self.opponents % 2:
             yield Problem("opponents", f"got {self.opponents}; allowed: an even number")
         if not self.use_reference:
             yield from unread(self, ("reference",), "use_reference: true")
+        if self.mode == "rank" and self.prompt is not None:
+            yield from self._check_prompt(self.prompt)
         yield from check_price(self.price)
+
+    def _check_prompt(self, prompt: str) -> Iterator[Problem]:
+        needed = ["{prompt}", "{a}", "{b}", "{rubric}", *(["{reference}"] if self.use_reference else [])]
+        if missing := [name for name in needed if name not in prompt]:
+            yield Problem("prompt", f"lacks {' and '.join(missing)}; the judge sees only what is inserted there")
+        if "{reference}" in prompt and not self.use_reference:
+            yield Problem("prompt", "has {reference}, which requires use_reference: true")
 
 
 def unique_names(given: Sequence[str | None], defaults: Sequence[str]) -> list[str]:

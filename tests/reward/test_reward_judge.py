@@ -3,7 +3,9 @@
 import json
 import re
 import time
+from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from rlhf_cli.compat.verdicts import import_verdicts
@@ -13,6 +15,7 @@ from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import Workload, try_sources
 from rlhf_cli.reward.judge.client import Judge, VerdictStore
 from rlhf_cli.reward.judge.pairs import Pair, compare_pairs
+from rlhf_cli.reward.judge.position import MOSTLY_TIES, BothOrders, position_bias
 from rlhf_cli.reward.judge.source import matches
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
@@ -152,7 +155,45 @@ def test_ranking_removes_position_bias(server):
     batch = texts("x", "xx", "xxxx") + texts("same", "same", prompt="r") + texts("alone", prompt="s")
     assert scores(rewards, batch) == [0.25, 0.25, 1, 0.5, 0.5, 0.5]
     assert len(server.asked) == 3 * 2 + 1
-    assert rewards.take_metrics()["reward_stats/judge/order_consistency"] == pytest.approx(2 / 3)
+    metrics = rewards.take_metrics()
+    assert metrics["reward_stats/judge/order_consistency"] == pytest.approx(2 / 3)
+    assert metrics["reward_stats/judge/first_position_rate"] == pytest.approx(4 / 6)
+
+
+def test_position_bias_counts_decided_verdicts_of_complete_pairs():
+    verdicts = ["AB", "AA", "AC", "CC", "BA", ("A", None)]
+    bias = position_bias(BothOrders(number, *pair) for number, pair in enumerate(verdicts))
+    assert (bias["first_position_rate"]["mean"], bias["first_position_rate"]["count"]) == (pytest.approx(5 / 7), 7)
+    assert (bias["order_consistency"]["mean"], bias["order_consistency"]["count"]) == (pytest.approx(3 / 5), 5)
+    assert MOSTLY_TIES not in bias["sentence"]
+    assert "first_position_rate" not in position_bias([BothOrders(0, "C", "C")])
+    assert position_bias([BothOrders(0, None, "A")]) == {}
+
+
+def test_the_interval_of_the_position_bias_counts_prompts():
+    """Wilson's interval for 100 of 100 is 0.963 to 1, however often each prompt's verdict is repeated."""
+    bias = position_bias(BothOrders(number % 100, "A", "A") for number in range(500))
+    assert bias["first_position_rate"] == pytest.approx({"mean": 1, "low": 0.963, "high": 1, "count": 1000}, abs=0.002)
+    assert MOSTLY_TIES in bias["sentence"]
+
+
+@pytest.mark.parametrize(("step", "num_warnings"), [(0, 1), (2, 0)])
+def test_training_warns_once_of_a_judge_that_gives_mostly_ties(server, caplog, step, num_warnings):
+    rewards = opened(server.url, mode="rank")
+    batch = [replace(text, response_ids=np.zeros(1)) for text in texts("a", "b" + "x" * step)]
+    for _ in range(70):
+        scores(rewards, batch)
+    assert caplog.text.count(MOSTLY_TIES) == num_warnings
+
+
+def test_a_source_with_its_own_prompt(server):
+    server.answers = [completion("B"), completion("A"), completion("[[7]]")]
+    template = "{b}|{a}|{prompt}|{rubric}|{reference}|{other}"
+    rewards = opened(server.url, mode="rank", prompt=template, rubric="Kind.", use_reference=True, parallel=1)
+    assert scores(rewards, texts("{b}", " y [[A]]", answer=18)) == [0, 1]
+    assert server.asked[0]["messages"][0]["content"] == " y [ [A] ]|{b}|q|Kind.|18|{other}"
+    assert scores(rewards, texts("alone", answer=18)) == [0.7]
+    assert tagged(server.asked[2], "response") == "alone"
 
 
 def test_every_response_has_equally_many_opponents():
@@ -232,7 +273,16 @@ def test_the_dry_run_estimates_and_sends_nothing_unless_asked(server):
 
 
 @pytest.mark.parametrize(
-    ("options", "key"), [({"model": None}, "model"), ({"opponents": 2}, "opponents"), ({"price": [1]}, "price")]
+    ("options", "key"),
+    [
+        ({"model": None}, "model"),
+        ({"opponents": 2}, "opponents"),
+        ({"price": [1]}, "price"),
+        ({"prompt": "{prompt} {a} {b} {rubric}"}, "prompt"),
+        ({"mode": "rank", "prompt": "{prompt} {a} {b}"}, "prompt"),
+        ({"mode": "rank", "prompt": "{prompt} {a} {b} {rubric} {reference}"}, "prompt"),
+        ({"mode": "rank", "prompt": "{prompt} {a} {b} {rubric}", "use_reference": True}, "prompt"),
+    ],
 )
 def test_invalid_options(options, key):
     with pytest.raises(ConfigError, match=rf"sources\[0\]\.{key}"):

@@ -304,6 +304,9 @@ def test_a_judge_is_asked_in_both_orders_and_once(run_on_ranks: Any, place: Path
     }  # fmt: skip
     assert comparison(found, "").rows[-1] == ["same in both orders", None, *agreed]
     assert found["shown"].count("warning: judge 'm'") == 1
+    bias = found["judge_position_bias"]
+    assert bias["order_consistency"]["mean"] == pytest.approx(differing.count(False) / len(differing))
+    assert bias["first_position_rate"]["mean"] == pytest.approx((len(differing) + differing.count(True)) / asked)
     assert len(server.asked) == asked + 1, "one again"
     run_on_ranks(1, RUN, run_dir=str(tmp_path / "run"), overrides=overrides)
     assert len(server.asked) == asked + 1

@@ -17,6 +17,7 @@ from rlhf_cli.data.shown_images import with_marks
 from rlhf_cli.errors import DataError
 from rlhf_cli.ops.ranking import win_rate
 from rlhf_cli.reward.judge.client import Judge, Verdict, VerdictStore, cost
+from rlhf_cli.reward.judge.position import BothOrders
 from rlhf_cli.reward.judge.prompts import (
     CONSISTENT,
     Question,
@@ -48,12 +49,14 @@ class Comparison(NamedTuple):
         asked: Pairs of different responses with a verdict in both orders.
         agreed: Of those, the pairs whose verdict did not depend on the order.
         verdicts: The outcome of every question.
+        orders: The verdicts on each pair of different responses.
     """
 
     shares: np.ndarray
     asked: int
     agreed: int
     verdicts: list[Verdict]
+    orders: list[BothOrders]
 
 
 def pair_of(first: ScoredText, second: ScoredText, settings: JudgeConfig) -> Pair:
@@ -81,7 +84,9 @@ def compare_pairs(judge: Judge, pairs: Sequence[Pair], store: VerdictStore, prog
     contested = [index for index, pair in enumerate(pairs) if pair.first != pair.second]
     shares[contested] = np.array([first_share(*orders) for orders in both_orders], np.float64)  # None becomes NaN
     asked = sum(None not in orders for orders in both_orders)
-    return Comparison(shares, asked, sum(orders in CONSISTENT for orders in both_orders), verdicts)
+    prompts = [(pairs[index].prompt or pairs[index].source, pairs[index].images) for index in contested]
+    by_pair = [BothOrders(prompt, *orders) for prompt, orders in zip(prompts, both_orders, strict=True)]
+    return Comparison(shares, asked, sum(orders in CONSISTENT for orders in both_orders), verdicts, by_pair)
 
 
 def usage(settings: JudgeConfig, verdicts: Sequence[Verdict]) -> dict[str, Any]:

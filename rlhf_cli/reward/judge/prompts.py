@@ -16,6 +16,7 @@ GRADE = re.compile(rf"\[\[ ?(-?[0-9]+(?:\.[0-9]+)?)(?: ?/ ?{MAX_GRADE})? ?\]\]")
 BARE_VERDICT = re.compile(rf"(?:(?i:grade|verdict): ?)?\[?([ABC]|[0-9]+(?:\.[0-9]+)?)(?:/{MAX_GRADE})?\]?\.?")
 OUR_TAG = re.compile(r"<(?=\s*/?\s*(?:request|response|answer_a|answer_b|rubric|reference)\b)", re.IGNORECASE)
 PLACEHOLDER = re.compile(r"\{(prompt|a|b)\}")
+SOURCE_PLACEHOLDER = re.compile(r"\{(prompt|a|b|rubric|reference)\}")
 # The verdicts on a pair as it stands and swapped -> the first response's share of the win. All others are ties.
 CONSISTENT = {("A", "B"): 1.0, ("B", "A"): 0.0, ("C", "C"): 0.5}
 
@@ -108,7 +109,13 @@ def grading_question(task: Task, response: str) -> Question:
     return Question(_question(task, {"response": response}, instruction), True, task.source, task.images)
 
 
-def ranking_question(task: Task, a: str, b: str) -> Question:
+def ranking_question(task: Task, a: str, b: str, template: str | None = None) -> Question:
+    """`template` is the source's own `prompt`. It is filled in one pass, since a response may contain a placeholder."""
+    if template is not None:
+        data = {"prompt": task.prompt, "a": a, "b": b, "reference": task.reference or ""}
+        texts = {name: as_data(text) for name, text in data.items()} | {"rubric": task.rubric}
+        question = SOURCE_PLACEHOLDER.sub(lambda placeholder: texts[placeholder[1]], template)
+        return Question(question, False, task.source, task.images)
     instruction = (
         'Which answer is better by the rubric? Reply "Verdict: [[A]]" for the first, "Verdict: [[B]]" for the second,'
         ' or "Verdict: [[C]]" for a tie.'

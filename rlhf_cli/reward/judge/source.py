@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import cached_property
 from itertools import combinations
 from statistics import fmean
@@ -14,11 +15,15 @@ from rlhf_cli.errors import DataError
 from rlhf_cli.reward.columns import column_of, reference_columns, reference_text
 from rlhf_cli.reward.judge import prompts
 from rlhf_cli.reward.judge.client import VERDICTS, Judge, VerdictStore
+from rlhf_cli.reward.judge.position import CONSISTENCY, MOSTLY_TIES, BothOrders
 from rlhf_cli.reward.judge.prompts import Question, Task
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, group_indices
 from rlhf_cli.schema import RewardSourceConfig
 
 DEFAULT_RUBRIC_COLUMN = RewardSourceConfig().rubric_column
+MIN_PAIRS_TO_WARN = 64  # with fewer, a usable judge may be inconsistent on half of them by chance
+
+log = logging.getLogger(__name__)
 
 
 class JudgeSource:
@@ -30,6 +35,8 @@ class JudgeSource:
         self.context = context
         self.judge = Judge(config, key)
         self.stats = Stats()
+        self._since_start = Stats()
+        self._has_warned = False
         self.needs = [reference_columns(config.reference)] if config.use_reference else []
         if config.rubric_column != DEFAULT_RUBRIC_COLUMN:
             self.needs.append((config.rubric_column,))
@@ -71,9 +78,32 @@ class JudgeSource:
                 continue
             results[a].append(share)
             results[b].append(1 - share)
-            if (a, b) in both_orders:
-                self.stats.observe("order_consistency", both_orders[a, b] in prompts.CONSISTENT)
+        for (a, _), orders in both_orders.items():
+            for name, value in _both_orders(texts[a], *orders).observations():
+                self.stats.observe(name, value)
+                self._since_start.observe(name, value)
+        if any(text.response_ids is not None for text in texts):  # for a file, `rlhf score` reports on all rows
+            self._warn_of_ties()
         return [fmean(results[index]) if results[index] else math.nan for index in range(len(texts))]
+
+    def _warn_of_ties(self) -> None:
+        consistent, total = self._since_start.sums.get(CONSISTENCY, (0, 0))
+        if total >= MIN_PAIRS_TO_WARN and consistent < total / 2 and not self._has_warned:
+            self._has_warned = True
+            text = "%s gave the same verdict in both orders on %d of %d pairs. %s"
+            log.warning(text, self.judge.who, consistent, total, MOSTLY_TIES)
+
+    def stored_comparisons(self, texts: Sequence[ScoredText]) -> Iterator[BothOrders]:
+        """The stored verdicts on the pairs that `score` compares among these texts. Nothing is sent."""
+
+        def stored(a: int, b: int) -> str | None:
+            verdict = self.store.verdicts.get(self.judge.digest(self.question(texts, a, b)))
+            return None if verdict is None else verdict.better
+
+        _, pairs = self._plan(texts)
+        for a, b in pairs:
+            if self._differ(texts[a], texts[b]):
+                yield _both_orders(texts[a], stored(a, b), stored(b, a))
 
     def _plan(self, texts: Sequence[ScoredText]) -> tuple[list[int], list[tuple[int, int]]]:
         """The texts to grade and the pairs to compare. A response without a rival is graded in either mode."""
@@ -91,7 +121,7 @@ class JudgeSource:
         task = self._task(shown[0], index)._replace(images=images if self.config.images == "read" else ())
         if rival is None:
             return prompts.grading_question(task, self._shown(shown[0]))
-        return prompts.ranking_question(task, self._shown(shown[0]), self._shown(shown[1]))
+        return prompts.ranking_question(task, self._shown(shown[0]), self._shown(shown[1]), self.config.prompt)
 
     def _differ(self, a: ScoredText, b: ScoredText) -> bool:
         return self._shown(a) != self._shown(b) or a.images != b.images
@@ -115,6 +145,10 @@ class JudgeSource:
     def requests_per_group(self, size: int) -> int:
         """The most requests that a group of this size needs."""
         return size if self.config.mode == "score" or size == 1 else 2 * len(matches(size, self.config.opponents))
+
+
+def _both_orders(text: ScoredText, forward: str | None, swapped: str | None) -> BothOrders:
+    return BothOrders((text.plain_prompt or text.source, text.images), forward, swapped)
 
 
 def matches(size: int, opponents: int | None) -> list[tuple[int, int]]:

@@ -37,6 +37,7 @@ from rlhf_cli.stages.evaluate.candidate import Candidate
 
 VERSION = 1  # of evaluation.json; a file without one has the same layout
 RATERS = "judge_vs_raters"
+POSITION = "judge_position_bias"
 SHOWN_PROMPTS, SHOWN_CHARS = 3, 300  # in the terminal
 
 
@@ -165,6 +166,8 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
         display.grid(part)
     if asked := evaluation.get(JUDGE):
         display.say("judge: " + ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in asked.items()))
+    if position := evaluation.get(POSITION):
+        display.say(f"position bias of the judge: {position['sentence']}")
     if raters := evaluation.get(RATERS):
         display.say(describe_agreement(raters))
     answers = [[candidate.texts[i * per_prompt] for candidate in candidates] for i in range(count)]

@@ -42,6 +42,7 @@ from rlhf_cli.reward.judge.pairs import (
     read_preferences,
     usage,
 )
+from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards, with_crashes_last
 from rlhf_cli.reward.source import ScoredText, scored_response
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
@@ -67,7 +68,7 @@ from rlhf_cli.runtime.output.tables import JUDGE
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, to_dict
 from rlhf_cli.stages.evaluate.candidate import Candidate
-from rlhf_cli.stages.evaluate.results import RATERS, show, summarise, to_rows
+from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL
@@ -338,12 +339,14 @@ def judge_all(
     judge = Judge(settings, "evaluate.judge")
     store = VerdictStore(run.run_dir / VERDICTS if run.ranks.is_main else None)
     verdicts: list[Verdict] = []
+    orders: list[BothOrders] = []
 
     def compare(pairs: Sequence[Pair]) -> Comparison:
         progress = Progress(run, 0, max(1, sum(2 for pair in pairs if pair.first != pair.second)), "question")
         compared = on_main_rank(partial(compare_pairs, judge, pairs, store), run.ranks, progress.advance)
         run.raise_if_stop_requested()
         verdicts.extend(compared.verdicts)
+        orders.extend(compared.orders)
         return compared
 
     first = candidates[0]
@@ -357,7 +360,7 @@ def judge_all(
         candidate.judged = 1 - compared.shares
         candidate.agreement = {"asked": compared.asked, "agreed": compared.agreed}
     raters = {RATERS: agreement_with_raters(preferences, compare(preferences).shares)} if preferences else {}
-    return {JUDGE: usage(settings, verdicts)} | raters
+    return {JUDGE: usage(settings, verdicts), POSITION: position_bias(orders)} | raters
 
 
 def annotated_pairs(config: EvaluateConfig) -> list[Pair]:
