@@ -20,7 +20,7 @@ from rlhf_cli.report.results import duration, phases, provenance, results, time_
 from rlhf_cli.report.runs import RunRecord, entries, find_runs, read_runs
 from rlhf_cli.report.settings import differences, settings
 from rlhf_cli.runtime.output import plots
-from rlhf_cli.runtime.output.score_tables import best_of_n_charts, score_remarks
+from rlhf_cli.runtime.output.score_tables import best_of_n_charts, judge_remarks, score_remarks
 from rlhf_cli.schema import STAGES
 
 
@@ -74,6 +74,7 @@ def render(runs: Sequence[RunRecord]) -> str:
                 f"{run.name}: {change}" for run in runs for change in describe_code_changes(run.manifest)
             ],
             "Probes": [f"{run.name}: {text}" for run in runs for text in score_remarks(run.score_summary)],
+            "Judges": [f"{run.name}: {text}" for run in runs for text in judge_remarks(run.score_summary)],
             "Saved policies": [f"{run.name}: {run.selection}" for run in rl if run.selection],
             "Reward models": [f"{run.name}: {text}" for run in runs if (text := _verdict(run))],
             "Not comparable": differences(rl),

@@ -20,7 +20,7 @@ from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
 from rlhf_cli.report.images import image_key, row_images
 from rlhf_cli.runtime.output.plots import Row, RunMetrics, as_number
-from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, score_remarks, score_tables
+from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.schema import flatten, public
@@ -231,6 +231,7 @@ def _checked_summary(summary: Row) -> Row:
     score_tables(summary)
     best_of_n_charts(summary, 0, "")
     list(score_remarks(summary))
+    judge_remarks(summary)
     return summary
 
 

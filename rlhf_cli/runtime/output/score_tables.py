@@ -43,6 +43,10 @@ def score_remarks(summary: Summary) -> Iterator[str]:
     yield ("Total: " if probes["by_source"] else "") + probes["total"]["sentence"]
 
 
+def judge_remarks(summary: Summary) -> list[str]:
+    return [f"Position bias of {name}: {bias['sentence']}" for name, bias in summary.get("judges", {}).items()]
+
+
 def _percent(mean: float, low: float, high: float) -> str:
     return f"{100 * mean:.1f} ({100 * low:.0f}-{100 * high:.0f})"
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -25,23 +26,56 @@ def read_lines(run_dir: Path) -> Iterator[dict[str, Any]]:
         yield from map(json.loads, lines)
 
 
-def write_comparisons(run_dir: Path, needs: Sequence[tuple[str, ...]] = ()) -> int:
-    """A ranking of the different responses to each problem, unless all score the same. Returns how many there are."""
-    prompts: dict[bytes, dict[str, Any]] = {}
-    by_problem: defaultdict[bytes, dict[str, float]] = defaultdict(dict)
-    problem_of = ProblemKeys(needs)
-    for line in read_lines(run_dir):
-        if {"prompt", "response", "score"} <= line.keys() and line["score"] is not None:
-            problem = problem_of(line)
-            prompts.setdefault(problem, {"prompt": line["prompt"]} | template_columns(line))
-            by_problem[problem][json.dumps(line["response"])] = line["score"]
-    rankings = [
-        {**prompts[problem], "responses": list(map(json.loads, scores)), "scores": list(scores.values())}
-        for problem, scores in by_problem.items()
-        if len(set(scores.values())) > 1
-    ]
+def write_comparisons(
+    run_dir: Path, needs: Sequence[tuple[str, ...]] = (), is_relative: bool = False, skipped: Container[int] = ()
+) -> int:
+    """Rank the different responses of each problem, pair or ranking, unless all score the same. Returns the count.
+
+    Args:
+        is_relative: The scores include win rates within consecutive rows, which say nothing about other rows.
+        skipped: The indices of lines to omit.
+    """
+    prompts: dict[Hashable, dict[str, Any]] = {}
+    by_group: defaultdict[Hashable, dict[str, float]] = defaultdict(dict)
+    lines = (line for index, line in enumerate(read_lines(run_dir)) if index not in skipped)
+    for group, line in _with_groups(lines, ProblemKeys(needs), is_relative):
+        for response, score in _scored_responses(line):
+            if score is not None:
+                prompts.setdefault(
+                    group, {"prompt": line["prompt"]} | template_columns(line) if "prompt" in line else {}
+                )
+                by_group[group][json.dumps(response)] = score
+    rankings = [_ranking(prompts[group], scores) for group, scores in by_group.items() if len(set(scores.values())) > 1]
     write_rows(run_dir / COMPARISONS, rankings)
     return len(rankings)
+
+
+def _with_groups(
+    lines: Iterable[dict[str, Any]], problem_of: ProblemKeys, is_relative: bool
+) -> Iterator[tuple[Hashable, dict[str, Any]]]:
+    """Each line with a key that it shares with the lines whose scores it can be compared with."""
+    for problem, consecutive in groupby(enumerate(lines), lambda row: "prompt" in row[1] and problem_of(row[1])):
+        rows = list(consecutive)
+        # A judge grades a response without a rival, and grades are comparable throughout the file.
+        group = (problem, rows[0][0] if is_relative and len(rows) > 1 else None)
+        for number, line in rows:
+            yield group if "score" in line else number, line
+
+
+def _scored_responses(line: dict[str, Any]) -> list[tuple[Any, float | None]]:
+    if "scores" in line:
+        return list(zip(line["responses"], line["scores"], strict=True))
+    if "chosen_score" in line:
+        return [(line["chosen"], line["chosen_score"]), (line["rejected"], line["rejected_score"])]
+    return [(line["response"], line["score"])] if {"prompt", "response"} <= line.keys() else []
+
+
+def _ranking(prompt: dict[str, Any], scores: dict[str, float]) -> dict[str, Any]:
+    """A row of comparisons.jsonl, from the scores of responses in JSON. Two texts without a prompt stay a pair."""
+    if prompt:
+        return {**prompt, "responses": list(map(json.loads, scores)), "scores": list(scores.values())}
+    rejected, chosen = map(json.loads, sorted(scores, key=scores.__getitem__))
+    return {"chosen": chosen, "rejected": rejected}
 
 
 def summarise(

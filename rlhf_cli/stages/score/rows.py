@@ -70,6 +70,12 @@ def first_of_each_row(data: SourceConfig) -> Iterator[ScoredText]:
         yield texts[0]
 
 
+def diverging_rows(data: SourceConfig) -> set[int]:
+    """The indices of the rows whose conversations differ before the last response. A line keeps only one prompt."""
+    rows = enumerate(scorable_rows(data, open_sources(data, data.path)))
+    return {index for index, (_, texts) in rows if any(text.prompt != texts[0].prompt for text in texts)}
+
+
 def row_texts(row: ParsedRow) -> list[ScoredText]:
     """One text, or the chosen and the rejected side, or all responses of a ranking.
 

@@ -17,14 +17,15 @@ from rlhf_cli.errors import message
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.reward.distributed import total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, try_sources
-from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.run.partial import Progress, open_unfinished
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main, gather_objects
 from rlhf_cli.runtime.output.metrics import Display
-from rlhf_cli.runtime.output.score_tables import SUMMARY, score_remarks, score_tables
+from rlhf_cli.runtime.output.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import ScoreConfig
+from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
 from rlhf_cli.stages.score.parts import (
     PART_BATCHES,
     discard_outdated_parts,
@@ -42,7 +43,7 @@ from rlhf_cli.stages.score.probing import (
     summarize_probes,
 )
 from rlhf_cli.stages.score.results import read_lines, summarise, write_comparisons
-from rlhf_cli.stages.score.rows import OUTPUT, first_of_each_row, scorable_rows, survey_rows, total
+from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, first_of_each_row, scorable_rows, survey_rows, total
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 
 
@@ -102,6 +103,8 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
         assert metrics["rows"] == num_rows, f"{metrics['rows']:g} lines for {num_rows} rows"
         weights = {s.name: settings.weight for s, settings in zip(rewards.sources, config.reward.sources, strict=True)}
         summary.update(make_summary(read_lines(run_dir), weights, rewards.needs))
+        if judges := measure_judges(config, rewards):
+            summary["judges"] = judges
         if config.score.probes:
             write_rows(run_dir / PROBES_FILE, probe_lines)
             summary["probes"] = summarize_probes(probe_lines, config, plan.num_skipped)
@@ -109,11 +112,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
             write_json(run_dir / SUMMARY, {"version": SUMMARY_VERSION} | summary)
         metrics |= summary_metrics(summary)
         if config.score.comparisons:
-            metrics["comparisons"] = write_comparisons(run_dir, rewards.needs)
-            if not metrics["comparisons"]:
-                run.say(
-                    f"score.comparisons: no problem has two responses with different scores; {COMPARISONS} is empty"
-                )
+            metrics["comparisons"] = _write_comparisons(run, rewards)
         return metrics
 
     kind, path = ("comparisons", COMPARISONS) if config.score.comparisons else ("scores", OUTPUT)
@@ -121,9 +120,19 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     if run.display is not None:
         for table in score_tables(summary):
             run.display.grid(table)
-        for remark in score_remarks(summary):
+        for remark in (*score_remarks(summary), *judge_remarks(summary)):
             run.say(remark)
     return metrics
+
+
+def _write_comparisons(run: Run[ScoreConfig], rewards: Rewards) -> int:
+    if skipped := diverging_rows(run.config.data):
+        run.say(f"score.comparisons: skipped {len(skipped):,} rows whose conversations differ before the last response")
+    is_relative = any(judge.config.weight for judge in ranking_judges(rewards))
+    count = write_comparisons(run.run_dir, rewards.needs, is_relative, skipped)
+    if not count:
+        run.say(f"score.comparisons: no problem has two responses with different scores; {COMPARISONS} is empty")
+    return count
 
 
 run = as_rank(score)

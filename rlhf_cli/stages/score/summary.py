@@ -11,10 +11,12 @@ import numpy as np
 from rlhf_cli.data.parse.benchmarks import BENCHMARK
 from rlhf_cli.data.parse.fields import as_text
 from rlhf_cli.ops.ranking import best_of_n_kl
+from rlhf_cli.reward.judge.position import CONSISTENCY, FIRST_POSITION
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.reward.quality.accuracy import SUBSET_COLUMNS, Comparison, measure_accuracy
 from rlhf_cli.reward.quality.benchmarks import OVERALL, benchmark_results
 from rlhf_cli.reward.quality.best_of_n import best_of_n_curve
+from rlhf_cli.reward.rewards import STATS
 
 SUMMARY_VERSION = 1
 Line = Mapping[str, Any]
@@ -90,6 +92,10 @@ def summary_metrics(summary: Mapping[str, Any]) -> dict[str, float]:
     if curve := summary.get("best_of_n"):
         last = curve["points"][-1]
         metrics |= {f"best_of_{last['n']}/{name}": score["mean"] for name, score in last["score"].items()}
+    for name, judge in summary.get("judges", {}).items():  # in place of those counted since the last resume
+        metrics |= {
+            f"{STATS}/{name}/{key}": judge[key]["mean"] for key in (CONSISTENCY, FIRST_POSITION) if key in judge
+        }
     if probes := summary.get("probes"):
         results = probes["total"]["results"]
         metrics |= {f"probes/{name}": result["rises"] for name, result in results.items() if result["num_rows"]}
