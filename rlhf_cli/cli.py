@@ -36,7 +36,7 @@ CONFIG_FLAGS = {
 }
 INFO_TOPICS = ("all", "config", "defaults", "defaults-tree", "searchpath")  # Hydra's; one page has them all
 USAGE = {
-    "report": "usage: rlhf report RUN_DIR... [out=FILE.html]",
+    "report": "usage: rlhf report RUN_DIR... [out=FILE.html] [figures=DIR]",
     "chat": "usage: rlhf chat RUN [RUN ...] [key=value ...]",
 }
 HELP_FLAGS = {"--help", "-h"}
@@ -213,20 +213,29 @@ def _split_flags(words: list[str]) -> tuple[set[str], list[str]]:
 
 def _report(words: list[str]) -> int:
     outs = [word.removeprefix("out=") for word in words if word.startswith("out=")]
-    places = [word for word in words if not word.startswith("out=")]  # names of a sweep's runs have a = too
+    figures = [word.removeprefix("figures=") for word in words if word.startswith("figures=")]
+    places = [
+        word for word in words if not word.startswith(("out=", "figures="))
+    ]  # names of a sweep's runs have a = too
     if not places:
         raise ConfigError(Problem("", f"no run directory given; {USAGE['report']}"))
-    if len(outs) > 1:
-        raise ConfigError(Problem("out", f"is given {len(outs)} times; {USAGE['report']}"))
+    for key, values in (("out", outs), ("figures", figures)):
+        if len(values) > 1:
+            raise ConfigError(Problem(key, f"is given {len(values)} times; {USAGE['report']}"))
+    if figures == [""]:
+        raise ConfigError(Problem("figures", f"needs a directory; {USAGE['report']}"))
     from rlhf_cli.report.page import write_report
 
     out = Path(*outs or ["report.html"]).expanduser()
-    runs = write_report([Path(place).expanduser() for place in places], out)
+    folder = Path(figures[0]).expanduser() if figures else None
+    runs = write_report([Path(place).expanduser() for place in places], out, folder)
     for run in runs:
         for problem in run.problems:
             tell(f"note: {run.name}: {problem}")
     count = "1 run" if len(runs) == 1 else f"{len(runs)} runs"
-    print(message(f"{out}: {count}, {out.stat().st_size / 1024:,.0f} KiB"))
+    print(
+        message(f"{out}: {count}, {out.stat().st_size / 1024:,.0f} KiB" + (f"; charts in {folder}" if folder else ""))
+    )
     return EXIT_DONE
 
 

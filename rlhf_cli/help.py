@@ -305,10 +305,11 @@ CHAT_EXIT_CODES = "exit codes: 0 success, 1 a model failed, 2 invalid options or
 REPORT_HELP = """\
 rlhf report: write an HTML report of runs: lineage, curves, samples, timing, settings
 
-usage: rlhf report RUN_DIR... [out=FILE.html]
+usage: rlhf report RUN_DIR... [out=FILE.html] [figures=DIR]
 
   RUN_DIR        a run directory, finished or not, or a directory of runs such as runs/quickstart
   out=FILE.html  output file, default report.html in the working directory
+  figures=DIR    also write each chart to this directory as a PNG file
   --help         show this page
 
 The report is one self-contained file that needs no network or JavaScript. Corrupt files are listed and skipped.

@@ -118,12 +118,14 @@ def metrics(run_dir: Path | str) -> dict[str, float]:
     return read_manifest(Path(run_dir)).get("metrics") or {}
 
 
-def report(run_dirs: Sequence[Path | str], out: Path | str = "report.html") -> Path:
+def report(run_dirs: Sequence[Path | str], out: Path | str = "report.html", figures: Path | str | None = None) -> Path:
     """Write an HTML report of run directories, or of the runs below other directories. Returns its path.
 
-    Raises DataError when there is no run, or when the page cannot be written.
+    figures: a directory that also gets each chart as a PNG file.
+    Raises DataError when there is no run, or when a file cannot be written.
     """
-    write_report([Path(place).expanduser() for place in run_dirs], Path(out).expanduser())
+    folder = None if figures is None else Path(figures).expanduser()
+    write_report([Path(place).expanduser() for place in run_dirs], Path(out).expanduser(), folder)
     return Path(out).expanduser()
 
 

@@ -13,6 +13,8 @@ from rlhf_cli.artifacts import describe_code_changes, utc_now
 from rlhf_cli.errors import DataError, visible
 from rlhf_cli.files import write_text
 from rlhf_cli.report.chain import make_chain
+from rlhf_cli.report.figures import write_figures
+from rlhf_cli.report.gains import gain_charts
 from rlhf_cli.report.images import Thumbnails
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.responses import answers, compare_responses
@@ -24,15 +26,16 @@ from rlhf_cli.runtime.output.score_tables import best_of_n_charts, judge_remarks
 from rlhf_cli.schema import STAGES
 
 
-def write_report(places: Sequence[Path], out: Path) -> list[RunRecord]:
+def write_report(places: Sequence[Path], out: Path, figures: Path | None = None) -> list[RunRecord]:
     """One page of all runs that are named or lie below what is named. Returns these runs.
 
-    Raises DataError when there is no run, or when the page cannot be written.
+    figures: a directory that also gets the charts as files.
+    Raises DataError when there is no run, or when a file cannot be written.
     """
     if out.suffix not in (".html", ".htm"):
         raise DataError(f"out={out}: the report is an HTML page; use a name that ends in .html")
     runs = read_runs(find_runs(places))
-    document = render(runs)
+    document = render(runs, figures)
     try:
         write_text(out, document)
     except OSError as error:
@@ -40,8 +43,8 @@ def write_report(places: Sequence[Path], out: Path) -> list[RunRecord]:
     return runs
 
 
-def render(runs: Sequence[RunRecord]) -> str:
-    """The HTML document."""
+def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
+    """The HTML document. Its charts are also written to `figures`, if that is given."""
     from rlhf_cli.report.findings import finding_tables  # other commands do not wait for numpy
 
     rl = [run for run in runs if run.is_rl]
@@ -49,6 +52,11 @@ def render(runs: Sequence[RunRecord]) -> str:
     times = {run.name: seconds for run in runs if (seconds := phases(run))}
     outdated = Outdated()
     findings = finding_tables(runs)  # it may add problems
+    gains, gain_remarks = gain_charts(runs, outdated)  # likewise
+    curves = chart_groups(runs)
+    if figures is not None:
+        others = [(heading, chart) for heading, _, charts in curves for chart, _ in charts]
+        write_figures([*(("", chart) for chart in gains), *others], figures)
     environment = Environment(
         loader=PackageLoader("rlhf_cli.report", "."),
         autoescape=True,
@@ -88,7 +96,9 @@ def render(runs: Sequence[RunRecord]) -> str:
         },
         opinions=[(run.name, run.opinion, run.case_images) for run in runs if run.opinion is not None],
         findings=findings,
-        curves=chart_groups(runs),
+        gains=[(chart, Markup(plots.as_svg(chart, large=True))) for chart in gains],
+        gain_remarks=gain_remarks,
+        curves=curves,
         comparisons=[*compare_responses([run for run in runs if run.samples]), *answers(runs)],
         thumbnails=Thumbnails(),
         phases=times,

@@ -175,17 +175,17 @@ def read_run(path: Path, name: str) -> RunRecord:
     def content(file: Path, parse: Callable[[Row], T], default: T) -> T:
         """What `parse` makes of a JSON file; `default` where it is missing or damaged."""
         read = lambda: parse(_mapping(json.loads(file.read_text("utf-8"))))
-        return _attempt(read, default, file, problems) if file.is_file() else default
+        return attempt(read, default, file, problems) if file.is_file() else default
 
     manifest = manifest_of(path, problems)
     config_path = path / "config.yaml"
     read_config = lambda: public(_mapping(read_yaml(config_path)))
-    config: Row = _attempt(read_config, {}, config_path, problems, "; no settings are shown")
+    config: Row = attempt(read_config, {}, config_path, problems, "; no settings are shown")
     has_step = lambda row: type(row.get("step")) is int and as_number(row["step"]) is not None
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
-    files = _numbered(path / "samples", "eval_*.jsonl") or _numbered(path / "samples", "step_*.jsonl")
+    files = numbered(path / "samples", "eval_*.jsonl") or numbered(path / "samples", "step_*.jsonl")
     is_sample = lambda row: isinstance(row.get("prompt"), str) and isinstance(row.get("response"), str | list)
-    evaluations = dict(_numbered(path / "evaluation", "step_*.json"))
+    evaluations = dict(numbered(path / "evaluation", "step_*.json"))
     metrics = manifest.get("metrics")
     of_model = as_number(metrics.get("best_step", metrics.get("best_iteration"))) if isinstance(metrics, dict) else None
     reward = config.get("reward")
@@ -205,7 +205,7 @@ def read_run(path: Path, name: str) -> RunRecord:
     of_raters, case_images = content(path / "annotation.json", annotated, unannotated)
     failures: list[FailureReport] = []
     if manifest.get("status") != "complete":
-        failures = _attempt(lambda: read_failures(path), [], path / "logs", problems)
+        failures = attempt(lambda: read_failures(path), [], path / "logs", problems)
     return RunRecord(
         name=name,
         stage=str(manifest.get("stage") or config.get("stage") or "unknown"),
@@ -237,7 +237,7 @@ def _checked_summary(summary: Row) -> Row:
 
 def manifest_of(path: Path, problems: list[str]) -> Row:
     """{} for one that is missing or damaged, which is added to the problems."""
-    return _attempt(lambda: read_manifest(path), {}, path / "manifest.json", problems)
+    return attempt(lambda: read_manifest(path), {}, path / "manifest.json", problems)
 
 
 def entries(manifest: Row, key: str) -> list[Row]:
@@ -246,7 +246,7 @@ def entries(manifest: Row, key: str) -> list[Row]:
     return [entry for entry in found if isinstance(entry, dict)] if isinstance(found, list) else []
 
 
-def _attempt(read: Callable[[], T], default: T, path: Path, problems: list[str], effect: str = "") -> T:
+def attempt(read: Callable[[], T], default: T, path: Path, problems: list[str], effect: str = "") -> T:
     """What `read` returns, or `default` when it fails, which is added to the problems. effect: what the page lacks."""
     try:
         return read()
@@ -264,7 +264,7 @@ def _mapping(value: Any) -> Row:
     return value
 
 
-def _numbered(folder: Path, pattern: str) -> list[tuple[int, Path]]:
+def numbered(folder: Path, pattern: str) -> list[tuple[int, Path]]:
     """(number at the end of its name, file), in that order."""
     found = [(path.stem.rpartition("_")[2], path) for path in folder.glob(pattern)]
     return sorted((int(number), path) for number, path in found if number.isdecimal())
@@ -304,7 +304,7 @@ def _by_prompt(rows: Iterable[Row], run_dir: Path) -> Responses:
 def _rows(path: Path, problems: list[str], is_whole: Callable[[Row], bool]) -> list[Row]:
     """Of a JSONL file; none where there is no such file, as in a run that has just begun."""
     nothing: tuple[list[Row], list[int]] = [], []
-    rows, damaged = _attempt(lambda: read_rows(path, is_whole), nothing, path, problems) if path.is_file() else nothing
+    rows, damaged = attempt(lambda: read_rows(path, is_whole), nothing, path, problems) if path.is_file() else nothing
     if damaged:
         what = "line is" if len(damaged) == 1 else "lines are"
         problems.append(f"{path}:{damaged[0]} is corrupt; {len(damaged)} {what} skipped")

@@ -34,7 +34,7 @@ def compare_request(run_dir: Path, manifest: Mapping[str, Any], config: Mapping[
     compared = {}
     for option, (recorded, files) in recorded_inputs(run_dir, manifest).items():
         # An adapter names its base by an absolute path, which in a copied project is still the original's.
-        now = _relocated(recorded, run_dir, manifest) if recorded.kind == "base" else named.get(option)
+        now = relocated(recorded, run_dir, manifest) if recorded.kind == "base" else named.get(option)
         if now is not None:
             compared[option] = _compare(manifest, now, files)
     names = manifest["made_from"].get("names") or {}
@@ -56,7 +56,7 @@ def compare_stored(
     """
     for recorded, files in recorded_inputs(run_dir, manifest).values():
         if recorded.option.startswith(options):
-            yield _compare(manifest, _relocated(recorded, run_dir, manifest), files)
+            yield _compare(manifest, relocated(recorded, run_dir, manifest), files)
     if "made_from" in manifest or not config:
         return
     written_root, root = _roots(Path(config.get("run_dir") or "/"), run_dir.resolve())
@@ -96,7 +96,7 @@ def _is_being_replaced(manifest: Mapping[str, Any], named: Input) -> bool:
     return False
 
 
-def _relocated(named: Input, run_dir: Path, manifest: Mapping[str, Any]) -> Input:
+def relocated(named: Input, run_dir: Path, manifest: Mapping[str, Any]) -> Input:
     """The input at its new path if it was moved or copied together with the run, and otherwise as it is."""
     old_root, new_root = _roots(Path(str(manifest["made_from"].get("run_dir"))), run_dir.resolve())
     if old_root == new_root or not named.place.is_relative_to(old_root):

@@ -71,7 +71,10 @@ def test_a_wrong_request_is_one_line_and_writes_nothing(
         ([], "no run directory given"),
         ([run, "none"], "none: no such directory"),
         ([run, "empty"], "empty holds no run"),
-        ([run, "--out=a.html"], "unknown flag '--out=a.html'; usage: rlhf report RUN_DIR... [out=FILE.html]"),
+        (
+            [run, "--out=a.html"],
+            "unknown flag '--out=a.html'; usage: rlhf report RUN_DIR... [out=FILE.html] [figures=DIR]",
+        ),
         ([run, "out=a.html", "out=b.html"], "is given 2 times"),
         ([run, f"out={run}/metrics.jsonl"], "ends in .html"),
         ([run, "out=file/a.html"], "file/a.html cannot be written (File exists)"),

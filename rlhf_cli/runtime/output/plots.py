@@ -8,10 +8,12 @@ from __future__ import annotations
 import io
 import math
 import re
+import textwrap
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import pairwise
 from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
@@ -32,6 +34,8 @@ GRID = "#d8dce1"
 MARKERS = "os^D"
 TOOLTIP = "tooltip:"  # begins the id of a line that has one
 STYLE = {"svg.fonttype": "none", "svg.hashsalt": "rlhf", "text.parse_math": False, "font.size": 9}
+LARGE = {"font.size": 11, "figure.constrained_layout.w_pad": 0.12, "figure.constrained_layout.h_pad": 0.12}
+LEGEND_CHARS = 26  # per line
 
 
 class Point(NamedTuple):
@@ -76,11 +80,11 @@ class RunMetrics:
 
 
 class Curve(NamedTuple):
-    """slot: place of the run among those shown, which decides its colour and marker; path: x is not time."""
+    """slot: place of the run among those shown, which decides its colour and marker; path, gain: x is not time."""
 
     slot: int
     name: str
-    kind: Literal["training", "held-out", "path"]
+    kind: Literal["training", "held-out", "path", "gain"]
     points: list[Point]
 
 
@@ -94,7 +98,7 @@ class Alarm(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """diagonal: with a line where y is x."""
+    """diagonal: with a line where y is x; note: shown under the title."""
 
     title: str
     x_label: str
@@ -102,6 +106,7 @@ class Chart(NamedTuple):
     curves: list[Curve]
     alarms: Sequence[Alarm] = ()
     diagonal: bool = False
+    note: str = ""
 
 
 def as_number(value: object) -> float | None:
@@ -233,16 +238,49 @@ def _png(path: Path, title: str, count: int) -> Iterator[list[Any]]:
     aside.rename(path)
 
 
-def as_svg(chart: Chart) -> str:
-    """An <svg> element to stand in a page that defines --s0 to --s7 and --rule. Hovering a curve tells its run."""
+def write_png(chart: Chart, path: Path) -> None:
+    """Write a chart with its title and legend. The background is white, so that it is readable on a dark page too."""
+    import matplotlib
+
+    aside = path.with_name(f".{path.name}.tmp")
+    with matplotlib.rc_context(STYLE | LARGE):
+        _with_legend(chart, chart.title).savefig(aside, format="png", dpi=180, facecolor="white")
+    aside.rename(path)
+
+
+def _with_legend(chart: Chart, title: str = "") -> Any:
+    """A large figure that explains itself."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(8.4, 4.6), layout="constrained")
+    axes = figure.subplots()
+    _draw(axes, chart)
+    axes.set_title(visible(title), loc="left", fontweight="bold", wrap=True)
+    axes.set_title(chart.note, loc="right", fontsize="small")
+    lines = [line for line in axes.lines if (line.get_gid() or "").startswith(TOOLTIP)]
+    labels = [textwrap.fill(line.get_gid().removeprefix(TOOLTIP), LEGEND_CHARS) for line in lines]
+    size = "medium" if len(lines) <= 10 else "xx-small"
+    axes.legend(lines, labels, loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=size)
+    return figure
+
+
+def as_svg(chart: Chart, large: bool = False) -> str:
+    """An <svg> element to stand in a page that defines --s0 to --s7 and --rule. Hovering a curve tells its run.
+
+    Args:
+        large: With a legend of its own.
+    """
     import matplotlib
     from matplotlib.figure import Figure
 
     out = io.StringIO()
-    with matplotlib.rc_context(STYLE):
-        figure = Figure(figsize=(4.2, 2.8))
-        figure.subplots_adjust(left=0.17, right=0.98, bottom=0.16, top=0.93)  # layout="constrained" takes twice as long
-        _draw(figure.subplots(), chart)
+    with matplotlib.rc_context(STYLE | LARGE if large else STYLE):
+        if large:
+            figure = _with_legend(chart)
+        else:
+            figure = Figure(figsize=(4.2, 2.8))
+            figure.subplots_adjust(left=0.17, right=0.98, bottom=0.16, top=0.93)  # "constrained" takes twice as long
+            _draw(figure.subplots(), chart)
         none = dict.fromkeys(("Date", "Creator", "Format", "Type"))
         figure.savefig(out, format="svg", transparent=True, metadata=none)
     svg = out.getvalue()
@@ -264,6 +302,9 @@ def _draw(axes: Any, chart: Chart) -> None:
     if chart.diagonal:
         start = min((point.x for curve in chart.curves for point in curve.points), default=0.0)
         axes.plot([start, 1], [start, 1], ":", color="black", linewidth=0.8)
+    if any(curve.kind == "gain" for curve in chart.curves):
+        axes.set_axisbelow(True)
+        axes.axhline(0, color="black", linewidth=0.8)
     for curve in sorted(chart.curves, key=lambda c: c.kind != "training"):  # held-out ones on top
         style = {"color": COLOURS[curve.slot % len(COLOURS)], "linestyle": "-" if curve.slot < len(COLOURS) else "--"}
         marker = MARKERS[curve.slot % len(MARKERS)]
@@ -272,6 +313,8 @@ def _draw(axes: Any, chart: Chart) -> None:
         if curve.kind == "held-out":
             errors = [fmean(p.error for p in part) for part in parts]
             line = axes.errorbar(x, y, errors if any(errors) else None, marker=marker, markersize=4, **style)[0]
+        elif curve.kind == "gain":
+            line = _draw_gain(axes, curve.points, marker=marker, **style)
         elif curve.kind == "path":
             (line,) = axes.plot(x, y, marker=marker, markersize=3, linewidth=0.4, **style)
         else:
@@ -284,11 +327,30 @@ def _draw(axes: Any, chart: Chart) -> None:
                 high = [point.y + point.error for point in curve.points]
                 axes.fill_between(x, low, high, color=style["color"], alpha=0.16, linewidth=0)
         line.set_label(curve.kind)
-        line.set_gid(TOOLTIP + visible(f"{curve.name}, {curve.kind}" if curve.kind != "path" else curve.name))
+        line.set_gid(
+            TOOLTIP + visible(f"{curve.name}, {curve.kind}" if curve.kind in ("training", "held-out") else curve.name)
+        )
     for alarm in chart.alarms:
         colour = COLOURS[alarm.slot % len(COLOURS)]
         line = axes.axvline(alarm.step, color=colour, linestyle=":", linewidth=1, marker="^", markevery=[0])
         line.set_gid(TOOLTIP + visible(alarm.text))
+
+
+def _draw_gain(axes: Any, points: Sequence[Point], **style: str) -> Any:
+    """Draw a line in a band of one standard error, and return it. x may turn back, as the KL of a run can."""
+    from matplotlib.patches import PathPatch
+    from matplotlib.path import Path as Outline
+
+    (line,) = axes.plot([p.x for p in points], [p.y for p in points], linewidth=2, markersize=5, **style)
+    if len(points) == 1:
+        axes.errorbar(*points[0], color=style["color"])
+        return line
+    pieces = []
+    for a, b in map(sorted, pairwise(points)):  # all in the same direction, so that overlaps are filled once
+        corners = [(a.x, a.y - a.error), (b.x, b.y - b.error), (b.x, b.y + b.error), (a.x, a.y + a.error)]
+        pieces.append(Outline([*corners, corners[0]], closed=True))
+    axes.add_patch(PathPatch(Outline.make_compound_path(*pieces), color=style["color"], alpha=0.16, linewidth=0))
+    return line
 
 
 def _reward_over_kl(runs: Sequence[RunMetrics]) -> Chart:

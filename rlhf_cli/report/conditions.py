@@ -1,0 +1,86 @@
+"""The conditions under which a run measured a reward. Gains share a chart only if all of them are equal."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from rlhf_cli.artifacts import CALL_OPTIONS
+from rlhf_cli.config.run_dir import MAY_DIFFER
+from rlhf_cli.report.runs import Prompt, RunRecord
+from rlhf_cli.runtime.inputs import recorded_inputs
+from rlhf_cli.schema import RewardSourceConfig, to_dict
+from rlhf_cli.schema.reward import source_labels
+
+SAMPLING = (
+    "generation.top_k",
+    "generation.top_p",
+    "generation.stop",
+    "data.template",
+    "environment.factory",
+    "environment.tools",
+)
+# The options of a reward source that do not affect its own scores. Its path counts by its content.
+NOT_SCORING = ("name", "weight", "path", "held_out_only", *CALL_OPTIONS)
+
+
+class Conditions(NamedTuple):
+    initial_policy: str
+    prompts: frozenset[Prompt]
+    sampling_options: str
+    reward_source: str
+
+
+class Source(NamedTuple):
+    """A reward source. label: its name on the page; identity: equal for sources that give the same scores."""
+
+    label: str
+    identity: str
+
+
+def content_of(run: RunRecord, option: str, path: object) -> str:
+    """Identify what an option named: by the digests of the files that the run read, or else by its name and commit."""
+    if recorded := recorded_inputs(run.path, run.manifest).get(option):
+        return repr(sorted(stamp["digest"] for stamp in recorded.files.values()))
+    commits = run.manifest.get("commits") or {}
+    return repr([path, *(commit for name, commit in commits.items() if name.startswith(f"{path}@"))])
+
+
+def initial_policy(run: RunRecord) -> str:
+    """Identify the model that a run started from, generated with, or used as its baseline."""
+    if policies := run.settings.get("evaluate.policies"):
+        return content_of(run, "evaluate.policies[0]", policies[0])
+    return content_of(run, "model.path", run.settings.get("model.path"))
+
+
+def sampling_options(run: RunRecord) -> str:
+    """Identify how a run sampled its held-out responses."""
+    settings = run.settings | (run.manifest.get("lengths") or {})
+    temperature = settings.get("eval.temperature")
+    if temperature is None:
+        temperature = settings.get("generation.temperature")
+    template_options = {key: value for key, value in settings.items() if key.startswith("data.chat_template_kwargs.")}
+    others = [settings.get(key) or None for key in SAMPLING]
+    return repr([temperature, settings.get("generation.max_new_tokens"), others, template_options])
+
+
+def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
+    """A run's sources by name. is_total: the stored scores include the weight and the clipping."""
+    defaults = to_dict(RewardSourceConfig())
+    normalizes = run.settings.get("reward.normalize") and run.settings.get("reward.moments") != "running"
+    sources = {}
+    for number, (name, label) in enumerate(source_labels(run.sources).items()):
+        source = defaults | run.sources[number]
+        options = {key: value for key, value in source.items() if key not in NOT_SCORING}
+        options["content"] = content_of(run, f"reward.sources[{number}].path", source["path"])
+        options["normalized"] = bool(normalizes and source["type"] in ("model", "classifier"))
+        if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
+            options["total"] = [source["weight"], run.settings.get("reward.clip")]
+        sources[name] = Source(label, repr(sorted(options.items())))
+    return sources
+
+
+def without_seed(run: RunRecord) -> str:
+    """Identify a training run apart from its seed, and from options such as run_dir that do not change its result."""
+    settings = {key: value for key, value in run.settings.items() if not key.startswith((*MAY_DIFFER, "train.seed"))}
+    inputs = [content_of(run, option, None) for option in recorded_inputs(run.path, run.manifest)]
+    return repr([sorted(settings.items()), inputs])

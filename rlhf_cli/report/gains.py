@@ -1,0 +1,274 @@
+"""Held-out gain over the initial policy against √KL, as in Gao et al., arXiv 2210.10760.
+
+A run's measurements of one reward source are a Track. Tracks of runs that differ only in their seed make one curve, and
+curves with the same Conditions make one chart. Shapes: S seeds, N prompts.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cache, partial
+from itertools import chain, count
+from pathlib import Path
+from statistics import fmean, variance
+from typing import NamedTuple
+
+from rlhf_cli.files import read_rows
+from rlhf_cli.report.conditions import Conditions, initial_policy, reward_sources, sampling_options, without_seed
+from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.report.runs import Prompt, RunRecord, attempt, numbered, read_run
+from rlhf_cli.run.outdated import compare_stored, relocated
+from rlhf_cli.runtime.inputs import Input
+from rlhf_cli.runtime.output.plots import Chart, Curve, Point, Row, as_number
+from rlhf_cli.runtime.output.tables import short_names
+
+SAME_POLICY_KL = 0.01  # in nats; above it, the reference of an RL run is not its initial policy
+SLOTS = (0, 1, 2, 3, 6, 5, 4, 7)  # the colors, the most distinct ones first
+FindRun = Callable[[Path], RunRecord]
+
+
+class Measurement(NamedTuple):
+    """A policy's mean KL to the initial one, and its gain on each prompt that was scored for both."""
+
+    kl: float
+    gains: dict[Prompt, float]
+
+
+@dataclass
+class Track:
+    """The measurements of one reward source along one run.
+
+    Attributes:
+        source: The label of the source.
+        run: The training run, if it is known and has not been replaced since.
+        curve: The points of a best-of-n curve, which has no steps.
+    """
+
+    name: str
+    source: str
+    conditions: Conditions
+    run: RunRecord | None = None
+    steps: dict[int, Measurement] = field(default_factory=dict)
+    curve: list[Point] = field(default_factory=list)
+
+
+def gain_charts(runs: Sequence[RunRecord], outdated: Outdated) -> tuple[list[Chart], list[str]]:
+    """A chart for each reward source and set of conditions, and remarks on them. Adds to the runs' problems."""
+    remarks: list[str] = []
+    curves: dict[Conditions, list[tuple[Track, str, list[Point]]]] = {}
+    groups = _group_seeds(_read_tracks(runs, outdated, remarks))
+    for group in groups:
+        name = _label(group, groups)
+        steps = _common_steps(group)
+        if skipped := sorted({step for track in group for step in track.steps} - {0, *steps}):
+            remarks.append(f"{name}: steps that not every seed has are not drawn: {', '.join(map(str, skipped))}.")
+        if points := group[0].curve or _mean_curve(group, steps):
+            curves.setdefault(group[0].conditions, []).append((group[0], name, points))
+
+    all_names = dict.fromkeys(name for drawn in curves.values() for _, name, _ in drawn)
+    slots = dict(zip(all_names, chain(SLOTS, count(len(SLOTS))), strict=False))
+    charts = []
+    first_of_source: dict[str, Conditions] = {}
+    for conditions, drawn in sorted(curves.items(), key=lambda entry: -len(entry[1])):
+        source = drawn[0][0].source
+        lines = [Curve(slots[name], name, "gain", points) for _, name, points in drawn]
+        y_label = f"gain in {source} over the initial policy"
+        note = f"{len(conditions.prompts):,} prompts; bands: ± 1 standard error"
+        charts.append(Chart(f"Gain in {source}", "√KL to the initial policy (KL in nats)", y_label, lines, note=note))
+        first = first_of_source.setdefault(source, conditions)
+        if differing := [name for name, a, b in zip(Conditions._fields, first, conditions, strict=True) if a != b]:
+            names = ", ".join(line.name for line in lines)
+            reason = " and ".join(differing).replace("_", " ")
+            remarks.append(f"{names}: in a separate chart of {source}, because of a difference in the {reason}.")
+    return charts, list(dict.fromkeys(remarks))
+
+
+def mean_and_error(gains: Sequence[Sequence[float]]) -> tuple[float, float]:
+    """The mean of (S, N) gains, and its standard error if seeds and prompts are both random (crossed random effects).
+
+    The variance of the prompts' means holds the effect of the prompts and the residual noise. That of the seeds' means
+    holds this noise again, so only its excess is added.
+    """
+    by_seed = [fmean(row) for row in gains]
+    by_prompt = [fmean(column) for column in zip(*gains, strict=True)]
+    num_seeds = len(by_seed)
+    num_prompts = len(by_prompt)
+    mean = fmean(by_seed)
+    of_prompts = variance(by_prompt) / num_prompts
+    if num_seeds == 1:
+        return mean, math.sqrt(of_prompts)
+    squares = sum(
+        (gain - seed_mean - prompt_mean + mean) ** 2
+        for row, seed_mean in zip(gains, by_seed, strict=True)
+        for gain, prompt_mean in zip(row, by_prompt, strict=True)
+    )
+    residual = squares / ((num_seeds - 1) * (num_prompts - 1))
+    of_seeds = max(0.0, variance(by_seed) - residual / num_prompts) / num_seeds
+    return mean, math.sqrt(of_prompts + of_seeds)
+
+
+def _mean_curve(group: Sequence[Track], steps: Sequence[int]) -> list[Point]:
+    points = []
+    for step in steps:
+        measured = [track.steps[step] for track in group]
+        prompts = [prompt for prompt in measured[0].gains if all(prompt in other.gains for other in measured)]
+        if len(prompts) > 1:
+            kl = max(0.0, fmean(each.kl for each in measured))  # a sampled KL can be negative
+            gains = [[each.gains[prompt] for prompt in prompts] for each in measured]
+            points.append(Point(math.sqrt(kl), *mean_and_error(gains)))
+    run = group[0].run
+    starts_at_baseline = run is not None and initial_policy(run) == group[0].conditions.initial_policy
+    return [Point(0.0, 0.0), *points] if points and starts_at_baseline else points
+
+
+def _common_steps(group: Sequence[Track]) -> list[int]:
+    return sorted(step for step in group[0].steps if step and all(step in track.steps for track in group))
+
+
+def _group_seeds(tracks: Sequence[Track]) -> list[list[Track]]:
+    """The tracks of each curve. A repeated seed is not another sample, so it starts another curve."""
+    groups: dict[object, list[Track]] = {}
+    seen = Counter[object]()
+    for number, track in enumerate(tracks):
+        if track.run is None:
+            groups[number] = [track]
+            continue
+        key = (track.conditions, without_seed(track.run))
+        seed = repr(track.run.settings.get("train.seed"))
+        groups.setdefault((key, seen[key, seed]), []).append(track)
+        seen[key, seed] += 1
+    return [part for group in groups.values() for part in ([group] if _common_steps(group) else [[t] for t in group])]
+
+
+def _label(group: Sequence[Track], groups: Sequence[Sequence[Track]]) -> str:
+    """The common folder of the seeds, or their own names if the folder also holds the runs of another curve."""
+    paths = [track.run.path for track in group if track.run]
+    if len(paths) < 2:
+        return group[0].name
+    folder = Path(os.path.commonpath(paths))
+    others = {track.run.path for other in groups for track in other if track.run} - set(paths)
+    if any(path.is_relative_to(folder) for path in others):
+        return f"{', '.join(track.name for track in group)} ({len(group)} seeds)"
+    outside = {path.parent for path in others if not folder.is_relative_to(path.parent)}
+    return f"{short_names([folder, *outside])[0]} ({len(group)} seeds)"
+
+
+# --- reading
+
+
+def _read_tracks(runs: Sequence[RunRecord], outdated: Outdated, remarks: list[str]) -> list[Track]:
+    listed = {run.path: run for run in runs}
+
+    @cache
+    def find_run(path: Path) -> RunRecord:
+        return listed.get(path) or read_run(path, path.name)
+
+    def read(reader: Callable[[RunRecord], Iterator[Track]], run: RunRecord) -> list[Track]:
+        nothing: list[Track] = []
+        return attempt(lambda: list(reader(run)), nothing, run.path, run.problems, "; its gains are not drawn")
+
+    finished = [run for run in runs if run.status == "complete"]  # the results of others may be of an earlier config
+    merged: dict[object, Track] = {}
+    for run in finished:
+        for track in read(partial(_of_evaluation, find_run, outdated), run) if run.comparison else []:
+            key = (track.run.path if track.run else (run.path, track.name), track.conditions)
+            first = merged.setdefault(key, track)
+            first.steps = track.steps | first.steps
+    tracks = list(merged.values())
+    covered = {track.run.path for track in tracks if track.run}
+    tracks += [track for run in runs if run.is_rl and run.path not in covered for track in read(_of_training, run)]
+    tracks.sort(key=lambda track: str(track.run and track.run.manifest.get("started")))
+    for run in (run for run in finished if "best_of_n" in run.score_summary):
+        best_of_n = read(partial(_of_best_of_n, find_run), run)
+        if tracks and not best_of_n:
+            remarks.append(f"{run.name}: not drawn, because it did not score all of one run of `rlhf generate`.")
+        tracks += best_of_n
+    return tracks
+
+
+def _paired(prompts: Sequence[Prompt], ours: Sequence[object], theirs: Sequence[object]) -> dict[Prompt, float]:
+    pairs = zip(prompts, map(as_number, ours), map(as_number, theirs), strict=True)
+    return {prompt: a - b for prompt, a, b in pairs if a is not None and b is not None}
+
+
+def _rows(path: Path) -> list[Row]:
+    return read_rows(path, lambda row: True)[0]
+
+
+def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Iterator[Track]:
+    """A track for each source and each later policy of `rlhf evaluate`, with that one step."""
+    evaluation = json.loads((run.path / "evaluation.json").read_bytes())
+    if "origins" not in evaluation or not run.sources:  # releases up to 0.4.0 stored no steps
+        return
+    baseline, *policies = evaluation["policies"]
+    prompts = list(run.answers[baseline])
+    per_prompt = evaluation["samples_per_prompt"]
+    rows = _rows(run.path / "responses.jsonl")
+    is_total = "by_source" not in rows[0]
+
+    def prompt_means(policy: str, source: str) -> list[float | None]:
+        scores = [row["score"] if is_total else row["by_source"][source] for row in rows if row["policy"] == policy]
+        if len(scores) != len(prompts) * per_prompt:
+            raise ValueError(f"responses.jsonl lacks responses of {policy}")
+        groups = (scores[start : start + per_prompt] for start in range(0, len(scores), per_prompt))
+        known = ([score for score in group if score is not None] for group in groups)
+        return [fmean(group) if group else None for group in known]
+
+    for name, source in reward_sources(run, is_total).items():
+        conditions = Conditions(initial_policy(run), frozenset(prompts), sampling_options(run), source.identity)
+        before = prompt_means(baseline, name)
+        for policy in policies:
+            kl = as_number(evaluation["policies"][policy].get("kl"))
+            if kl is None:
+                continue
+            track = Track(policy, source.label, conditions)
+            step = 1  # of a model from elsewhere, which is a single point
+            if origin := evaluation["origins"].get(policy):
+                step = int(origin["step"])
+                path = relocated(Input("", "model", origin["run_dir"]), run.path, run.manifest).place.resolve()
+                trained = find_run(path)
+                is_replaced = path in outdated.replaced_parents(run.path)
+                track.name = f"{trained.name} (replaced)" if is_replaced else trained.name
+                track.run = trained if trained.config and not is_replaced else None
+            track.steps[step] = Measurement(kl, _paired(prompts, prompt_means(policy, name), before))
+            yield track
+
+
+def _of_training(run: RunRecord) -> Iterator[Track]:
+    """The tracks of an RL run's own evaluations, if it has a source that it was not trained on."""
+    if all(source.get("weight") != 0 for source in run.sources) or run.manifest.get("code_changes"):
+        return
+    kls = {int(point.x): point.y for point in run.series("eval_kl")}
+    files = {step: path for step, path in numbered(run.path / "samples", "eval_*.jsonl") if step in kls}
+    if 0 not in files or abs(kls[0]) > SAME_POLICY_KL:
+        return
+    rows = {step: _rows(path) for step, path in files.items()}
+    prompts = list(run.samples[0][1])
+    for name, source in reward_sources(run).items():
+        conditions = Conditions(initial_policy(run), frozenset(prompts), sampling_options(run), source.identity)
+        scores = {step: [row.get(f"reward/{name}") for row in rows[step]] for step in rows}
+        steps = {step: Measurement(kls[step], _paired(prompts, scores[step], scores[0])) for step in rows}
+        yield Track(run.name, source.label, conditions, run, steps)
+
+
+def _of_best_of_n(find_run: FindRun, run: RunRecord) -> Iterator[Track]:
+    """The tracks of `rlhf score`, if it has scored all responses of a run that generated them with one policy."""
+    inputs = list(compare_stored(run.path, run.manifest, run.config, ("data.path",)))
+    if len(inputs) != 1 or inputs[0].state != "same" or inputs[0].input.run_dir is None:
+        return
+    generated = find_run(inputs[0].input.run_dir)
+    curve = run.score_summary["best_of_n"]
+    prompts = frozenset(prompt for responses in generated.answers.values() for prompt in responses)
+    if len(generated.answers) != 1 or curve["num_groups"] != len(prompts):
+        return
+    for name, source in reward_sources(run).items():
+        if name in curve["points"][0]["gain"]:
+            conditions = Conditions(initial_policy(generated), prompts, sampling_options(generated), source.identity)
+            gains = [(point["kl"], point["gain"][name]) for point in curve["points"]]
+            points = [Point(math.sqrt(kl), gain["mean"], gain["stderr"]) for kl, gain in gains]
+            yield Track(f"{run.name} (n ≤ {curve['points'][-1]['n']})", source.label, conditions, curve=points)
