@@ -98,7 +98,7 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
         "metrics": {"iterations" if stage.iterates else "steps": float(step)},
         "code_changes": (manifest.get("code_changes") or [])[: state["loop"].get("num_code_changes", 0)],
     }
-    if made_from := manifest.get("made_from"):  # see `_relocated` in run/outdated.py
+    if made_from := manifest.get("made_from"):  # see `relocated` in run/outdated.py
         made_from["run_dir"] = str(Path(made_from["run_dir"], path.parent.name, path.name))
     manifest = finished_manifest(path, manifest | {"status": "complete", "output": writer.output()})
     write_model_card(path, manifest, print)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import CALL_OPTIONS
@@ -40,9 +41,9 @@ class Source(NamedTuple):
 def content_of(run: RunRecord, option: str, path: object) -> str:
     """Identify what an option named: by the digests of the files that the run read, or else by its name and commit."""
     if recorded := recorded_inputs(run.path, run.manifest).get(option):
-        return repr(sorted(stamp["digest"] for stamp in recorded.files.values()))
+        return _as_key(sorted(stamp["digest"] for stamp in recorded.files.values()))
     commits = run.manifest.get("commits") or {}
-    return repr([path, *(commit for name, commit in commits.items() if name.startswith(f"{path}@"))])
+    return _as_key([path, *(commit for name, commit in commits.items() if name.startswith(f"{path}@"))])
 
 
 def initial_policy(run: RunRecord) -> str:
@@ -60,7 +61,7 @@ def sampling_options(run: RunRecord) -> str:
         temperature = settings.get("generation.temperature")
     template_options = {key: value for key, value in settings.items() if key.startswith("data.chat_template_kwargs.")}
     others = [settings.get(key) or None for key in SAMPLING]
-    return repr([temperature, settings.get("generation.max_new_tokens"), others, template_options])
+    return _as_key([temperature, settings.get("generation.max_new_tokens"), others, template_options])
 
 
 def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
@@ -75,7 +76,7 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
         options["normalized"] = bool(normalizes and source["type"] in ("model", "classifier"))
         if is_total and (source["weight"] != 1 or run.settings.get("reward.clip")):
             options["total"] = [source["weight"], run.settings.get("reward.clip")]
-        sources[name] = Source(label, repr(sorted(options.items())))
+        sources[name] = Source(label, _as_key(options))
     return sources
 
 
@@ -83,4 +84,8 @@ def without_seed(run: RunRecord) -> str:
     """Identify a training run apart from its seed, and from options such as run_dir that do not change its result."""
     settings = {key: value for key, value in run.settings.items() if not key.startswith((*MAY_DIFFER, "train.seed"))}
     inputs = [content_of(run, option, None) for option in recorded_inputs(run.path, run.manifest)]
-    return repr([sorted(settings.items()), inputs])
+    return _as_key([settings, inputs])
+
+
+def _as_key(value: object) -> str:
+    return json.dumps(value, sort_keys=True, default=str)

@@ -258,7 +258,7 @@ def _with_legend(chart: Chart, title: str = "") -> Any:
     axes.set_title(visible(title), loc="left", fontweight="bold", wrap=True)
     axes.set_title(chart.note, loc="right", fontsize="small")
     lines = [line for line in axes.lines if (line.get_gid() or "").startswith(TOOLTIP)]
-    labels = [textwrap.fill(line.get_gid().removeprefix(TOOLTIP), LEGEND_CHARS) for line in lines]
+    labels = [textwrap.fill(str(line.get_gid()).removeprefix(TOOLTIP), LEGEND_CHARS) for line in lines]
     size = "medium" if len(lines) <= 10 else "xx-small"
     axes.legend(lines, labels, loc="upper left", bbox_to_anchor=(1, 1), frameon=False, fontsize=size)
     return figure

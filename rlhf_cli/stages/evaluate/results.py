@@ -131,8 +131,8 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
         add("kl", candidate.kl)
     add("length", [sample.num_sampled for sample in samples])
     add("ended", [sample.is_finished for sample in samples])
-    first = samples[:: settings.samples_per_prompt]
-    metrics["distinct_2"] = distinct_n([sample.text_ids.tolist() for sample in first], 2)
+    first_samples = samples[:: settings.samples_per_prompt]
+    metrics["distinct_2"] = distinct_n([sample.text_ids.tolist() for sample in first_samples], 2)
     return metrics | episode_metrics(samples)
 
 
