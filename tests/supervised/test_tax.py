@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.errors import ConfigError
+from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.files import whole_rows
 from rlhf_cli.launch.job import checked
 from rlhf_cli.plan.supervised import dry_run
@@ -177,6 +177,10 @@ def test_the_dry_run_reads_the_text_and_finds_training_rows(policy, text, tmp_pa
     printed = capsys.readouterr().out
     assert "2 of 4 rows of eval.tax_path" in printed
     assert "on 4 rows" in printed
+
+    write_rows(text, [{"text": ""}])
+    with pytest.raises(DataError, match=r"^eval\.tax_path"):
+        dry_run(compose("sft", tuple(overrides)).config, 1)
 
 
 @pytest.mark.parametrize(("stage", "option"), [("rm", "eval.tax_path=t.jsonl"), ("dpo", "eval.tax_rows=3")])

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from rlhf_cli.data.arrays import TokenRows
+from rlhf_cli.errors import DataError
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle
 from rlhf_cli.run.data.leakage import trained_digests
@@ -36,6 +37,9 @@ def load_tax_text(
         own: The options of the run's own data.
         run: None in a dry run.
         trained: That data. Rows that it shares with the text get a warning.
+
+    Raises:
+        DataError: The text cannot be used.
     """
     if settings.tax_path is None:
         return None
@@ -48,7 +52,13 @@ def load_tax_text(
         images=own.images,
         cache_dir=own.cache_dir,
     )
-    rows = load_text(data, "eval.tax_path", bundle, run).train
+    try:
+        rows = load_text(data, "eval.tax_path", bundle, run).train
+    except DataError as error:
+        raise DataError(
+            "eval.tax_path: cannot be read as SFT data. The data.* options do not apply to it, so correct the file."
+            f" The reader reports: {error}"
+        ) from error
     digests = np.unique(rows.row_digests)
     if trained is not None and (num_trained := np.isin(digests, trained_digests(trained)).sum()):
         report = print if run is None else run.say
