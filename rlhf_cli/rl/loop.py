@@ -379,7 +379,7 @@ class IterationLoop(Generic[StateT]):
             metrics = self.held_out.measure(samples, self.state, self.trained_scores)
             metrics |= self.reference_metrics(samples)
         if self.tax_meter is not None:
-            metrics |= tax_metrics(self.tax_meter, self.models.policy)
+            metrics |= tax_metrics(self.tax_meter, self.models.policy, self.state.iteration)
         return metrics
 
     def trained_scores(self, samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:

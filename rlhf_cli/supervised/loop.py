@@ -220,7 +220,7 @@ class Loop:
     before_step: Callable[[], None] = lambda: None
     save_checkpoint: Callable[[], None] = lambda: None
     save_best: Callable[[], None] = lambda: None
-    measure_tax: Callable[[Engine], Metrics] | None = None
+    measure_tax: Callable[[Engine, int], Metrics] | None = None
     flops_per_token: float = 0.0
     peak: PeakFlops = field(default_factory=lambda: PeakFlops(lambda: 1.0))
     tokens: int = 0
@@ -351,7 +351,7 @@ class Loop:
             if state.step or self.objective.evaluates_first:
                 metrics = self.objective.evaluate(self.engine, state.step)
             if self.measure_tax is not None:
-                metrics = metrics | self.measure_tax(self.engine)
+                metrics = metrics | self.measure_tax(self.engine, self.state.step)
         except StopRequested:
             return False
         state.unevaluated = None

@@ -36,10 +36,6 @@ class HasTaxBaseline(Protocol):
 
     tax_baseline: dict[str, Any] | None
 
-    @property
-    def number(self) -> int:
-        """The steps or iterations so far."""
-
 
 def paired_tax(before: np.ndarray, after: np.ndarray, num_tokens: np.ndarray) -> dict[str, float]:
     """Return the change of the loss per token and, given two or more rows, its standard error.
@@ -83,8 +79,11 @@ class TaxMeter:
         if self._has_changed:
             run.say(TEXT_CHANGED)
 
-    def evaluate(self, engine: Engine) -> dict[str, float]:
+    def evaluate(self, engine: Engine, step: int) -> dict[str, float]:
         """Measure the current weights, and write each row's loss to evaluation/tax_N.jsonl.
+
+        Args:
+            step: The `step` of metrics.jsonl, which in an RL run is the iteration.
 
         Returns:
             eval_tax_loss and, if there is a baseline, the result of `paired_tax`; {} if the text has changed.
@@ -97,8 +96,8 @@ class TaxMeter:
         state = self.state
         loss_sums = self._loss_sums(engine)
         if self.run.ranks.is_main:
-            self._write(loss_sums)
-        if state.number == 0:
+            self._write(loss_sums, step)
+        if step == 0:
             state.tax_baseline = {"digest": self._digest, "loss_sums": loss_sums.tolist()}
         metrics = {"eval_tax_loss": float(loss_sums.sum() / self._num_tokens.sum())}
         if state.tax_baseline is not None:
@@ -117,12 +116,12 @@ class TaxMeter:
                 sequence_sums += [-sum(logprobs) for logprobs in self.text.logprobs(engine, window)]
         return np.bincount(self._owners, sequence_sums)
 
-    def _write(self, loss_sums: np.ndarray) -> None:
+    def _write(self, loss_sums: np.ndarray, step: int) -> None:
         lines = [
             {"row": row, "digest": f"{digest:016x}", "loss_sum": loss_sums[row], "num_tokens": int(count)}
             for row, (digest, count) in enumerate(zip(self._row_digests, self._num_tokens, strict=True))
         ]
-        write_rows(self.run.run_dir / "evaluation" / f"tax_{self.state.number:08d}.jsonl", lines)
+        write_rows(self.run.run_dir / "evaluation" / f"tax_{step:08d}.jsonl", lines)
 
 
 def _token_digest(rows: TokenRows) -> str:

@@ -21,6 +21,7 @@ from rlhf_cli.report.runs import read_run
 from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.supervised.loop import Loop
 from rlhf_cli.supervised.tax import TaxMeter, paired_tax, within_training_memory
 from rlhf_cli.supervised.text import TextReader
@@ -134,7 +135,7 @@ def measure(rows, state, run_dir):
     run = mock.Mock(run_dir=run_dir, ranks=mock.Mock(device=torch.device("cpu"), data_size=1))
     text = mock.Mock(rows=rows, micro_batch_size=2)
     text.logprobs = lambda engine, window: [(-1.0 * rows.row(index).input_ids[1:]).tolist() for index in window]
-    return TaxMeter(text, state, run).evaluate(None), [call.args[0] for call in run.say.call_args_list]
+    return TaxMeter(text, state, run).evaluate(None, state.iteration), [call.args[0] for call in run.say.call_args_list]
 
 
 def test_the_sequences_of_one_row_are_summed(tmp_path):
@@ -143,6 +144,11 @@ def test_the_sequences_of_one_row_are_summed(tmp_path):
         {"row": 0, "digest": "0000000000000009", "loss_sum": 7.0, "num_tokens": 3},
         {"row": 1, "digest": "0000000000000003", "loss_sum": 5.0, "num_tokens": 1},
     ]
+
+
+def test_raft_numbers_its_files_by_iteration(tmp_path):
+    measure(token_rows([0, 1], digests=[1]), RaftState("", iteration=2, steps=4), tmp_path)
+    assert [path.name for path in (tmp_path / "evaluation").iterdir()] == ["tax_00000002.jsonl"]
 
 
 def test_other_text_is_not_compared_with_the_baseline(tmp_path):

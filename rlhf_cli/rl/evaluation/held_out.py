@@ -139,9 +139,9 @@ def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:
     return TaxMeter(TextReader(rows, models.pad_id, config.train.micro_batch_size), state, models.run)
 
 
-def tax_metrics(meter: TaxMeter, policy: Engine) -> dict[str, float]:
+def tax_metrics(meter: TaxMeter, policy: Engine, iteration: int) -> dict[str, float]:
     """Measure the alignment tax. The loss is also logged under its released names, eval_loss and eval_perplexity."""
-    metrics = meter.evaluate(policy)
+    metrics = meter.evaluate(policy, iteration)
     return loss_metrics(metrics["eval_tax_loss"]) | metrics if metrics else {}
 
 
