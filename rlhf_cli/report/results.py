@@ -154,6 +154,8 @@ def _auc(run: RunRecord) -> Cell:
 
 
 def _tax(run: RunRecord) -> Cell:
+    if run.final_metrics and "alignment_tax" not in run.final_metrics:  # its text changed during the run
+        return None
     return with_error(run.last("alignment_tax"), run.last("alignment_tax_stderr"))
 
 

@@ -334,3 +334,10 @@ def test_supervised_samples_are_those_before_training_and_of_the_saved_step(tmp_
         write_rows(run / "samples" / f"step_{step:08d}.jsonl", [{"prompt": "p", "response": f"of {step}"}])
     (group,) = compare_responses(read_runs([run]))
     assert list(group.columns) == ["before", "a, step 5"]
+
+
+def test_a_tax_that_was_not_measured_to_the_end_is_not_shown(tmp_path):
+    lines = [{"step": 0, "alignment_tax": 0.125}]
+    make_run(tmp_path / "sft", "sft", lines, manifest={"metrics": {"steps": 5}})
+    (table,) = [table for table in results(read_runs([tmp_path / "sft"])) if "alignment tax" in table.head]
+    assert table.rows[0][-1] is None
