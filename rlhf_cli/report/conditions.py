@@ -16,6 +16,7 @@ SAMPLING = (
     "generation.top_k",
     "generation.top_p",
     "generation.stop",
+    "generation.min_new_tokens",
     "data.template",
     "environment.factory",
     "environment.tools",
@@ -61,6 +62,8 @@ def sampling_options(run: RunRecord) -> str:
         temperature = settings.get("generation.temperature")
     template_options = {key: value for key, value in settings.items() if key.startswith("data.chat_template_kwargs.")}
     others = [settings.get(key) or None for key in SAMPLING]
+    if settings.get("environment.factory") or settings.get("environment.tools"):
+        others += [settings.get("environment.max_turns"), content_of(run, "environment.path", None)]
     return _as_key([temperature, settings.get("generation.max_new_tokens"), others, template_options])
 
 

@@ -98,6 +98,7 @@ def test_a_repeated_seed_is_not_another_sample(tmp_path):
         ({"baseline": "other"}, "initial policy"),
         ({"prompts": ["a", "b", "d"]}, "prompts"),
         ({"generation": {"temperature": 0.5}}, "sampling options"),
+        ({"generation": {"temperature": 1.0, "min_new_tokens": 4}}, "sampling options"),
         ({"reward": {"sources": [SOURCES[0], SOURCES[1] | {"function": "other"}]}}, "reward source"),
     ],
 )
