@@ -117,7 +117,7 @@ def request_warnings(config: schema.StageConfig) -> Problems:
             warnings.add("model.path", f"{found.named} is exported as a policy, without its head {found.head.name}")
     for policy, paths in _evaluated_checkpoints(config).items():
         if not paths:
-            advice = "to keep some, train with e.g. train.save_every=10 train.keep_checkpoints=8"
+            advice = "name the directory of a run with e.g. train.save_every=10 train.keep_checkpoints=8"
             warnings.add("evaluate.checkpoints", f"{policy} has no checkpoint of another step than its model; {advice}")
     reward = _section(config, schema.RewardConfig)
     if reward is None:

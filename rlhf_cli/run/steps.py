@@ -37,10 +37,13 @@ def origin_of(policy: str | Path) -> Origin | None:
 
 
 def checkpoints_of(policy: str) -> list[str] | None:
-    """The checkpoints of a training run in order, except that of its model/; None if the policy is not such a run."""
+    """The checkpoints of a training run in order, except that of its model/; None if the policy is not from a run.
+
+    A run's model/ has no checkpoints of its own.
+    """
     run_dir = Path(policy).expanduser()
     origin = origin_of(policy)
-    if origin is None or origin.run_dir != run_dir.resolve():
+    if origin is None or is_checkpoint(run_of(run_dir) or run_dir):
         return None
     stored = sorted(run_dir.glob("checkpoints/step_*"))
     return [str(Path(policy, "checkpoints", path.name)) for path in stored if origin_of(path) not in (None, origin)]

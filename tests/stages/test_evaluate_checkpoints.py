@@ -9,6 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from rlhf_cli.artifacts import update_manifest
 from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import OutdatedRun, run_status
@@ -102,6 +103,10 @@ def test_the_steps_of_each_kind_of_run(tmp_path):
     (warning,) = request_warnings(compose_stage("evaluate", words).config)
     assert dpo in warning.message
     assert "train.save_every" in warning.message
+
+    update_manifest(Path(raft), output={"path": "model"})
+    (warning,) = request_warnings(compose_stage("evaluate", [*words, f"evaluate.policies=[{sft},{raft}/model]"]).config)
+    assert f"{raft}/model" in warning.message
 
 
 def test_unscored_responses_do_not_count_in_a_gain():
