@@ -77,7 +77,7 @@ class Corpus:
         elif prompts.max() + steps.max() < 0.75 * len(responses):
             self.comparison = "prompts"
             self.factors = [steps, prompts]
-        texts = numbered((each.prompt, each.images, each.text) for each in responses)
+        texts = numbered((each.prompt, each.images, repr(each.reference), each.text) for each in responses)
         _, originals = np.unique(texts, return_index=True)
         self.responses = responses = [responses[i] for i in originals]
         self.factors = [factor[originals] for factor in self.factors]

@@ -63,7 +63,10 @@ def one_end(files: Mapping[int, Path], is_start: bool) -> ByIteration:
 
 def _groups(path: Path) -> Iterator[list[StoredResponse]]:
     for _, group in groupby(stream_responses(path), lambda response: response.group):
-        yield [replace(response, prompt=_shortened(response.prompt), reference=None, row={}) for response in group]
+        yield [
+            replace(each, prompt=_shortened(each.prompt), reference=_shortened(repr(each.reference)), row={})
+            for each in group
+        ]
 
 
 def _shortened(prompt: str) -> str:

@@ -173,10 +173,11 @@ def test_the_slope_is_that_of_least_squares_with_dummy_variables():
     assert effect.slope == pytest.approx(np.linalg.lstsq(np.array([column, control, *dummies]).T, target)[0][0])
 
 
-def test_a_copy_has_the_same_prompt_and_images_in_whatever_row():
+def test_a_copy_has_the_same_prompt_images_and_reference_in_whatever_row():
     def row(number, image):
         messages = [{"role": "user", "content": [{"type": "image", "path": image}]}]
         return {"prompt": "Name it.", "prompt_row": number, "prompt_messages": messages, "response": "A cat."}
 
-    corpus = Corpus([[response_of(row(number, image)) for number, image in enumerate(["a.png", "a.png", "b.png"])]])
-    assert [response.prompt_row for response in corpus.responses] == [0, 2]
+    rows = [row(0, "a.png"), row(1, "a.png"), row(2, "b.png"), row(3, "a.png") | {"reference": "A dog."}]
+    corpus = Corpus([list(map(response_of, rows))])
+    assert [response.prompt_row for response in corpus.responses] == [0, 2, 3]
