@@ -45,6 +45,7 @@ from rlhf_cli.stored_heads import VALUE_HEAD_FILE, find_head
 # Largest difference of a logit, relative to the largest logit. Merging adds in another order, which moves the last of
 # fp32's 24 bits; a weight rounded to bf16's 8 bits moves logits by about a percent. Ten times that is a mistake.
 ROUNDING = {torch.float32: 1e-3, torch.float64: 1e-3, torch.bfloat16: 0.1, torch.float16: 0.1}
+MOST_SHIFT = 0.25  # of a reward model's score without a warning, in standard deviations
 # Another vocabulary shares few numbers with the adapter's; one and the same has at most its reserved tokens renamed.
 LARGEST_SHARE_OF_OTHER_TOKENS = 0.05
 M_MMAP_THRESHOLD = -3  # malloc.h
@@ -105,6 +106,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
             verification["activations"] = "fp32"
         differences = compare(wanted, found, precision)
         metrics.update(differences)
+        warn_of_moved_scores(differences["max_abs_difference"], inputs.manifest.get("reward") or {})
         verification.update(differences, inputs=len(ids), seconds=round(time.monotonic() - began, 3))
 
     is_reward_model = is_classifier(merged.config)
@@ -125,6 +127,17 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     )
     metrics["shards"] = float(sum(path.name != VALUE_HEAD_FILE for path in (run_dir / "model").glob("*.safetensors")))
     return MergeResult(metrics, verification, precision, is_reward_model)
+
+
+def warn_of_moved_scores(difference: float, reward: Mapping[str, Any]) -> None:
+    """A fitted head reads features that hardly vary, so rounding the weights can shift all scores by much."""
+    std = reward.get("std")
+    if std and difference > MOST_SHIFT * std:
+        log.warning(
+            "rounding has moved a score by %.2f standard deviations. Such a shift is mostly the same for all responses,"
+            " but reward.normalize will be off by it. To avoid it, use the adapter itself as the reward source",
+            difference / std,
+        )
 
 
 def copy_value_head(adapter: Path, directory: Path, settings: MergeConfig) -> None:

@@ -436,6 +436,15 @@ def test_a_reward_adapter_with_a_plain_template_gets_the_scoring_one(tmp_path: P
     assert merged.apply_chat_template(chat, tokenize=False) == plain + tokenizer.eos_token
 
 
+@pytest.mark.parametrize(("dtype", "warns"), [("bf16", True), ("fp32", False)])
+def test_a_shift_of_the_scores_by_rounding_is_reported(dtype, warns, tmp_path, base_run, monkeypatch):
+    adapter_run(tmp_path / "adapter", base_run, REWARD | {"std": 1e-3})
+    warnings = []
+    monkeypatch.setattr(merging.log, "warning", lambda *words: warnings.append(words))
+    merge(tmp_path, output_dtype=dtype)
+    assert bool(warnings) == warns
+
+
 def test_the_verdict_stays_only_with_the_base_that_it_was_measured_on(tmp_path: Path, base_run: Path) -> None:
     adapter_run(tmp_path / "adapter", base_run, REWARD | {"verdict": {"text": "It is better than chance."}})
     copy = str(shutil.copytree(base_run / "model", tmp_path / "copy"))
