@@ -47,6 +47,7 @@ def outcome_of(rewards, **more):
         ([[1, 1, 1, 1], [2, None, None, None], [1, 0, 0, 0]], 0),
         ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 0),
         ([[1, 1] + [None] * 62, [0, 0] + [1] * 62, [1, 1] + [0] * 62], 1),
+        ([[1, 1] + [None] * 62, [1, 1] + [1, 0] * 31, [0, 0] + [0, 1] * 30 + [1, 1]], 2),
     ],
 )
 def test_a_barely_scored_evaluation_wins_only_if_it_is_clearly_better(rewards, result):

@@ -73,14 +73,19 @@ def is_scored(evaluation: Evaluation, measure: str) -> bool:
     return num_scored(evaluation, measure) > 0
 
 
+def share_most_prompts(first: Evaluation, second: Evaluation, measure: str) -> bool:
+    """Whether both have a score for at least half as many prompts as the one with more scores."""
+    most = max(num_scored(evaluation, measure) for evaluation in (first, second))
+    return 2 * difference(first, second, measure).num_prompts >= most
+
+
 def is_above(first: Evaluation, second: Evaluation, measure: str) -> bool:
     """Whether `first` is the better one. If few prompts have both scores and they do not tell, more scores decide."""
     lead = difference(first, second, measure)
-    counts = [num_scored(evaluation, measure) for evaluation in (first, second)]
     is_clear = lead.exceeds(1.0) or difference(second, first, measure).exceeds(1.0)
-    if (is_clear and lead.num_prompts >= MIN_PROMPTS) or 2 * lead.num_prompts >= max(counts):
+    if (is_clear and lead.num_prompts >= MIN_PROMPTS) or share_most_prompts(first, second, measure):
         return lead.mean > 0
-    return counts[0] > counts[1]
+    return num_scored(first, measure) > num_scored(second, measure)
 
 
 def beats_last(evaluations: Sequence[Evaluation], best: Evaluation, measure: str) -> Evaluation | None:
@@ -91,7 +96,8 @@ def beats_last(evaluations: Sequence[Evaluation], best: Evaluation, measure: str
     """
     for candidate in (best, *evaluations[:-1]):
         lead = difference(best, candidate, measure)
-        is_covered = lead.num_prompts > 1 and lead.mean >= 0
+        is_comparable = lead.num_prompts >= MIN_PROMPTS or share_most_prompts(best, candidate, measure)
+        is_covered = is_comparable and lead.num_prompts > 1 and lead.mean >= 0
         if is_covered and difference(candidate, evaluations[-1], measure).exceeds(1.0):
             return candidate
     return None
