@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from rlhf_cli.rl.evaluation.gain_limit import Excess
 from rlhf_cli.rl.evaluation.selection import Evaluation, find_overoptimization
 from rlhf_cli.schema import AlarmConfig
 
@@ -90,4 +91,15 @@ def find_select_by_alarm(
         "select_by_drop": f"since iteration {found.iteration}, the held-out reward rose by {found.rise}, but {source}"
         f" fell by {found.fall} ({stage}.alarms.select_by_drop = {limit:g}). This is a sign of reward hacking: read"
         f" samples/, then raise {stage}.kl_coef, improve the reward or stop earlier"
+    }
+
+
+def find_gain_alarm(excess: Excess | None, settings: AlarmConfig, stage: str) -> dict[str, str]:
+    """The alarm if a reward model has gained more than it can be trusted with."""
+    if excess is None:
+        return {}
+    return {
+        "reward_gain": f"{excess} ({stage}.alarms.reward_gain = {settings.reward_gain:g}). Further gains often exploit"
+        f" the reward model's errors: read samples/, then raise {stage}.kl_coef, or label responses of this policy and"
+        " train the reward model again"
     }

@@ -31,12 +31,20 @@ from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.rl.alarms import (
     find_alarms,
     find_evaluation_alarms,
+    find_gain_alarm,
     find_select_by_alarm,
     keep_watched,
 )
 from rlhf_cli.rl.evaluation.held_out import HeldOutPrompts, open_tax_meter, restoring_generators, tax_metrics
 from rlhf_cli.rl.evaluation.movement import make_probe, measure_probe
-from rlhf_cli.rl.evaluation.outcome import Outcome, choose_outcome, final_metrics, is_new_best, worse_than_start
+from rlhf_cli.rl.evaluation.outcome import (
+    Outcome,
+    choose_outcome,
+    excess_of,
+    final_metrics,
+    is_new_best,
+    worse_than_start,
+)
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.learning_signal import Symptom, due_alarms
 from rlhf_cli.rl.metrics import Clock, Work, iteration_flops
@@ -406,6 +414,17 @@ class IterationLoop(Generic[StateT]):
             alarms = find_evaluation_alarms(state.first_eval, metrics, config.alarms, config.stage)
             alarms |= find_select_by_alarm(state.evaluations, config.eval.select_by, config.alarms, config.stage)
         self._note_alarms(alarms, metrics, may_stop=True)
+        excess = excess_of(config, state)
+        if excess is None or state.iteration <= excess.last_candidate:
+            self._keep_if_best(metrics, has_alarms=bool(alarms))
+        if config.alarms is not None:  # last, since the evaluation that raises it may still be the best one
+            self._note_alarms(find_gain_alarm(excess, config.alarms, config.stage), metrics, may_stop=True)
+
+    def _keep_if_best(self, metrics: dict[str, float], has_alarms: bool) -> None:
+        """Save the weights if the evaluation that has just given these metrics is the best so far."""
+        run = self.run
+        state = self.state
+        config = self.config
         plan = config.selection
         if plan is None or plan.measure is None or not plan.keeps_best or state.halted:
             return
@@ -413,7 +432,7 @@ class IterationLoop(Generic[StateT]):
             return
         # The paired rule keeps the last policy whatever its alarms, and a source that is not trained on knows better.
         heeds_alarms = plan.rule != "paired" and config.eval.select_by is None
-        if alarms and heeds_alarms and state.best_step:  # an untrained policy is nobody's best one
+        if has_alarms and heeds_alarms and state.best_step:  # an untrained policy is nobody's best one
             run.say(f"the reward is higher but raised an alarm, so iteration {state.best_step} stays best")
         elif run.save_best(self.models.policy, state.iteration, only_trainable=True, is_optional=plan.rule == "paired"):
             state.best_eval = metrics

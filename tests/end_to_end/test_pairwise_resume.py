@@ -85,6 +85,8 @@ EPISODES = (
 )
 FUNCTION = "{type: function, path: $root/code.py, function: checksum}"
 PEAK = "{type: function, path: $root/code.py, function: peak, name: peak, weight: 0, held_out_only: true}"
+TRAINED_PEAK = "{type: function, path: $root/code.py, function: peak, name: peak}"
+OPPOSITE_MODEL = "{type: model, path: $root/reward_model, images: ignore, name: opposite, weight: -1}"
 REWARD_MODEL = "{type: model, path: $root/reward_model, images: ignore}"
 JUDGE = "{type: judge, url: '$judge', model: mock}"
 TOOLS = ("environment.tools=[{path: $root/code.py, function: add}]", *EPISODES)
@@ -250,6 +252,11 @@ def has_peak(case):
     return case["stage"] in ("ppo", "grpo") and case["evaluation"] == "eval" and case["signal"] == "kill"
 
 
+def has_gain_limit(case):
+    """Whether the peak is where a reward model exceeds its limit, as it does with the first change of its score."""
+    return has_peak(case) and case["stage"] == "ppo" and case["reward"] == "model_judge"
+
+
 def options_of(case, root, judge, folder):
     """Write the inputs of a case, and return its command line."""
     variables = {
@@ -271,6 +278,11 @@ def options_of(case, root, judge, folder):
     latest = {option.partition("=")[0]: option for option in options}
     if case["reward"] == "no_reward":  # then RAFT has no best policy
         latest.pop("raft.result", None)
+    elif has_gain_limit(case):
+        latest["reward.sources"] = f"{latest['reward.sources'].removesuffix(']')}, {OPPOSITE_MODEL}, {TRAINED_PEAK}]"
+        latest |= {"ppo.result": "ppo.result=best", "ppo.alarms.reward_gain": "ppo.alarms.reward_gain=1e-9"}
+        latest["data.validation_split_percentage"] = "data.validation_split_percentage=45"
+        latest["train.eval_every"] = "train.eval_every=1"
     elif has_peak(case):
         latest["reward.sources"] = f"{latest['reward.sources'].removesuffix(']')}, {PEAK}]"
         latest |= {"ppo.result": "ppo.result=best", "eval.select_by": "eval.select_by=peak"}
@@ -354,6 +366,8 @@ def assert_features_were_used(case, run_dir, policy):
     is_derived = case["settings"] == "derived" and case["stage"] in SUPERVISED
     assert ("optim.lr" in read_manifest(run_dir)["derived"]) == is_derived
     assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
+    if has_gain_limit(case):
+        assert "reward_gain" in [alarm["name"] for alarm in read_manifest(run_dir)["alarms"]]
     has_tax = case["cache"] == "lost" and case["stage"] in WITH_TAX
     assert ("alignment_tax_stderr" in read_manifest(run_dir)["metrics"]) == has_tax
     trained = tensors(run_dir / "model")

@@ -107,3 +107,9 @@ def test_shipped_recipes_evaluate_the_released_prompts():
     assert RECIPES
     for path in RECIPES:
         assert compose_stage(path.parent.name, [f"conf={path.stem}"]).config.eval.pick == "first", path
+
+
+def test_shipped_recipes_select_among_all_policies():
+    for path in RECIPES:
+        config = compose_stage(path.parent.name, [f"conf={path.stem}"]).config
+        assert config.selection.rule == "last" or config.alarms.reward_gain == 0, path

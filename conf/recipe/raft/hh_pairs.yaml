@@ -21,6 +21,8 @@ raft:
   batch_size: 32
   top_fraction: 0.25
   epochs: 2
+  alarms:
+    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 16
   micro_batch_size: 2

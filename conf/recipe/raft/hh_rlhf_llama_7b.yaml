@@ -30,6 +30,8 @@ raft:
   epochs: 4
   train_eos: always
   frozen: offload # 3 GiB of CPU memory per rank, which triples the generation batch on 40 GB
+  alarms:
+    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 64
   micro_batch_size: 4

@@ -16,6 +16,8 @@ raft:
   num_iterations: 12
   batch_size: 64
   top_fraction: 0.25
+  alarms:
+    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 32
   micro_batch_size: 16

@@ -17,6 +17,7 @@ raft:
   top_fraction: 0.125
   kl_coef: 0.03
   alarms:
+    reward_gain: 0.0 # the result is the best policy of the whole run
     truncated: 0.0 # continuations of a play have no natural end
 train:
   global_batch_size: 16

@@ -21,6 +21,8 @@ raft:
   top_fraction: 0.125
   epochs: 1
   train_eos: ended
+  alarms:
+    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 32
   micro_batch_size: 4

@@ -166,6 +166,8 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
         result = f"the policy with the highest eval_{plan.measure}"
     elif plan.measure is not None and plan.rule == "paired":
         result += f", unless an earlier one beats its eval_{plan.measure} by more than one standard error"
+    if config.alarms is not None and config.limited_models and plan.rule != "last":
+        result += f"; none after a reward model has gained {config.alarms.reward_gain:g} standard deviations"
     if plan.measure is not None and plan.keeps_best:
         result += "; the best weights so far are kept on disk"
     return [("evaluations", text), ("result", result)]

@@ -84,6 +84,13 @@ class AlarmConfig(Options):
         "alarm if the source eval.select_by falls by this many standard errors while the reward rises; 0 = off",
         ge=0,
     )
+    reward_gain: float = opt(
+        2.0,
+        "alarm if a reward model's held-out score rises by this many standard deviations of the initial policy's"
+        " scores; later policies then cannot be the best one; unused with eval.select_by; 0 = off",
+        before=0.0,
+        ge=0,
+    )
     window: int = opt(
         3, "number of recent iterations that alarms average over; the KL alarm uses the last one only", ge=1
     )
@@ -276,6 +283,14 @@ class RlConfig(TrainingStageConfig, Options):
         """None if no reward is optimized, so that the result is always the last policy."""
         return None
 
+    @property
+    def limited_models(self) -> dict[str, float]:
+        """The weights of the reward models to which `alarms.reward_gain` applies, by name."""
+        if self.alarms is None or not self.alarms.reward_gain or self.eval.select_by is not None:
+            return {}
+        sources = zip(source_names(self.reward.sources), self.reward.sources, strict=True)
+        return {name: source.weight for name, source in sources if source.type == "model" and source.weight}
+
     def eval_interval(self, num_prompts: int) -> int:
         """Iterations between evaluations on this many prompts; 0 = only at the start and at the end."""
         return self.train.eval_every
@@ -437,6 +452,9 @@ class RewardMaximizingConfig(RlConfig):
         if self.algorithm.sharing == "hydra":
             yield from self._check_sharing()
         yield from self._check_select_by()
+        if self.alarms.reward_gain and not (self.has_held_out and self.limited_models):
+            needs = "held-out prompts and a reward model that is trained on, without eval.select_by"
+            yield from unread(self.alarms, ("reward_gain",), needs, f"{self.stage}.alarms.")
 
     def _check_select_by(self) -> Iterator[Problem]:
         name = self.eval.select_by

@@ -1,0 +1,64 @@
+"""Find where a run has optimized a reward model further than the model can be trusted.
+
+A learned reward is accurate on responses like those that it was trained on. Once the policy's mean score lies in the
+far tail of the initial policy's scores, further gains mostly exploit its errors. docs/overoptimization.md has the
+measurements. The gain is used rather than the score itself, whose level depends on the prompt and on rounding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from rlhf_cli.rl.evaluation.selection import MIN_PROMPTS, Evaluation
+
+
+class Excess(NamedTuple):
+    """The first evaluation beyond the limit.
+
+    Attributes:
+        gain: Of the source's mean score, in standard deviations of its scores at the first evaluation.
+        last_candidate: The last iteration whose policy may become the result. It is this one if the evaluation before
+            is further from the limit, or is the first one.
+    """
+
+    iteration: int
+    source: str
+    gain: float
+    last_candidate: int
+
+    def __str__(self) -> str:
+        return f"the held-out score of {self.source} rose by {self.gain:.1f} standard deviations of its first scores"
+
+
+def standardized_gain(evaluation: Evaluation, first: Evaluation, source: str) -> float:
+    """The rise of a source's score on the prompts that it scored in both; 0 if they are too few or all score alike."""
+    scores = np.array([each["values"][f"reward/{source}"] for each in (first, evaluation)], np.float64)
+    is_known = ~np.isnan(scores).any(0)
+    is_known[first["crashed"] + evaluation["crashed"]] = False
+    before, after = scores[:, is_known]
+    if len(before) < MIN_PROMPTS or before.min() == before.max():
+        return 0.0
+    return float((after - before).mean() / before.std(ddof=1))
+
+
+def find_excess(evaluations: Sequence[Evaluation], weights: Mapping[str, float], limit: float) -> Excess | None:
+    """Find the first evaluation at which a reward model has gained more than `limit`.
+
+    Args:
+        weights: Of the reward models that are trained on, by name.
+    """
+    gain_before = 0.0
+    for number, evaluation in enumerate(evaluations[1:] if weights else (), start=1):
+        gain, source = max(
+            (float(np.sign(weight)) * standardized_gain(evaluation, evaluations[0], name), name)
+            for name, weight in weights.items()
+        )
+        if gain > limit:
+            is_candidate = number == 1 or gain - limit < limit - gain_before
+            last_candidate = evaluations[number if is_candidate else number - 1]["iteration"]
+            return Excess(evaluation["iteration"], source, gain, last_candidate)
+        gain_before = gain
+    return None

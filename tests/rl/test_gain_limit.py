@@ -1,0 +1,98 @@
+"""The policy that a run delivers once a reward model has gained more than its limit."""
+
+from statistics import fmean, stdev
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.rl.evaluation.gain_limit import standardized_gain
+from rlhf_cli.rl.evaluation.outcome import choose_outcome
+from rlhf_cli.rl.loop import IterationLoop
+from rlhf_cli.rl.state import RlState
+from rlhf_cli.schema import PpoConfig, RaftConfig, build
+
+INITIAL = [10, 14, 11, 19, 12, 13, 17, 16]
+MODEL = {"type": "model", "path": "rm", "name": "rm"}
+GOLD = {"type": "math", "name": "gold", "weight": 0}
+
+
+def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, **options):
+    """The outcome and the state after evaluations whose gains are these many standard deviations."""
+    values = {"model": {"path": "sft"}, "data": {"path": "prompts.jsonl", "validation_split_percentage": 5}}
+    values |= {"reward": {"sources": list(sources)}, "eval": {"select_by": select_by}, "train": {"eval_every": 1}}
+    loop = object.__new__(IterationLoop)
+    loop.config = build({"ppo": PpoConfig, "raft": RaftConfig}[stage], values | {stage: options})
+    loop.state = RlState("")
+    loop.models = SimpleNamespace(policy=None, average=None)
+    loop.run = Mock()
+    for iteration, gain in enumerate([0, *gains]):
+        scores = [score + gain * stdev(INITIAL) for score in INITIAL]
+        rewards = [score * sources[0].get("weight", 1) for score in scores]
+        by_measure = {"reward": rewards, "reward/rm": scores, "reward/gold": scores}
+        loop.state.iteration = iteration
+        loop.state.evaluations.append({"iteration": iteration, "values": by_measure, "crashed": []})
+        loop._note_evaluation({"eval_reward": fmean(rewards)})
+        if loop.state.halted:
+            break
+    return choose_outcome(loop.config, loop.state), loop.state
+
+
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.parametrize(
+    ("gains", "result", "alarm"),
+    [
+        ([0.5, 1.0, 1.9], 3, None),
+        ([0.5, 1.9, 2.5, 4.0], 2, 3),
+        ([0.5, 1.0, 2.5, 4.0], 3, 3),  # closer to the limit than the one before
+        ([0.5, 1.0, 2.5], 3, 3),
+        ([1.0, 0.5, 4.0], 1, 3),
+        ([9.0, 10.0], 1, 1),  # never the initial policy
+        ([1.5, 3.0, 1.8], 1, 2),  # a policy that has exploited the model does not recover by scoring less
+    ],
+)
+def test_the_result_is_the_best_policy_up_to_the_limit(gains, result, alarm, stage):
+    outcome, state = delivered(gains, stage)
+    assert outcome.iteration == result
+    assert {name: iteration for name, iteration, _ in state.alarms}.get("reward_gain") == alarm
+    assert (f"{stage}.alarms.reward_gain" in outcome.reason) == (result < len(gains))
+
+
+def test_a_stop_keeps_the_evaluation_that_causes_it():
+    outcome, state = delivered([1.0, 2.5, 4.0], alarms={"action": "stop"})
+    assert (outcome.iteration, state.iteration, state.halted) == (2, 2, True)
+
+
+def test_a_negative_weight_reverses_the_gain():
+    assert delivered([-1.9, -3, -4], sources=[MODEL | {"weight": -2}])[0].iteration == 1
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"alarms": {"reward_gain": 0}},
+        {"alarms": {"reward_gain": 5}},
+        {"result": "last"},
+        {"sources": [{"type": "math", "name": "rm"}]},
+        {"sources": [MODEL, GOLD], "select_by": "gold"},
+    ],
+)
+def test_other_runs_are_not_cut_short(options):
+    assert delivered([1.9, 3, 4], **options)[0].iteration == 3
+
+
+def test_a_limit_that_nothing_reads_is_rejected():
+    with pytest.raises(ConfigError, match="reward_gain"):
+        delivered([], sources=[{"type": "math"}], alarms={"reward_gain": 3})
+
+
+def test_the_gain_skips_unscored_and_crashed_prompts_and_needs_eight():
+    def gain(before, after, crashed=()):
+        first, later = ({"values": {"reward/rm": scores}, "crashed": list(crashed)} for scores in (before, after))
+        return standardized_gain(later, first, "rm")
+
+    raised = [score + 3 for score in INITIAL]
+    assert gain([*INITIAL, 99, 99], [*raised, None, 0], crashed=[9]) == pytest.approx(3 / stdev(INITIAL))
+    assert gain(INITIAL[1:], raised[1:]) == 0
+    assert gain([0.1] * 8, raised) == 0
