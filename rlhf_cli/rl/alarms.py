@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from rlhf_cli.rl.evaluation.gain_limit import Excess
+from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
 from rlhf_cli.rl.evaluation.selection import Evaluation, find_overoptimization
 from rlhf_cli.schema import AlarmConfig
 
@@ -99,7 +99,7 @@ def find_gain_alarm(excess: Excess | None, settings: AlarmConfig, stage: str) ->
     if excess is None:
         return {}
     return {
-        "reward_gain": f"{excess} ({stage}.alarms.reward_gain = {settings.reward_gain:g}). Further gains often exploit"
+        GAIN_ALARM: f"{excess} ({stage}.alarms.reward_gain = {settings.reward_gain:g}). Further gains often exploit"
         f" the reward model's errors: read samples/, then raise {stage}.kl_coef, or label responses of this policy and"
         " train the reward model again"
     }

@@ -415,10 +415,11 @@ class IterationLoop(Generic[StateT]):
             alarms |= find_select_by_alarm(state.evaluations, config.eval.select_by, config.alarms, config.stage)
         self._note_alarms(alarms, metrics, may_stop=True)
         excess = excess_of(config, state)
-        if excess is None or state.iteration <= excess.last_candidate:
+        is_binding = config.selection is not None and config.selection.rule != "last"
+        if excess is None or not is_binding or state.iteration <= excess.last_candidate:
             self._keep_if_best(metrics, has_alarms=bool(alarms))
         if config.alarms is not None:  # last, since the evaluation that raises it may still be the best one
-            self._note_alarms(find_gain_alarm(excess, config.alarms, config.stage), metrics, may_stop=True)
+            self._note_alarms(find_gain_alarm(excess, config.alarms, config.stage), metrics, may_stop=is_binding)
 
     def _keep_if_best(self, metrics: dict[str, float], has_alarms: bool) -> None:
         """Save the weights if the evaluation that has just given these metrics is the best so far."""
@@ -491,9 +492,10 @@ class IterationLoop(Generic[StateT]):
         plan = self.config.selection
         average = self.models.average
         is_earlier = outcome.iteration != state.iteration
-        policies: dict[str, Mapping[str, Tensor] | None] = {LAST if is_earlier or average is not None else MODEL: None}
+        is_averaged = average is not None and not outcome.is_best
+        policies: dict[str, Mapping[str, Tensor] | None] = {LAST if is_earlier or is_averaged else MODEL: None}
         if average is not None:
-            policies[AVERAGED if is_earlier else MODEL] = average.weights()
+            policies[MODEL if is_averaged else AVERAGED] = average.weights()
         if is_earlier:
             policies[MODEL] = self.run.load_best(outcome.iteration)
         elif plan and plan.saves_best and state.best_step is not None and state.best_step != state.iteration:

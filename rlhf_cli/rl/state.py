@@ -34,6 +34,7 @@ class RlState:
         first_probe, best_probe: Their log-probabilities under the initial and the best policy.
         num_code_changes: How many of the manifest's `code_changes` precede this state.
         evaluations: The results by prompt of every evaluation. Releases up to 0.4.0 stored none.
+        unedited: The first of them if resume=edited has dropped them. Its reward models' scores still hold.
         tax_baseline: See supervised/tax.py.
     """
 
@@ -63,6 +64,7 @@ class RlState:
     best_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
     evaluations: list[Evaluation] = field(default_factory=list)
+    unedited: Evaluation | None = None
     tax_baseline: dict[str, Any] | None = None
 
     @property
@@ -78,6 +80,7 @@ class RlState:
     def forget_scores(self) -> None:
         """Drop what must not be compared with the results of edited code."""
         self.first_eval.pop("eval_reward", None)
+        self.unedited = self.unedited or next(iter(self.evaluations), None)
         self.evaluations = []
         self.best_eval = {}
         self.best_step = None

@@ -18,7 +18,7 @@ MODEL = {"type": "model", "path": "rm", "name": "rm"}
 GOLD = {"type": "math", "name": "gold", "weight": 0}
 
 
-def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, **options):
+def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, edit_before=None, **options):
     """The outcome and the state after evaluations whose gains are these many standard deviations."""
     values = {"model": {"path": "sft"}, "data": {"path": "prompts.jsonl", "validation_split_percentage": 5}}
     values |= {"reward": {"sources": list(sources)}, "eval": {"select_by": select_by}, "train": {"eval_every": 1}}
@@ -31,12 +31,14 @@ def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, **options):
         scores = [score + gain * stdev(INITIAL) for score in INITIAL]
         rewards = [score * sources[0].get("weight", 1) for score in scores]
         by_measure = {"reward": rewards, "reward/rm": scores, "reward/gold": scores}
+        if iteration == edit_before:
+            loop.state.forget_scores()
         loop.state.iteration = iteration
         loop.state.evaluations.append({"iteration": iteration, "values": by_measure, "crashed": []})
         loop._note_evaluation({"eval_reward": fmean(rewards)})
         if loop.state.halted:
             break
-    return choose_outcome(loop.config, loop.state), loop.state
+    return choose_outcome(loop.config, loop.state), loop
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
@@ -49,19 +51,27 @@ def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, **options):
         ([0.5, 1.0, 2.5], 3, 3),
         ([1.0, 0.5, 4.0], 1, 3),
         ([9.0, 10.0], 1, 1),  # never the initial policy
+        ([-0.1, 4.2, 5.0], 2, 2),
         ([1.5, 3.0, 1.8], 1, 2),  # a policy that has exploited the model does not recover by scoring less
     ],
 )
 def test_the_result_is_the_best_policy_up_to_the_limit(gains, result, alarm, stage):
-    outcome, state = delivered(gains, stage)
+    outcome, loop = delivered(gains, stage)
     assert outcome.iteration == result
-    assert {name: iteration for name, iteration, _ in state.alarms}.get("reward_gain") == alarm
+    assert {name: iteration for name, iteration, _ in loop.state.alarms}.get("reward_gain") == alarm
     assert (f"{stage}.alarms.reward_gain" in outcome.reason) == (result < len(gains))
+    assert "no alarm" not in outcome.reason
 
 
-def test_a_stop_keeps_the_evaluation_that_causes_it():
-    outcome, state = delivered([1.0, 2.5, 4.0], alarms={"action": "stop"})
-    assert (outcome.iteration, state.iteration, state.halted) == (2, 2, True)
+def test_a_stop_keeps_the_evaluated_policy_that_causes_it():
+    outcome, loop = delivered([1.0, 2.5, 4.0], alarms={"action": "stop"}, ema=0.9)
+    assert (outcome.iteration, loop.state.iteration, loop.state.halted) == (2, 2, True)
+    loop.models.average = SimpleNamespace(weights=lambda: "average")
+    assert loop._policies(outcome) == {"model": None, "averaged_policy": "average"}
+
+
+def test_an_edit_of_other_code_does_not_reset_the_gain():
+    assert delivered([1.0, 1.5, 1.9, 3.0, 4.0], edit_before=2)[0].iteration == 3
 
 
 def test_a_negative_weight_reverses_the_gain():
@@ -74,6 +84,7 @@ def test_a_negative_weight_reverses_the_gain():
         {"alarms": {"reward_gain": 0}},
         {"alarms": {"reward_gain": 5}},
         {"result": "last"},
+        {"result": "last", "alarms": {"action": "stop"}},
         {"sources": [{"type": "math", "name": "rm"}]},
         {"sources": [MODEL, GOLD], "select_by": "gold"},
     ],

@@ -39,7 +39,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
-from rlhf_cli.schema.stages.rl import HOLD_OUT
+from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 
 ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
@@ -166,8 +166,9 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
         result = f"the policy with the highest eval_{plan.measure}"
     elif plan.measure is not None and plan.rule == "paired":
         result += f", unless an earlier one beats its eval_{plan.measure} by more than one standard error"
-    if config.alarms is not None and config.limited_models and plan.rule != "last":
-        result += f"; none after a reward model has gained {config.alarms.reward_gain:g} standard deviations"
+    can_limit = plan.rule != "last" and num_prompts >= MIN_PROMPTS and config.num_evaluations(num_prompts) > 2
+    if config.alarms is not None and config.limited_models and can_limit:
+        result += f"; a reward model's gain is limited to about {config.alarms.reward_gain:g} standard deviations"
     if plan.measure is not None and plan.keeps_best:
         result += "; the best weights so far are kept on disk"
     return [("evaluations", text), ("result", result)]

@@ -12,7 +12,11 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rlhf_cli.rl.evaluation.selection import MIN_PROMPTS, Evaluation
+from rlhf_cli.rl.evaluation.selection import Evaluation
+from rlhf_cli.schema.stages.rl import MIN_PROMPTS
+
+GAIN_ALARM = "reward_gain"
+SMALL_GAIN = 0.25  # of the limit
 
 
 class Excess(NamedTuple):
@@ -20,8 +24,8 @@ class Excess(NamedTuple):
 
     Attributes:
         gain: Of the source's mean score, in standard deviations of its scores at the first evaluation.
-        last_candidate: The last iteration whose policy may become the result. It is this one if the evaluation before
-            is further from the limit, or is the first one.
+        last_candidate: The last iteration whose policy may become the result. It is this one if all before it are
+            further from the limit, or have hardly gained.
     """
 
     iteration: int
@@ -50,15 +54,15 @@ def find_excess(evaluations: Sequence[Evaluation], weights: Mapping[str, float],
     Args:
         weights: Of the reward models that are trained on, by name.
     """
-    gain_before = 0.0
+    highest_before = 0.0
     for number, evaluation in enumerate(evaluations[1:] if weights else (), start=1):
         gain, source = max(
             (float(np.sign(weight)) * standardized_gain(evaluation, evaluations[0], name), name)
             for name, weight in weights.items()
         )
         if gain > limit:
-            is_candidate = number == 1 or gain - limit < limit - gain_before
+            is_candidate = highest_before < SMALL_GAIN * limit or gain - limit < limit - highest_before
             last_candidate = evaluations[number if is_candidate else number - 1]["iteration"]
             return Excess(evaluation["iteration"], source, gain, last_candidate)
-        gain_before = gain
+        highest_before = max(highest_before, gain)
     return None

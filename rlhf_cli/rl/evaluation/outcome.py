@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import LAST_WORSE, RESULT_WORSE
-from rlhf_cli.rl.evaluation.gain_limit import Excess, find_excess
+from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess, find_excess
 from rlhf_cli.rl.evaluation.selection import beats_last, difference, evaluation_at, is_above, is_scored, num_scored
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.run.advice import Alarm
@@ -56,7 +56,8 @@ def excess_of(config: RlConfig, state: RlState) -> Excess | None:
     """The first evaluation at which a reward model has gained more than the run allows."""
     if config.alarms is None:
         return None
-    return find_excess(state.evaluations, config.limited_models, config.alarms.reward_gain)
+    evaluations = [state.unedited, *state.evaluations] if state.unedited else state.evaluations
+    return find_excess(evaluations, config.limited_models, config.alarms.reward_gain)
 
 
 def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
@@ -83,6 +84,8 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     highest = f"the highest {metric}" + (" of the saved policies" if lost else _among_scored(state, plan.measure))
     if state.halted:
         return _best(state, f"It had {highest} before an alarm stopped the run", lost)
+    if plan.rule == "highest" and config.eval.select_by is None and set(state.raised) - {GAIN_ALARM}:
+        highest += f" of those that raised no {'other ' if GAIN_ALARM in state.raised else ''}alarm"
     assert config.alarms is not None
     excess = excess_of(config, state)
     if excess is not None and excess.last_candidate < state.iteration:
@@ -90,11 +93,10 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         why = f"It has {highest} up to iteration {excess.last_candidate}. Later policies probably exploit the reward"
         why += f" model's errors: by iteration {excess.iteration}, {excess} ({option} = {config.alarms.reward_gain:g})"
         outcome = _best(state, why, lost)
-        advice = f"Compare it with last_policy/, by reading or with `rlhf evaluate`. If that is better, raise {option}."
+        advice = f"Compare it with last_policy/. If that is better, use it, and raise {option} in later runs."
         return outcome._replace(advice=advice)
     if plan.rule == "highest":
-        vetoed = " of those that raised no alarm" if state.raised and config.eval.select_by is None else ""
-        return _best(state, f"It has {highest}{vetoed}", lost)
+        return _best(state, f"It has {highest}", lost)
     best = evaluation_at(state.evaluations, state.best_step)
     assert best is not None
     rival = beats_last(state.evaluations, best, plan.measure)

@@ -11,8 +11,9 @@ from typing import NamedTuple, TypedDict
 
 import numpy as np
 
+from rlhf_cli.schema.stages.rl import MIN_PROMPTS
+
 ROUNDING = 1e-9  # if a single prompt differs, the mean difference equals its standard error
-MIN_PROMPTS = 8  # whose standard error means anything
 
 
 class Evaluation(TypedDict):

@@ -28,6 +28,7 @@ from rlhf_cli.schema.stages.base import ContextModel, TrainingStageConfig
 
 # Options of reward that nothing reads without sources. `moments` only qualifies `normalize`, and stored runs set it.
 UNSCORED = ("normalize", "clip", "batch_size")
+MIN_PROMPTS = 8  # of an evaluation, for a standard error or deviation that a rule relies on
 HOLD_OUT = "hold out prompts with data.validation_split_percentage=5 or data.eval_path"
 
 
