@@ -26,6 +26,7 @@ SPLITS = ("train", "eval")
 SENTENCE_FILES = {
     "film.jsonl": "hutto_ICWSM_2014/movieReviewSnippets_GroundTruth.txt",
     "editorials.jsonl": "hutto_ICWSM_2014/nytEditorialSnippets_GroundTruth.txt",
+    "products.jsonl": "hutto_ICWSM_2014/amazonReviewSnippets_GroundTruth.txt",
 }
 
 T = TypeVar("T")
@@ -176,7 +177,7 @@ def tldr(sources: Sources, target: Path) -> list[Written]:
 
 
 def sentences(sources: Sources, target: Path) -> list[Written]:
-    """Convert two files of Hutto and Gilbert's archive (lines of id, rating and sentence) to rows of {"text"}."""
+    """Convert three files of Hutto and Gilbert's archive (lines of id, rating and sentence) to rows of {"text"}."""
     (path,) = sources["archive"]
     written = []
     for name, member in SENTENCE_FILES.items():

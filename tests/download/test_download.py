@@ -383,7 +383,8 @@ def test_sentences(place: Place) -> None:
 
     film = "1\t2.5\tA fine café.\r\n2\t-1\tDull\r\n"
     assert "nytEditorialSnippets" in convert(place, "sentences", code=1, archive=packed(movieReview=film))[1]
-    convert(place, "sentences", archive=packed(movieReview=film, nytEditorial="1_1\t0\tTaxes rise."))
+    archive = packed(movieReview=film, nytEditorial="1_1\t0\tTaxes rise.", amazonReview="1_1\t0\tit works.")
+    convert(place, "sentences", archive=archive)
     assert read(place.plays / "film.jsonl")[1] == [{"text": "A fine café."}, {"text": "Dull"}]
     assert read(place.plays / "editorials.jsonl")[1] == [{"text": "Taxes rise."}]
 
