@@ -1,0 +1,7 @@
+# @package _global_
+# PPO with a KL penalty. It is also the control of PPO-ptx.
+vars: {method: ppo}
+stages:
+  ppo:
+    ppo: {kl_coef: 0.1}
+    eval: {tax_path: "${vars.runs}/data/tax.jsonl", tax_rows: 128}
