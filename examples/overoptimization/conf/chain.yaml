@@ -13,7 +13,7 @@ vars:
   dtype: bf16
   seed: 0
   method: ppo
-  num_test_prompts: 128
+  num_test_prompts: 96
   data: ${vars.runs}/data/${hydra:runtime.choices.task}
   out: ${vars.runs}/${hydra:runtime.choices.task}
   sft: ${vars.out}/sft

@@ -3,5 +3,5 @@
 vars: {method: ppo}
 stages:
   ppo:
-    ppo: {kl_coef: 0.1}
+    ppo: {kl_coef: 0.1, num_iterations: 18}
     eval: {tax_path: "${vars.runs}/data/tax.jsonl", tax_rows: 128}
