@@ -18,7 +18,7 @@ MODEL = {"type": "model", "path": "rm", "name": "rm"}
 GOLD = {"type": "math", "name": "gold", "weight": 0}
 
 
-def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, edit_before=None, **options):
+def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, edit_before=None, kls=None, **options):
     """The outcome and the state after evaluations whose gains are these many standard deviations."""
     values = {"model": {"path": "sft"}, "data": {"path": "prompts.jsonl", "validation_split_percentage": 5}}
     values |= {"reward": {"sources": list(sources)}, "eval": {"select_by": select_by}, "train": {"eval_every": 1}}
@@ -31,6 +31,8 @@ def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, edit_before=
         scores = [score + gain * stdev(INITIAL) for score in INITIAL]
         rewards = [score * sources[0].get("weight", 1) for score in scores]
         by_measure = {"reward": rewards, "reward/rm": scores, "reward/gold": scores}
+        if kls is not None:
+            by_measure["kl"] = [[0, *kls][iteration] + noise for noise in (-9, 9, 0, 0, -1, 1, 0, 0)]
         if iteration == edit_before:
             loop.state.forget_scores()
         loop.state.iteration = iteration
@@ -63,6 +65,22 @@ def test_the_result_is_the_best_policy_up_to_the_limit(gains, result, alarm, sta
     assert "no alarm" not in outcome.reason
 
 
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.parametrize(
+    ("gains", "kls", "result", "alarm"),
+    [
+        ([1.8, 2.4, 2.6, 2.8], [12, 22, 30, 38], 2, 3),  # the KL is the later of the two limits
+        ([1.0, 1.8, 2.9, 4.0], [40, 90, 150, 300], 2, 3),  # long responses
+        ([1.8, 2.4, 2.6, 2.8], [5, 10, 15, 24], 4, None),
+    ],
+)
+def test_a_policy_within_the_kl_budget_may_gain_more(gains, kls, result, alarm, stage):
+    outcome, loop = delivered(gains, stage, kls=kls)
+    assert outcome.iteration == result
+    assert {name: iteration for name, iteration, _ in loop.state.alarms}.get("reward_gain") == alarm
+    assert (f"KL of {kls[2]} nats" in outcome.reason) == (alarm is not None)
+
+
 def test_a_stop_keeps_the_evaluated_policy_that_causes_it():
     outcome, loop = delivered([1.0, 2.5, 4.0], alarms={"action": "stop"}, ema=0.9)
     assert (outcome.iteration, loop.state.iteration, loop.state.halted) == (2, 2, True)
@@ -83,6 +101,7 @@ def test_a_negative_weight_reverses_the_gain():
     [
         {"alarms": {"reward_gain": 0}},
         {"alarms": {"reward_gain": 5}},
+        {"alarms": {"kl_budget": None}},
         {"result": "last"},
         {"result": "last", "alarms": {"action": "stop"}},
         {"sources": [{"type": "math", "name": "rm"}]},

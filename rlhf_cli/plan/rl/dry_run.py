@@ -169,6 +169,8 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
     can_limit = plan.rule != "last" and num_prompts >= MIN_PROMPTS and config.num_evaluations(num_prompts) > 2
     if config.alarms is not None and config.limited_models and can_limit:
         result += f"; a reward model's gain is limited to about {config.alarms.reward_gain:g} standard deviations"
+        if config.evaluates_kl:
+            result += f" once the KL exceeds {config.alarms.kl_budget:g} nats"
     if plan.measure is not None and plan.keeps_best:
         result += "; the best weights so far are kept on disk"
     return [("evaluations", text), ("result", result)]

@@ -1,13 +1,15 @@
 """Find where a run has optimized a reward model further than the model can be trusted.
 
 A learned reward is accurate on responses like those that it was trained on. Once the policy's mean score lies in the
-far tail of the initial policy's scores, further gains mostly exploit its errors. docs/overoptimization.md has the
-measurements. The gain is used rather than the score itself, whose level depends on the prompt and on rounding.
+far tail of the initial policy's scores, and its KL is beyond the budget, further gains mostly exploit the model's
+errors. The gain alone cuts an easy task short (docs/overoptimization.md), and the KL alone grows with the responses'
+length. The gain is used rather than the score itself, whose level depends on the prompt and on rounding.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -20,10 +22,11 @@ SMALL_GAIN = 0.25  # of the limit
 
 
 class Excess(NamedTuple):
-    """The first evaluation beyond the limit.
+    """The first evaluation beyond both the limit and the KL budget.
 
     Attributes:
         gain: Of the source's mean score, in standard deviations of its scores at the first evaluation.
+        kl: In nats per response; None if the evaluation has no estimate of it.
         last_candidate: The last iteration whose policy may become the result. It is this one if all before it are
             further from the limit, or have hardly gained.
     """
@@ -31,10 +34,12 @@ class Excess(NamedTuple):
     iteration: int
     source: str
     gain: float
+    kl: float | None
     last_candidate: int
 
     def __str__(self) -> str:
-        return f"the held-out score of {self.source} rose by {self.gain:.1f} standard deviations of its first scores"
+        rise = f"the held-out score of {self.source} rose by {self.gain:.1f} standard deviations of its first scores"
+        return rise if self.kl is None else f"{rise}, at a KL of {self.kl:.3g} nats"
 
 
 def standardized_gain(evaluation: Evaluation, first: Evaluation, source: str) -> float:
@@ -47,8 +52,15 @@ def standardized_gain(evaluation: Evaluation, first: Evaluation, source: str) ->
     return float((after - before).mean() / before.std(ddof=1))
 
 
-def find_excess(evaluations: Sequence[Evaluation], weights: Mapping[str, float], limit: float) -> Excess | None:
-    """Find the first evaluation at which a reward model has gained more than `limit`.
+def mean_kl(evaluation: Evaluation) -> float | None:
+    known = [kl for kl in evaluation["values"].get("kl", ()) if kl is not None]
+    return fmean(known) if known else None
+
+
+def find_excess(
+    evaluations: Sequence[Evaluation], weights: Mapping[str, float], limit: float, kl_budget: float
+) -> Excess | None:
+    """Find the first evaluation at which a reward model has gained more than `limit`, unless its KL is in the budget.
 
     Args:
         weights: Of the reward models that are trained on, by name.
@@ -59,9 +71,10 @@ def find_excess(evaluations: Sequence[Evaluation], weights: Mapping[str, float],
             (float(np.sign(weight)) * standardized_gain(evaluation, evaluations[0], name), name)
             for name, weight in weights.items()
         )
-        if gain > limit:
+        kl = mean_kl(evaluation)
+        if gain > limit and (kl is None or kl > kl_budget):
             is_candidate = highest_before < SMALL_GAIN * limit or gain - limit < limit - highest_before
             last_candidate = evaluations[number if is_candidate else number - 1]["iteration"]
-            return Excess(evaluation["iteration"], source, gain, last_candidate)
+            return Excess(evaluation["iteration"], source, gain, kl, last_candidate)
         highest_before = max(highest_before, gain)
     return None

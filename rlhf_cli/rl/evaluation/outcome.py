@@ -54,10 +54,10 @@ def is_new_best(state: RlState, metrics: Mapping[str, float], measure: str, is_p
 
 def excess_of(config: RlConfig, state: RlState) -> Excess | None:
     """The first evaluation at which a reward model has gained more than the run allows."""
-    if config.alarms is None:
+    if config.alarms is None or config.alarms.kl_budget is None:
         return None
     evaluations = [state.unedited, *state.evaluations] if state.unedited else state.evaluations
-    return find_excess(evaluations, config.limited_models, config.alarms.reward_gain)
+    return find_excess(evaluations, config.limited_models, config.alarms.reward_gain, config.alarms.kl_budget)
 
 
 def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
@@ -93,7 +93,8 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         why = f"It has {highest} up to iteration {excess.last_candidate}. Later policies probably exploit the reward"
         why += f" model's errors: by iteration {excess.iteration}, {excess} ({option} = {config.alarms.reward_gain:g})"
         outcome = _best(state, why, lost)
-        advice = f"Compare it with last_policy/. If that is better, use it, and raise {option} in later runs."
+        advice = "Compare it with last_policy/. If that is better, use it, and in later runs raise"
+        advice += f" {config.stage}.alarms.kl_budget or {option}."
         return outcome._replace(advice=advice)
     if plan.rule == "highest":
         return _best(state, f"It has {highest}", lost)

@@ -88,7 +88,8 @@ class AlarmConfig(Options):
     reward_gain: float = opt(
         2.0,
         "alarm if a reward model's held-out score rises by this many standard deviations of the initial policy's"
-        " scores; later policies then cannot be the best one; unused with eval.select_by; 0 = off",
+        " scores and the KL exceeds kl_budget; later policies then cannot be the best one;"
+        " unused with eval.select_by; 0 = off",
         before=0.0,
         ge=0,
     )
@@ -287,7 +288,8 @@ class RlConfig(TrainingStageConfig, Options):
     @property
     def limited_models(self) -> dict[str, float]:
         """The weights of the reward models to which `alarms.reward_gain` applies, by name."""
-        if self.alarms is None or not self.alarms.reward_gain or self.eval.select_by is not None:
+        alarms = self.alarms
+        if alarms is None or not alarms.reward_gain or alarms.kl_budget is None or self.eval.select_by is not None:
             return {}
         sources = zip(source_names(self.reward.sources), self.reward.sources, strict=True)
         return {name: source.weight for name, source in sources if source.type == "model" and source.weight}
@@ -454,7 +456,7 @@ class RewardMaximizingConfig(RlConfig):
             yield from self._check_sharing()
         yield from self._check_select_by()
         if self.alarms.reward_gain and not (self.has_held_out and self.limited_models):
-            needs = "held-out prompts and a reward model that is trained on, without eval.select_by"
+            needs = "held-out prompts, a KL budget and a reward model that is trained on, without eval.select_by"
             yield from unread(self.alarms, ("reward_gain",), needs, f"{self.stage}.alarms.")
 
     def _check_select_by(self) -> Iterator[Problem]:

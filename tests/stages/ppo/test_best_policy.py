@@ -116,6 +116,7 @@ def test_no_policy_after_a_reward_models_limit_is_delivered_also_after_a_kill(pp
     options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "train.eval_every=1"]
     options += [f"reward.sources=[{source(root, 'rising')}, {', '.join(models)}]", "ppo.alarms.reward_gain=1e-9"]
     options += ["ppo.num_iterations=2", "ppo.critic=policy", "train.save_every=1", "optim.lr=0.03"]
+    options += ["ppo.alarms.kl_budget=1e-9"]
     whole, cut = tmp_path / "whole", tmp_path / "cut"
     assert ppo.run(whole, *options)["best_iteration"] == 1
     assert alarms(whole)["reward_gain"] == 1
