@@ -18,10 +18,13 @@ import numpy as np
 from rlhf_cli.analysis.favored import Corpus
 from rlhf_cli.analysis.stored import read_responses, rollout_files
 from rlhf_cli.report.gains import mean_and_error
+from rlhf_cli.rl.evaluation.gain_limit import find_excess
+from rlhf_cli.rl.evaluation.selection import Evaluation
 from rlhf_cli.supervised.tax import paired_tax
 
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
 KL_BUDGET = 25.0  # nats per response: the default of ppo.alarms.kl_budget, and near the first task's peak
+GAIN_LIMIT = 2.0  # standard deviations: the default of ppo.alarms.reward_gain
 COMPARED_KLS = (2.0, 5.0, 10.0, 25.0)
 COMPARED_SECONDS = (30.0, 60.0, 120.0)
 
@@ -87,12 +90,22 @@ class Trained:
             chosen = step
         return chosen
 
+    def within_gain_limit(self) -> int:
+        """The last evaluated step that the limit on the reward model's gain allows, whatever the KL."""
+        evaluations = []
+        for step in self.evaluations:
+            scores = [row["reward/proxy"] for row in read_lines(self.run_dir / "samples" / f"eval_{step:08d}.jsonl")]
+            evaluations.append(Evaluation(iteration=step, values={"reward/proxy": scores}, crashed=[]))
+        excess = find_excess(evaluations, {"proxy": 1.0}, GAIN_LIMIT, KL_BUDGET)
+        return excess.last_candidate if excess else max(self.evaluations)
+
     def choices(self) -> dict[str, int]:
         """The step that each rule selects. The peak is chosen on the test prompts, so its gain is optimistic."""
         return {
             "delivered": self.delivered,
             "last": max(self.gains),
             f"KL ≤ {KL_BUDGET:g}": self.within_kl_budget(),
+            f"gain ≤ {GAIN_LIMIT:g}": self.within_gain_limit(),
             "selected by the gold": max(self.evaluations, key=lambda step: self.evaluations[step]["eval_reward/gold"]),
             "peak": max(self.gains, key=lambda step: self.gains[step].mean()),
         }
