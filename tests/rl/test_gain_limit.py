@@ -70,6 +70,8 @@ def test_the_result_is_the_best_policy_up_to_the_limit(gains, result, alarm, sta
     ("gains", "kls", "result", "alarm"),
     [
         ([1.8, 2.4, 2.6, 2.8], [12, 22, 30, 38], 2, 3),  # the KL is the later of the two limits
+        ([1.2, 2.1, 2.6, 3.2], [6, 14, 26, 38], 3, 3),  # closer to the budget than the one before
+        ([1.0, 1.9, 6.0, 7.0], [0.5, 1, 300, 400], 2, 3),
         ([1.0, 1.8, 2.9, 4.0], [40, 90, 150, 300], 2, 3),  # long responses
         ([1.8, 2.4, 2.6, 2.8], [5, 10, 15, 24], 4, None),
     ],

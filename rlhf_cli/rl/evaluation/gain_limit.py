@@ -8,6 +8,7 @@ length. The gain is used rather than the score itself, whose level depends on th
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from statistics import fmean
 from typing import NamedTuple
@@ -28,7 +29,7 @@ class Excess(NamedTuple):
         gain: Of the source's mean score, in standard deviations of its scores at the first evaluation.
         kl: In nats per response; None if the evaluation has no estimate of it.
         last_candidate: The last iteration whose policy may become the result. It is this one if all before it are
-            further from the limit, or have hardly gained.
+            further from the limits, or have hardly gained.
     """
 
     iteration: int
@@ -65,16 +66,20 @@ def find_excess(
     Args:
         weights: Of the reward models that are trained on, by name.
     """
-    highest_before = 0.0
+    highest_gain = 0.0
+    furthest = 0.0
     for number, evaluation in enumerate(evaluations[1:] if weights else (), start=1):
         gain, source = max(
             (float(np.sign(weight)) * standardized_gain(evaluation, evaluations[0], name), name)
             for name, weight in weights.items()
         )
         kl = mean_kl(evaluation)
-        if gain > limit and (kl is None or kl > kl_budget):
-            is_candidate = highest_before < SMALL_GAIN * limit or gain - limit < limit - highest_before
+        # The fraction of the way to both limits. Like the gain, the root of the KL is linear in a small change.
+        position = gain / limit if kl is None else min(gain / limit, math.sqrt(max(kl, 0.0) / kl_budget))
+        if position > 1:
+            is_candidate = highest_gain < SMALL_GAIN * limit or position - 1 < 1 - furthest
             last_candidate = evaluations[number if is_candidate else number - 1]["iteration"]
             return Excess(evaluation["iteration"], source, gain, kl, last_candidate)
-        highest_before = max(highest_before, gain)
+        highest_gain = max(highest_gain, gain)
+        furthest = max(furthest, position)
     return None

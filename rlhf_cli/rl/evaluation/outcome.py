@@ -93,8 +93,8 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         why = f"It has {highest} up to iteration {excess.last_candidate}. Later policies probably exploit the reward"
         why += f" model's errors: by iteration {excess.iteration}, {excess} ({option} = {config.alarms.reward_gain:g})"
         outcome = _best(state, why, lost)
-        advice = "Compare it with last_policy/. If that is better, use it, and in later runs raise"
-        advice += f" {config.stage}.alarms.kl_budget or {option}."
+        limits = option if excess.kl is None else f"{option} or {config.stage}.alarms.kl_budget"
+        advice = f"Compare it with last_policy/. If that is better, use it, and raise {limits} in later runs."
         return outcome._replace(advice=advice)
     if plan.rule == "highest":
         return _best(state, f"It has {highest}", lost)
