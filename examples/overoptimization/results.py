@@ -25,6 +25,7 @@ from rlhf_cli.supervised.tax import paired_tax
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
 KL_BUDGET = 25.0  # nats per response: the default of ppo.alarms.kl_budget, and near the first task's peak
 GAIN_LIMIT = 2.0  # standard deviations: the default of ppo.alarms.reward_gain
+ANY = 1e-9  # a limit that every trained policy exceeds
 COMPARED_KLS = (2.0, 5.0, 10.0, 25.0)
 COMPARED_SECONDS = (30.0, 60.0, 120.0)
 
@@ -43,7 +44,7 @@ class Trained:
     Attributes:
         gains: By step, the gain on each test prompt.
         kls: By step, the KL to the SFT model on the test prompts.
-        seconds: By step, the wall time of training so far, without evaluations and checkpoints.
+        seconds: By step, the wall time in the training loop so far, without evaluations and checkpoints.
         evaluations: By step, the run's own metrics on the selection prompts.
         delivered: The step of its model/.
     """
@@ -81,22 +82,14 @@ class Trained:
                 return (1 - weight) * self.gains[before] + weight * self.gains[after]
         return None
 
-    def within_kl_budget(self) -> int:
-        """The last evaluated step before the KL first exceeds the budget."""
-        chosen = 0
-        for step, metrics in self.evaluations.items():
-            if metrics["eval_kl"] > KL_BUDGET:
-                break
-            chosen = step
-        return chosen
-
-    def within_gain_limit(self) -> int:
-        """The last evaluated step that the limit on the reward model's gain allows, whatever the KL."""
+    def last_allowed(self, gain_limit: float = ANY, kl_budget: float = ANY) -> int:
+        """The evaluated step that is nearest to a limit, by the rule that a run applies to both together."""
         evaluations = []
         for step in self.evaluations:
-            scores = [row["reward/proxy"] for row in read_lines(self.run_dir / "samples" / f"eval_{step:08d}.jsonl")]
-            evaluations.append(Evaluation(iteration=step, values={"reward/proxy": scores}, crashed=[]))
-        excess = find_excess(evaluations, {"proxy": 1.0}, GAIN_LIMIT, KL_BUDGET)
+            rows = read_lines(self.run_dir / "samples" / f"eval_{step:08d}.jsonl")
+            values = {name: [row[name] for row in rows] for name in ("reward/proxy", "kl")}
+            evaluations.append(Evaluation(iteration=step, values=values, crashed=[]))
+        excess = find_excess(evaluations, {"proxy": 1.0}, gain_limit, kl_budget)
         return excess.last_candidate if excess else max(self.evaluations)
 
     def choices(self) -> dict[str, int]:
@@ -104,8 +97,8 @@ class Trained:
         return {
             "delivered": self.delivered,
             "last": max(self.gains),
-            f"KL ≤ {KL_BUDGET:g}": self.within_kl_budget(),
-            f"gain ≤ {GAIN_LIMIT:g}": self.within_gain_limit(),
+            "KL budget alone": self.last_allowed(kl_budget=KL_BUDGET),
+            "gain limit alone": self.last_allowed(gain_limit=GAIN_LIMIT),
             "selected by the gold": max(self.evaluations, key=lambda step: self.evaluations[step]["eval_reward/gold"]),
             "peak": max(self.gains, key=lambda step: self.gains[step].mean()),
         }
@@ -143,7 +136,7 @@ def methods_table(methods: dict[str, list[Trained]]) -> str:
         by_time = [with_error([run.gains_at(run.seconds.__getitem__, t) for run in runs]) for t in COMPARED_SECONDS]
         rows.append([name, *by_kl, *by_time])
     head = ["method", *(f"KL {kl:g}" for kl in COMPARED_KLS), *(f"{seconds:g} s" for seconds in COMPARED_SECONDS)]
-    return table("Gain at equal KL and at equal training time", head, rows)
+    return table("Gain at equal KL and at equal time in the training loop", head, rows)
 
 
 def selection_table(tasks: dict[str, dict[str, list[Trained]]]) -> str:
@@ -182,7 +175,9 @@ def findings_table(tasks: dict[str, dict[str, list[Trained]]]) -> str:
             for run in (run for run in runs if run.evaluations):
                 traits = ", ".join(f"{trait} ({step})" for trait, step in first_named(run).items())
                 rows.append([task, name, run.run_dir.name, traits.replace("|", r"\|") or "nothing"])
-    title = "Traits that the reward model favors (+) or penalizes (−), with the iteration that first names them"
+    title = (
+        "Traits that the reward model favors (+) or penalizes (−), with the first evaluated iteration that names them"
+    )
     return table(title, ["task", "method", "run", "traits"], rows)
 
 
@@ -212,7 +207,7 @@ def judge_table(run_dir: Path) -> str:
     summary = read_json(run_dir / "summary.json")
     estimates = {"accuracy": summary["pairs"][0]["accuracy"]} | summary["judges"]["judge"]
     names = {
-        "accuracy": "agreement with the gold",
+        "accuracy": "agreement with the gold; ties count half",
         "first_position_rate": "decided verdicts for the first position",
         "order_consistency": "same verdict in both orders",
     }
