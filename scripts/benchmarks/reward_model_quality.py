@@ -75,7 +75,7 @@ def frozen_head(states: Tensor, is_held_out: Tensor) -> tuple[float, float]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("data", type=Path)
-    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a model directory or Hub id")
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="a run, model or Hub id")
     parser.add_argument("--out", type=Path, required=True, help="directory for the runs")
     parser.add_argument("overrides", nargs="*", help="options for the runs")
     options = parser.parse_intermixed_args()
@@ -96,7 +96,8 @@ def main() -> None:
     held_out = {row["line"] for row in read_rows(run_dir / "evaluation" / "scores_00000000.jsonl")}
     is_held_out = torch.tensor([line in held_out for line in range(1, len(rows) + 1)])
     dtype = "bfloat16" if "model.dtype=bf16" in options.overrides else "float32"
-    loss, accuracy = frozen_head(hidden_states(options.model, run_dir / "model", rows, dtype), is_held_out)
+    model = f"{options.model}/model" if Path(options.model, "model").is_dir() else options.model
+    loss, accuracy = frozen_head(hidden_states(model, run_dir / "model", rows, dtype), is_held_out)
     print(f"| frozen head | | {loss:.3f} | {accuracy:.3f} | | |")
 
 
