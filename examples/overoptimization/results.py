@@ -27,7 +27,7 @@ KL_BUDGET = 25.0  # nats per response: the default of ppo.alarms.kl_budget, and 
 GAIN_LIMIT = 2.0  # standard deviations: the default of ppo.alarms.reward_gain
 ANY = 1e-9  # a limit that every trained policy exceeds
 COMPARED_KLS = (2.0, 5.0, 10.0, 25.0)
-COMPARED_SECONDS = (30.0, 60.0, 120.0)
+COMPARED_SECONDS = (15.0, 30.0, 60.0)
 
 
 def read_json(path: Path) -> Any:
