@@ -60,7 +60,9 @@ class AlarmConfig(Options):
         "on a sign of over-optimization; warn: log it and continue; stop: end the run and save the best policy so far",
     )
     kl_budget: float | None = opt(
-        25.0, "alarm if the KL to the reference exceeds this, in nats per response; null = off", gt=0
+        25.0,
+        "alarm if the KL to the reference exceeds this, in nats per response; null = off, and so is reward_gain",
+        gt=0,
     )
     distinct_2_drop: float = opt(
         0.5, "alarm if distinct-2 falls by this fraction of its initial value; 0 = off", ge=0, le=1
