@@ -93,10 +93,15 @@ class Trained:
         return excess.last_candidate if excess else max(self.evaluations)
 
     def choices(self) -> dict[str, int]:
-        """The step that each rule selects. The peak is chosen on the test prompts, so its gain is optimistic."""
+        """The step that each rule selects.
+
+        The delivered step can differ from that of both limits, as the reward and the other alarms also count.
+        The peak is chosen on the test prompts, so its gain is optimistic.
+        """
         return {
             "delivered": self.delivered,
             "last": max(self.gains),
+            "both limits": self.last_allowed(GAIN_LIMIT, KL_BUDGET),
             "KL budget alone": self.last_allowed(kl_budget=KL_BUDGET),
             "gain limit alone": self.last_allowed(gain_limit=GAIN_LIMIT),
             "selected by the gold": max(self.evaluations, key=lambda step: self.evaluations[step]["eval_reward/gold"]),
