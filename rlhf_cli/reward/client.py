@@ -9,6 +9,7 @@ import os
 import re
 import time
 import urllib.parse
+import weakref
 from collections.abc import Callable
 from functools import cached_property
 from http import HTTPStatus
@@ -140,7 +141,9 @@ class JsonServer:
             {"Content-Type": "application/json", "Accept": "application/json", "User-Agent": f"rlhf-cli/{__version__}"}
         )
         headers.update(self.headers)
-        return httpx2.Client(headers=headers, timeout=self.timeout, limits=httpx2.Limits(max_connections=None))
+        client = httpx2.Client(headers=headers, timeout=self.timeout, limits=httpx2.Limits(max_connections=None))
+        weakref.finalize(self, client.close).atexit = False  # at exit, a request that timed out may still be reading
+        return client
 
     def ask(self, request: dict[str, Any], waiting: Progress) -> tuple[Any, str]:
         """Send a request. Returns the parsed body, and the start of the body for messages.

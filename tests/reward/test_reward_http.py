@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import gc
 import re
 import socket
+import threading
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import pytest
 
@@ -151,6 +155,19 @@ def test_answers_that_are_of_no_use(server: Server, answer: Any, options: dict[s
     server.answers = [answer]
     refused(server.url, message, **options)
     assert len(server.asked) == 1 + options.get("retries", 0)
+
+
+def test_a_discarded_source_closes_its_connections(server):
+    server.answers = [raw(OK + b'Content-Length: 16\r\n\r\n{"rewards": [3]}')]  # HTTP/1.1, so the client keeps it open
+    before = set(threading.enumerate())
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always", ResourceWarning)
+        assert score(server.url, TEXTS[:1]) == [3]
+        for thread in set(threading.enumerate()) - before:
+            thread.join()
+        gc.collect()
+    port = urlsplit(server.url).port
+    assert not [warning for warning in caught if f"raddr=('127.0.0.1', {port})" in str(warning.message)]
 
 
 # --- secrets

@@ -71,16 +71,18 @@ def test_a_long_curve_is_small() -> None:
 
 
 WILD: list[Any] = [0, 1.5, -2, math.nan, math.inf, 10**400, 1e99, -1e99, 5e-324, True, None, "1"]
+# A ResourceWarning can come from any earlier test, whenever its objects are collected.
+WARNINGS_ARE_ERRORS = pytest.mark.filterwarnings("error", "ignore::ResourceWarning")
 
 
-@pytest.mark.filterwarnings("error")
+@WARNINGS_ARE_ERRORS
 def test_whatever_was_logged_can_be_drawn() -> None:
     for a in WILD:
         lines = [{"step": 1, "loss": a, "eval_loss": 1.0, "eval_loss_stderr": a}, {"step": 10**60, "loss": 1e-9}]
         parsed(as_svg(make_charts([RunMetrics("$x$ & <b>", "sft", lines)])[0]))
 
 
-@pytest.mark.filterwarnings("error")
+@WARNINGS_ARE_ERRORS
 def test_each_stage_leaves_a_picture(tmp_path: Path) -> None:
     run = tmp_path / "$a$ run_1"
     run.mkdir()
