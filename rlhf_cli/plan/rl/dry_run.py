@@ -30,14 +30,14 @@ from rlhf_cli.reward.rewards import check_reward_models_read_images, open_reward
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.commands import command_name
-from rlhf_cli.run.data.images import describe_images, for_data
+from rlhf_cli.run.data.images import describe_images, for_data, load_text
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
-from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text
+from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
-from rlhf_cli.schema import RlConfig
+from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 
@@ -100,6 +100,9 @@ def show_plan(
     num_held_out = min(len(prompts.eval or ()), config.eval.num_prompts)
     rows += describe_evaluations(config, num_held_out)
     tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None)
+    if tax_text is not None and config.ptx is not None:
+        ptx_text = load_text(DataConfig(**vars(config.ptx.data)), "ppo.ptx.data.path", bundle, None)
+        warn_of_trained_rows(tax_text, ptx_text.train.row_digests, print)
     rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
     workload = training_workload(config)

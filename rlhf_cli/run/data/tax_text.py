@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 import numpy as np
@@ -59,14 +60,19 @@ def load_tax_text(
             "eval.tax_path: cannot be read as SFT data. The data.* options do not apply to it, so correct the file."
             f" The reader reports: {error}"
         ) from error
+    if trained is not None:
+        warn_of_trained_rows(rows, trained_digests(trained), print if run is None else run.say)
+    return rows
+
+
+def warn_of_trained_rows(rows: TokenRows, trained: np.ndarray, report: Callable[[str], None]) -> None:
+    """Report the rows of the text whose digests are among `trained`, those of the rows that the run trains on."""
     digests = np.unique(rows.row_digests)
-    if trained is not None and (num_trained := np.isin(digests, trained_digests(trained)).sum()):
-        report = print if run is None else run.say
+    if num_trained := np.isin(digests, trained).sum():
         report(
             f"warning: {num_trained} of {len(digests)} rows of eval.tax_path are also training rows, so alignment_tax"
             " will be too low. Use text that the run does not train on."
         )
-    return rows
 
 
 def describe_tax_text(rows: TokenRows | None) -> list[tuple[str, str]]:

@@ -36,6 +36,7 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.scoring import ScoredResponses, crashed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
+from rlhf_cli.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import PpoConfig
@@ -103,6 +104,8 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
 
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
     loop = PpoLoop(config, bundle, prompts, state, run)
+    if ptx is not None and loop.tax_meter is not None:
+        warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows.row_digests, run.say)
     models = loop.models
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)

@@ -14,8 +14,9 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.alarms import EXPLAINED
-from tests.support.rl_cases import Runs, assert_same_run, equal, function, lines, rows, weights
+from tests.support.rl_cases import Runs, assert_same_run, beside, equal, function, lines, rows, weights
 
 
 @pytest.fixture(scope="module")
@@ -118,6 +119,20 @@ def test_a_reward_finds_its_column_where_no_prompts_are_held_out(ppo: Runs, tmp_
     metrics = ppo.run(tmp_path / "run", f"data.path={data}", "data.validation_split_percentage=0", *words)
     assert metrics["objective/scores"] >= 0
     assert "eval_reward" not in metrics
+
+
+@pytest.mark.parametrize(("trained", "shared"), [(range(2, 9), "2 of 4"), (range(4, 9), None)])
+def test_a_tax_on_the_pretraining_text_gets_a_warning(ppo, tmp_path, capsys, trained, shared):
+    for name, numbers in {"tax": range(6), "ptx": trained}.items():
+        texts = [json.dumps({"text": f"the king sees the rose {i}"}) + "\n" for i in numbers]
+        (tmp_path / f"{name}.jsonl").write_text("".join(texts))
+    words = ["ppo.num_iterations=1", "ppo.rollout_batch_size=8", f"eval.tax_path={tmp_path}/tax.jsonl"]
+    words += ["eval.tax_rows=4", "ppo.ptx.coef=1.0", "ppo.ptx.batch_size=4", f"ppo.ptx.data.path={tmp_path}/ptx.jsonl"]
+    words += [f"ppo.ptx.data.cache_dir={tmp_path}"]
+    dry_run(compose_stage("ppo", ppo.words(*words)).config, 1)
+    ppo.run(tmp_path / "run", *words)
+    for printed in (capsys.readouterr().out, beside(tmp_path / "run", "said").read_text()):
+        assert re.findall(r"(\d+ of \d+) rows of eval.tax_path", printed) == ([shared] if shared else [])
 
 
 # --- cut short, and started again
