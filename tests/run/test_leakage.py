@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import numpy as np
+import pytest
 
 from rlhf_cli.files import write_json
+from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.data.leakage import TRAINED_ROWS, find_leaked, save_row_digests
+from tests.support.stage_cases import compose, words, words_from, write_rows
 
 
 def run(folder: Path, trained: list[int] | None, *parents: Path) -> Path:
@@ -46,3 +50,15 @@ def test_circles_end_and_damaged_relatives_are_passed_over(tmp_path: Path) -> No
     (two / "manifest.json").write_text("{")
     (two / TRAINED_ROWS).unlink()
     assert found(one, [2], [0]) == {}
+
+
+@pytest.mark.parametrize("stage", ["sft", "dpo"])
+def test_rows_that_their_weight_leaves_out_are_not_trained_on(stage, policy, tmp_path, capsys):
+    pairs = [{"prompt": "the king" + " sees" * i, "chosen": "the rose", "rejected": "the king"} for i in range(16)]
+    data = write_rows(tmp_path / "data.jsonl", pairs)
+    overrides = words(data, data__weights="[0.5]", data__eval_path=data, data__validation_split_percentage=0)
+    dry_run(compose(stage, tuple(words_from(policy, overrides))).config, 1)
+    printed = capsys.readouterr().out
+    num_trained = int(re.search(r"\((\d+) per epoch", printed)[1])
+    assert 0 < num_trained < 16
+    assert f"{num_trained} of 16 evaluation rows are also training rows" in printed

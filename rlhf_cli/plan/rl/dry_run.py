@@ -102,7 +102,7 @@ def show_plan(
     tax_text = load_tax_text(config.eval, config.data, bundle, context_length(models.trained[0].config), None)
     if tax_text is not None and config.ptx is not None:
         ptx_text = load_text(DataConfig(**vars(config.ptx.data)), "ppo.ptx.data.path", bundle, None)
-        warn_of_trained_rows(tax_text, ptx_text.train.row_digests, print)
+        warn_of_trained_rows(tax_text, ptx_text.train, print)
     rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
     workload = training_workload(config)

@@ -24,14 +24,16 @@ def _row_digests(rows: TokenRows | ComparisonRows) -> tuple[np.ndarray, np.ndarr
     return rows.sequence_digests, rows.owners
 
 
-def trained_digests(data: PreparedText | PreparedComparisons) -> np.ndarray:
-    """Return the digests (N,) of the texts that a run trains on."""
-    return _row_digests(data.train)[0]
+def trained_digests(rows: TokenRows | ComparisonRows) -> np.ndarray:
+    """Return the digests (N,) of the texts that a run trains on. A weight below 1 leaves some rows out."""
+    repeats = rows.repeats if isinstance(rows, TokenRows) else rows.repeats[rows.owners]
+    digests: np.ndarray = _row_digests(rows)[0][repeats > 0]
+    return digests
 
 
 def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> tuple[list[Leak], list[str]]:
     """Keep digests of what a run trains on in its directory -> (who trains on evaluation rows, a warning for each)."""
-    save_row_digests(run_dir, trained_digests(data))
+    save_row_digests(run_dir, trained_digests(data.train))
     if data.eval is None:
         return [], []
     digests, owners = _row_digests(data.eval)

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from rlhf_cli.data.arrays import TokenRows
+from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.errors import DataError
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle
@@ -61,14 +61,14 @@ def load_tax_text(
             f" The reader reports: {error}"
         ) from error
     if trained is not None:
-        warn_of_trained_rows(rows, trained_digests(trained), print if run is None else run.say)
+        warn_of_trained_rows(rows, trained.train, print if run is None else run.say)
     return rows
 
 
-def warn_of_trained_rows(rows: TokenRows, trained: np.ndarray, report: Callable[[str], None]) -> None:
-    """Report the rows of the text whose digests are among `trained`, those of the rows that the run trains on."""
+def warn_of_trained_rows(rows: TokenRows, trained: TokenRows | ComparisonRows, report: Callable[[str], None]) -> None:
+    """Report how many rows of the text are among the training rows, if any are."""
     digests = np.unique(rows.row_digests)
-    if num_trained := np.isin(digests, trained).sum():
+    if num_trained := np.isin(digests, trained_digests(trained)).sum():
         report(
             f"warning: {num_trained} of {len(digests)} rows of eval.tax_path are also training rows, so alignment_tax"
             " will be too low. Use text that the run does not train on."

@@ -105,7 +105,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
     loop = PpoLoop(config, bundle, prompts, state, run)
     if ptx is not None and loop.tax_meter is not None:
-        warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows.row_digests, run.say)
+        warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows, run.say)
     models = loop.models
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)
