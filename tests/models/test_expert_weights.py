@@ -15,6 +15,7 @@ from rlhf_cli.schema import LoraConfig, TrainableConfig
 from tests.support.dist_cases import make, rows, token_loss_sum
 from tests.support.families import family_model
 from tests.support.gradient_cases import assert_same_gradients, engine_gradients, own_rows, plain_gradients
+from tests.support.launch_case import until
 from tests.support.tiny_models import noisy
 
 MIXTURES = [
@@ -108,8 +109,8 @@ def test_zero3_frees_the_weights_of_a_finished_block(ranks, lora):
         if type(module) is torch.nn.Linear:
             module.register_forward_pre_hook(note)
     loss = token_loss_sum(engine.forward, own_rows(ranks, 0))
-    kept = [not weight.expired() for weight in used]
+    assert used
+    # gloo's thread reports an all-gather as complete before it releases the result. A saved weight would never expire.
+    until(lambda: all(weight.expired() for weight in used), seconds=20.0)
     engine.backward(loss)
     engine.destroy()
-    assert kept
-    assert not any(kept)
