@@ -22,7 +22,7 @@ from rlhf_cli.errors import ConfigError, Problem, within
 from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
 from rlhf_cli.schema.options import filled, nearest
 
-SLOWEST = 20.0  # seconds in which ${...} must be resolved; it takes a quarter of one
+SLOWEST = 20.0  # seconds in which each pass must resolve ${...}; it takes a quarter of one
 ABSENT = object()
 
 
@@ -95,15 +95,16 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
         return hydra_value(key, {name: value for name, value in hydra.items() if name != "job.name"})
 
     def resolve() -> dict[str, Any]:
+        names = [str(name) for name in config if name not in (VARS, BY_STAGE, stage.alias)]
+        return _resolved(config, names, "", _for_other_stages(stage, layers, sources), unresolved)
+
+    # The resolvers are set and restored in this thread, since that of `within` goes on after a timeout.
+    try:
         if BY_STAGE in config:
             with _resolvers({"oc.env": _as_reference, "now": _not_shared, "hydra": shared_hydra_value}):
-                _guard_other_stages(stage, config)
-        names = [str(name) for name in config if name not in (VARS, BY_STAGE, stage.alias)]
+                within(SLOWEST, lambda: _guard_other_stages(stage, config))
         with _resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value, "not_shared": _not_shared}):
-            return _resolved(config, names, "", _for_other_stages(stage, layers, sources), unresolved)
-
-    try:
-        values = within(SLOWEST, resolve)
+            values = within(SLOWEST, resolve)
     except TimeoutError as error:
         reason = f"{error}; check for circular or deeply nested ${{...}} references"
         files = dict.fromkeys(str(layer.file.path) for layer in layers if layer.file and not layer.file.is_shipped)

@@ -2,6 +2,7 @@
 
 import random
 import shutil
+import threading
 import warnings
 from datetime import datetime
 from pathlib import Path
@@ -327,6 +328,21 @@ def test_a_value_of_another_stage_must_be_the_same_in_both(project, name):
     project(mine=yaml.safe_dump({"vars": {"rate": "${optim.lr}"}, "stages": stages}))
     assert values("sft", "conf=mine.yaml")["run_dir"].startswith("runs/")
     assert "stages.sft.run_dir" in problems("rm", "conf=mine.yaml")["model.path"]
+
+
+def test_the_callers_resolvers_are_restored_after_a_timeout(project, monkeypatch):
+    """The thread that resolves cannot be stopped, so it must not be the one that restores them."""
+    released = threading.Event()
+    monkeypatch.setattr("rlhf_cli.config.merge.SLOWEST", 0.5)
+    monkeypatch.setenv("OWN_VARIABLE", "own value")
+    OmegaConf.register_new_resolver("blocked", released.wait)
+    try:
+        with pytest.raises(ConfigError, match="takes longer than"):
+            compose_stage("sft", ["+vars.slow=${blocked:}", "data.path=${vars.slow}"])
+        assert OmegaConf.create({"own": "${oc.env:OWN_VARIABLE}"}).own == "own value"
+    finally:
+        released.set()
+        OmegaConf.clear_resolver("blocked")
 
 
 def test_a_stage_has_one_name(project):
