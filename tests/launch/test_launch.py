@@ -20,8 +20,8 @@ import psutil
 import pytest
 
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.launch.agent import NodeJob, NodeMissing, join
-from rlhf_cli.launch.launcher import _catch_signals
+from rlhf_cli.launch.agent import GRACE_SECONDS, NodeJob, NodeMissing, join
+from rlhf_cli.launch.launcher import SAME_SIGNAL_SECONDS, _catch_signals
 from rlhf_cli.runtime.process import FailureReport, rank_log, read_failures, request_stop, write_record
 from tests.support.launch_case import Job, all_gone, until
 
@@ -29,6 +29,7 @@ pytestmark = pytest.mark.distributed
 
 TWO = {"num_processes": 2}
 STOPPING = "\nstopping: saving progress; interrupt again to quit immediately\n"
+AT_ONCE = 20.0  # seconds; two such waits are still shorter than the 60 s that the fake ranks' children sleep
 
 
 def test_only_our_messages_reach_the_terminal(tmp_path: Path) -> None:
@@ -77,9 +78,9 @@ def test_a_kill_ends_the_job_within_seconds_and_leaves_no_orphan(tmp_path: Path,
     processes = job.processes()
     assert len(processes) == 5, "agent, two ranks, a child of each"
     os.kill({"rank": job.pid(1), "agent": processes[0].pid, "launcher": job.launcher.pid}[killed], signal.SIGKILL)
-    assert job.wait(5) == (-signal.SIGKILL if killed == "launcher" else 1)
+    assert job.wait(AT_ONCE) == (-signal.SIGKILL if killed == "launcher" else 1)
     assert job.output.startswith(f"error: {said}" if said else "")
-    until(lambda: all_gone(processes), 3)
+    until(lambda: all_gone(processes), AT_ONCE)
 
 
 def test_ranks_meet_out_of_reach_and_one_that_gives_no_answer_ends_them(tmp_path: Path) -> None:
@@ -87,12 +88,15 @@ def test_ranks_meet_out_of_reach_and_one_that_gives_no_answer_ends_them(tmp_path
     without a timeout, as DeepSpeed's are."""
     job = Job(tmp_path, {"do": "fall silent", "rank": 1}, TWO | {"timeout": 3})
     job.wait_for_files("joined_0", "joined_1")
-    found = [
-        ip_address(connection.laddr.ip)
-        for process in [psutil.Process(job.launcher.pid), *job.processes()]
-        for connection in process.net_connections()
-        if connection.status == psutil.CONN_LISTEN
-    ]
+    try:
+        found = [
+            ip_address(connection.laddr.ip)
+            for process in [psutil.Process(job.launcher.pid), *job.processes()]
+            for connection in process.net_connections()
+            if connection.status == psutil.CONN_LISTEN
+        ]
+    finally:
+        (tmp_path / "inspected").touch()
     assert found, "gloo's ranks listen for each other"
     assert all(address.is_loopback for address in found), found
     # Also where the name of the machine stands for an address of the network.
@@ -127,12 +131,11 @@ def test_a_second_signal_ends_the_job_at_once(tmp_path: Path) -> None:
     os.kill(job.pid(1), signal.SIGSTOP)  # a rank that cannot look at the stop request
     processes = job.processes()
     job.launcher.send_signal(signal.SIGINT)
-    time.sleep(0.5)
-    before = time.monotonic()
+    until(lambda: STOPPING in job.output)
+    time.sleep(SAME_SIGNAL_SECONDS)
     job.launcher.send_signal(signal.SIGINT)
-    assert job.wait(10) == 130
-    assert time.monotonic() - before < 1
-    until(lambda: all_gone(processes), 1)
+    assert job.wait(GRACE_SECONDS) == 130  # without the grace period that ranks get after a failure
+    until(lambda: all_gone(processes), AT_ONCE)
 
 
 def test_a_stop_before_there_is_anything_to_save(tmp_path: Path) -> None:

@@ -81,6 +81,11 @@ def act(config: dict[str, Any], me: RankProcess, run_dir: Path) -> None:
     print("saved", file=me.terminal, flush=True)
 
 
+def wait_for(path: Path) -> None:
+    while not path.exists():
+        time.sleep(0.01)
+
+
 def fall_silent(run_dir: Path, rank: int, silent: bool) -> None:
     """Join the others as the stages do, in a group more, which DeepSpeed makes, and wait there for the silent one."""
     import torch
@@ -88,10 +93,13 @@ def fall_silent(run_dir: Path, rank: int, silent: bool) -> None:
 
     from rlhf_cli.runtime.distributed import init
 
+    (run_dir / f"imported_{rank}").touch()
+    wait_for(run_dir / f"imported_{1 - rank}")  # the imports may differ by more than the timeout
     init(timeout_seconds=3)
     group = dist.new_group(list(range(dist.get_world_size())))
     dist.all_reduce(torch.ones(1), group=group)
     (run_dir / f"joined_{rank}").touch()
+    wait_for(run_dir / "inspected")
     if silent:
         os.kill(os.getpid(), signal.SIGSTOP)
     dist.all_reduce(torch.ones(1), group=group)
