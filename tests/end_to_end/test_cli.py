@@ -113,7 +113,7 @@ def test_stopped_and_killed_it_ends_as_if_nothing_had_happened(
 ) -> None:
     """What follows the stop, and the run that nothing interrupts, are of a pool."""
     run_dir, whole = tmp_path / "run", tmp_path / "whole"
-    overrides = words(write_dialogues(tmp_path / "dialogues.jsonl"), train__max_steps=40, train__save_every=4)
+    overrides = words(write_dialogues(tmp_path / "dialogues.jsonl"), train__max_steps=120, train__save_every=8)
     front = start("sft", run_dir, overrides)
     wait_for_step(run_dir, 5, front)
     front.send_signal(signal.SIGTERM)
@@ -126,7 +126,7 @@ def test_stopped_and_killed_it_ends_as_if_nothing_had_happened(
     assert read_manifest(run_dir)["status"] == "running"
     for place in run_dir, whole:
         run_on_ranks(1, "tests.support.stage_cases:run_sft", run_dir=str(place), overrides=overrides)
-    assert [line["step"] for line in read_metrics(run_dir)] == list(range(1, 41)), "every step once"
+    assert [line["step"] for line in read_metrics(run_dir)] == list(range(1, 121)), "every step once"
     assert_same(run_dir, whole)
     assert cli.main(["sft", *overrides, f"run_dir={run_dir}"]) == 0
     assert "finished already" in capsys.readouterr().err

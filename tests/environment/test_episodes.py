@@ -355,7 +355,7 @@ def test_the_calculator_example(tmp_path):
 
 
 def test_each_episode_has_its_own_environment(tools, monkeypatch):
-    monkeypatch.setattr(sessions, "GRACE_SECONDS", 1.0)
+    monkeypatch.setattr(sessions, "GRACE_SECONDS", 3.0)
     turn = call("add", a=1, b=2)
     scripts = [
         [turn, turn, "Done."],

@@ -25,6 +25,7 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import RewardSourceConfig, build
 from rlhf_cli.schema.options import FromEnv
 from tests.support.http_server import Server
+from tests.support.launch_case import until
 
 TEXTS = [ScoredText((Message("user", f"q{i}"),), "x" * i, {"id": i}) for i in range(5)]
 
@@ -154,6 +155,7 @@ SLOW = {"timeout": 0.3, "retries": 0}
 def test_answers_that_are_of_no_use(server: Server, answer: Any, options: dict[str, Any], message: str) -> None:
     server.answers = [answer]
     refused(server.url, message, **options)
+    until(lambda: bool(server.asked))  # a request that timed out may not have arrived yet
     assert len(server.asked) == 1 + options.get("retries", 0)
 
 

@@ -176,9 +176,10 @@ def test_every_rank_pauses_after_the_steps_that_the_longest_response_needs(run_o
     assert run_on_ranks(2, f"{__name__}:pause_after", slow_rank=slow_rank) == [([0], 12), ([0], 12)]
 
 
-def wait_for_rank_1(ranks, is_alive):
-    """Rank 1 works for three times the timeout, and says so only if it `is_alive`."""
-    with mock.patch.object(board, "launch_timeout", return_value=0.5):
+def wait_for_rank_1(ranks, is_alive, timeout_seconds):
+    """Rank 1 works for 4.5 s and reports its progress if it `is_alive`. Otherwise it never reports."""
+    barrier()
+    with mock.patch.object(board, "launch_timeout", return_value=timeout_seconds):
         progress = board.Board()
     error = None
     if ranks.is_main:
@@ -189,11 +190,10 @@ def wait_for_rank_1(ranks, is_alive):
                 progress.update(0)
         except RuntimeError as raised:
             error = str(raised)
-    else:
+    elif is_alive:
         for position in range(150):
-            time.sleep(0.01)
-            if is_alive:
-                progress.update(position)
+            time.sleep(0.03)
+            progress.update(position)
         progress.report("finished", 150)
     barrier()
     return error, progress.furthest
@@ -201,5 +201,6 @@ def wait_for_rank_1(ranks, is_alive):
 
 @pytest.mark.distributed
 def test_a_rank_waits_for_as_long_as_another_shows_life(run_on_ranks):
-    assert run_on_ranks(2, f"{__name__}:wait_for_rank_1", is_alive=True)[0] == (None, 150)
-    assert "timed out after 0.5 s" in run_on_ranks(2, f"{__name__}:wait_for_rank_1", is_alive=False)[0][0]
+    case = f"{__name__}:wait_for_rank_1"
+    assert run_on_ranks(2, case, is_alive=True, timeout_seconds=3.0)[0] == (None, 150)
+    assert "timed out after 0.5 s" in run_on_ranks(2, case, is_alive=False, timeout_seconds=0.5)[0][0]

@@ -38,10 +38,11 @@ def test_local_first(ranks: Ranks, tmp_path: Path) -> None:
 @pytest.mark.distributed
 def test_long_work_outlasts_the_timeout(ranks: Ranks) -> None:
     def slow() -> str:
-        time.sleep(2.5)
+        time.sleep(4.5)
         return "done"
 
-    with mock.patch.object(distributed_c10d, "default_pg_timeout", timedelta(seconds=1.5)):
+    distributed.barrier()
+    with mock.patch.object(distributed_c10d, "default_pg_timeout", timedelta(seconds=3)):
         assert distributed.from_main(slow) == "done"
 
 
