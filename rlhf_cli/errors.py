@@ -179,7 +179,8 @@ def message(text: str, longest: int = LONGEST) -> str:
 def tell(text: str, longest: int = LONGEST) -> None:
     """A message of the command line to the user: on standard error, so that standard output stays usable."""
     # In a terminal over the progress bar that a broken rank had no time to take away.
-    print("\r\x1b[K" * sys.stderr.isatty() + message(text, longest), file=sys.stderr, flush=True)
+    line = "\r\x1b[K" * sys.stderr.isatty() + message(text, longest) + "\n"
+    print(line, end="", file=sys.stderr, flush=True)  # one write, since rank 0 shares the terminal
 
 
 def tell_error(error: Exception) -> int:
