@@ -98,7 +98,7 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
         names = [str(name) for name in config if name not in (VARS, BY_STAGE, stage.alias)]
         return _resolved(config, names, "", _for_other_stages(stage, layers, sources), unresolved)
 
-    # The resolvers are set and restored in this thread, since that of `within` goes on after a timeout.
+    # Set and restore the resolvers in this thread: the worker thread keeps running after a timeout.
     try:
         if BY_STAGE in config:
             with _resolvers({"oc.env": _as_reference, "now": _not_shared, "hydra": shared_hydra_value}):
