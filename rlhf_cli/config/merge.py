@@ -22,7 +22,7 @@ from rlhf_cli.errors import ConfigError, Problem, within
 from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
 from rlhf_cli.schema.options import filled, nearest
 
-SLOWEST = 20.0  # seconds in which each pass must resolve ${...}; it takes a quarter of one
+SLOWEST = 20.0  # seconds in which each pass must resolve ${...}; a pass takes about 0.25 s
 ABSENT = object()
 
 
