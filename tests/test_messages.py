@@ -9,13 +9,14 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from rlhf_cli import cli
-from rlhf_cli.errors import LONGEST, masked, message, visible
+from rlhf_cli.errors import LONGEST, masked, message, tell, visible
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import TQDM_IN_LOGS, LogFormatter
@@ -97,3 +98,10 @@ def test_a_summary_shows_all_of_a_value_without_spaces(capsys):
     Display(sys.stdout, "none", "rm").table("first row", [("chosen", "x" * 500 + "Z")])
     shown = capsys.readouterr().out
     assert (shown.count("x"), shown.count("Z")) == (500, 1)
+
+
+def test_a_rank_cannot_write_between_a_message_and_its_newline():
+    with mock.patch("sys.stderr") as terminal:
+        terminal.isatty.return_value = False
+        tell("\nstopping")
+    assert [call.args[0] for call in terminal.write.call_args_list if call.args[0]] == ["\nstopping\n"]

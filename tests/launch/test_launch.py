@@ -15,12 +15,11 @@ from concurrent.futures import ThreadPoolExecutor
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import psutil
 import pytest
 
-from rlhf_cli.errors import RunFailed, tell
+from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch.agent import GRACE_SECONDS, NodeJob, NodeMissing, join
 from rlhf_cli.launch.launcher import SAME_SIGNAL_SECONDS, _catch_signals
 from rlhf_cli.runtime.process import FailureReport, rank_log, read_failures, request_stop, write_record
@@ -48,13 +47,6 @@ def test_only_our_messages_reach_the_terminal(tmp_path: Path) -> None:
         assert header.startswith("===== ")
         assert f"rank {rank} of 2" in header
         assert lines == ["chatter on stdout", "chatter from a child", f"hello from rank {rank} tty=False"]
-
-
-def test_a_rank_cannot_write_between_a_message_and_its_newline():
-    with mock.patch("sys.stderr") as terminal:
-        terminal.isatty.return_value = False
-        tell("\nstopping")
-    assert [call.args[0] for call in terminal.write.call_args_list if call.args[0]] == ["\nstopping\n"]
 
 
 CAUSES = {
@@ -129,7 +121,7 @@ def test_a_stop_saves_and_ends_every_rank_and_a_stray_machine_none(tmp_path: Pat
     job.launcher.send_signal(signal.SIGTERM)
     assert job.wait(10) == 143
     assert [(tmp_path / f"saved_{rank}").read_text() for rank in (0, 1)] == ["15", "15"]
-    assert job.output == f"{STOPPING}saved\n"
+    assert job.output in (f"{STOPPING}saved\n", f"saved\n{STOPPING}")  # two processes write these
     assert all_gone(processes)
 
 
