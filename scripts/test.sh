@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Install into .venv (or the active environment) and run every check: format, lint, types, tests.
+# Install into .venv (or the active environment) and run every check: format, lint, the manual, types, tests.
 # Arguments go to pytest: scripts/test.sh -k resume
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -10,6 +10,10 @@ export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
 python -m compileall -q -j 0 rlhf_cli tests
 ruff check .
 ruff format --check .
+# The manual as a site, which fails on a broken link or anchor. Its generator needs Python 3.11.
+if python -c 'import sys; sys.exit(sys.version_info < (3, 11))'; then
+    zensical build --strict --clean
+fi
 # Without its cache, mypy takes over a minute of one core, so it runs beside the tests. Its report comes last.
 exec 3< <(mypy 2>&1)
 mypy_pid=$!

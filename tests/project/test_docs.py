@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+import yaml
 from PIL import Image
 
 from rlhf_cli.cli import _split_flags
@@ -27,9 +28,13 @@ from rlhf_cli.launch.sweep import split
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from tests.support import ROOT
 
-PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
-DATA_PAGES = [ROOT / "docs" / "data-formats.md", ROOT / "docs" / "chat-templates.md"]
+DOCS = ROOT / "docs"
+MANUAL = sorted(DOCS.rglob("*.md"))
+PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
+DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md", DOCS / "reference/data.md"]
 RECIPES = sorted((ROOT / "conf" / "recipe").rglob("*.yaml"))
+SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".html")
+OTHER_PROJECTS_PAGES = ("gguf.md", "source/examples/DATASETS.md")
 END = "<|endoftext|>"
 # Perhaps behind a prompt, the words of a recipe's head, or NAME=VALUE for the environment.
 COMMAND = re.compile(rf"(?:\$ |# (?:Run|Override):)?\s*(?:[A-Z_]+=\S+ )*(rlhf (?:{'|'.join(STAGES)})(?: .*)?)$")
@@ -41,6 +46,36 @@ COMMAND = re.compile(rf"(?:\$ |# (?:Run|Override):)?\s*(?:[A-Z_]+=\S+ )*(rlhf (?
 def test_the_config_reference_is_what_the_schema_gives() -> None:
     script = runpy.run_path(str(ROOT / "scripts" / "config_reference.py"))
     assert script["main"](["--check"]) == 0, "run python scripts/config_reference.py"
+
+
+# --- structure and length
+
+
+def num_words(*pages: Path) -> int:
+    return sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
+
+
+def test_the_start_pages_are_short() -> None:
+    start = sorted(DOCS.glob("start/*.md"))
+    assert start
+    assert num_words(ROOT / "README.md", DOCS / "index.md", *start) <= 3_500
+
+
+def test_every_guide_is_short() -> None:
+    lengths = {page.name: num_words(page) for page in DOCS.glob("guides/*.md")}
+    assert max(lengths.values()) <= 900, lengths
+
+
+def test_the_manual_without_the_option_reference_is_short() -> None:
+    written = [page for page in MANUAL if page != DOCS / "config.md"]
+    assert num_words(ROOT / "README.md", *written) <= 32_000
+
+
+def test_the_index_and_the_site_list_every_page() -> None:
+    pages = sorted(str(page.relative_to(DOCS)) for page in MANUAL if page != DOCS / "index.md")
+    _, *parts = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
+    assert sorted(page for part in parts for listed in part.values() for page in listed) == pages
+    assert sorted(links(DOCS / "index.md")) == pages
 
 
 # --- commands
@@ -96,7 +131,7 @@ def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.Monkey
 def test_every_talk_shown_has_options_that_exist() -> None:
     lines = [line for page in PAGES for _, line in code_lines(page)] + command_help("chat").splitlines()
     shown = [found[1] for line in lines if (found := re.search(r"rlhf chat ((?!RUN ).+?)(?:\s+# |$)", line))]
-    assert len(shown) > 8
+    assert len(shown) > 5
     for words in map(shlex.split, shown):
         assert {word.partition("=")[0] for word in words if "=" in word} <= known_keys(ChatConfig).keys(), words
 
@@ -123,8 +158,8 @@ def test_a_batch_job_has_cores_for_its_ranks_and_comes_back_after_its_limit(job:
 
 def test_the_pages_show_what_is_tested_here() -> None:
     shown = {where.split(":")[0] for where, _ in commands()}
-    assert {"README.md", "sft.md", "data-formats.md", "help of sft", *(p.name for p in RECIPES)} <= shown
-    assert {page for page, _ in batch_jobs()} == {"hh_rlhf_llama_7b.sh", "instructgpt.sh", "multi-gpu.md"}
+    assert {"README.md", "sft.md", "data.md", "help of sft", *(p.name for p in RECIPES)} <= shown
+    assert {page for page, _ in batch_jobs()} == {"hh_rlhf_llama_7b.sh", "instructgpt.sh", "clusters.md"}
     claimed = {example.format for example in examples()}
     assert claimed == {"text_only", "text2text", "conversation", "paired", "ranked", "labelled", "prompts", "hh"}
     assert {settings["template"] for example in examples() for settings, _ in example.rendered} == set(TEMPLATES)
@@ -133,18 +168,40 @@ def test_the_pages_show_what_is_tested_here() -> None:
 # --- links
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda p: p.name)
+def links(page: Path) -> list[str]:
+    """The targets of a page's relative links and images."""
+    targets = re.findall(r'(?:\]\(|<img src=")([^)"\s]+)', page.read_text(encoding="utf-8"))
+    return [target for target in targets if not re.match(r"[a-z]+:", target)]
+
+
+def exists(file: Path, anchor: str) -> bool:
+    """Whether the file exists and has the anchor, if one is given, as GitHub derives it from a heading."""
+    if not (anchor and file.exists()):
+        return file.exists()
+    headings = re.findall(r"^#+ (.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
+    return anchor in {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+
+
+@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT)))
 def test_every_relative_link_leads_somewhere(page: Path) -> None:
-    for target in re.findall(r"\]\(([^)\s]+)\)", page.read_text(encoding="utf-8")):
-        if re.match(r"[a-z]+:", target):
-            continue
+    for target in links(page):
         path, _, anchor = target.partition("#")
-        file = (page.parent / path) if path else page
-        assert file.exists(), f"{page.name} links to {target}"
-        if anchor:
-            headings = re.findall(r"^#+ (.*)$", file.read_text(encoding="utf-8"), re.MULTILINE)
-            anchors = {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}  # of GitHub
-            assert anchor in anchors, f"{page.name} links to {target}"
+        file = (page.parent / path).resolve() if path else page
+        assert exists(file, anchor), target
+        assert page not in MANUAL or file.is_relative_to(DOCS.resolve()), f"the site does not have {target}"
+
+
+def test_every_page_that_the_code_mentions_exists() -> None:
+    folders = ("rlhf_cli", "conf", "scripts", "examples", "data/instructions", "tests")
+    files = [file for folder in folders for file in (ROOT / folder).rglob("*") if file.suffix in SOURCE_SUFFIXES]
+    mentions = [
+        (str(file.relative_to(ROOT)), path, anchor)
+        for file in [ROOT / "pyproject.toml", *files]
+        for path, anchor in re.findall(r"\bdocs/([\w/-]+\.md)(?:#([\w-]+))?", file.read_text(encoding="utf-8"))
+        if path not in OTHER_PROJECTS_PAGES
+    ]
+    assert len(mentions) > 20
+    assert [(file, path, anchor) for file, path, anchor in mentions if not exists(DOCS / path, anchor)] == []
 
 
 # --- data examples
@@ -163,12 +220,12 @@ class Example(NamedTuple):
 def examples() -> list[Example]:
     """The fenced blocks of DATA_PAGES: data with the format it claims, and the texts it becomes below it.
 
-    "```csv text2text columns.prompt=Frage" opens data, "```text template=hh" a rendering of its first row.
+    ```csv title="text2text columns.prompt=Frage" opens data, and ```text title="template=hh" renders its first row.
     """
     text = "".join(page.read_text(encoding="utf-8") for page in DATA_PAGES)
     found: list[Example] = []
-    for head, content in re.findall(r"^```(.+)\n((?:.*\n)*?)```$", text, re.MULTILINE):
-        kind, *words = shlex.split(head)
+    for kind, title, content in re.findall(r'^```(\w+)(?: title="(.*)")?\n((?:.*\n)*?)```$', text, re.MULTILINE):
+        words = title.split()
         if kind == "text":
             found[-1].rendered.append((dict(word.split("=", 1) for word in words), content.removesuffix("\n")))
         elif kind != "bash":

@@ -1,0 +1,76 @@
+# The manual as a searchable site: `zensical serve`, or `zensical build --strict`.
+site_name: rlhf
+site_dir: build/site
+use_directory_urls: false
+
+theme:
+  font: false
+  features:
+    - content.code.copy
+    - navigation.footer
+    - navigation.sections
+    - search.highlight
+
+validation:
+  invalid_links: true
+  invalid_link_anchors: true
+
+markdown_extensions:
+  - tables
+  - pymdownx.highlight
+  - pymdownx.superfences
+  - toc:
+      permalink: true
+
+nav:
+  - Overview: index.md
+  - Start:
+      - start/install.md
+      - start/getting-started.md
+      - start/quickstart.md
+      - start/coming-from-trl.md
+  - Guides:
+      - guides/pipeline.md
+      - guides/sft.md
+      - guides/dpo.md
+      - guides/rm.md
+      - guides/grpo.md
+      - guides/ppo.md
+      - guides/tools.md
+      - guides/distill.md
+      - guides/objectives.md
+      - guides/inspect.md
+      - guides/evaluate.md
+      - guides/annotate.md
+      - guides/export.md
+      - guides/runs.md
+      - guides/configs.md
+      - guides/python.md
+  - Topics:
+      - topics/data.md
+      - topics/rewards.md
+      - topics/judges.md
+      - topics/images.md
+      - topics/best-policy.md
+      - topics/gpus.md
+      - topics/clusters.md
+      - topics/engines.md
+      - topics/overoptimization.md
+      - topics/instructions.md
+  - Reference:
+      - config.md
+      - reference/configuration.md
+      - reference/runs.md
+      - reference/data.md
+      - reference/models.md
+      - reference/methods.md
+      - reference/rewards.md
+      - reference/reward-models.md
+      - reference/episodes.md
+      - reference/metrics.md
+      - reference/evaluation.md
+      - reference/troubleshooting.md
+      - reference/benchmarks.md
+      - reference/other-tools.md
+      - reference/upgrading.md
+      - design.md
