@@ -6,7 +6,7 @@
 #   ... sbatch --nodes=2 --gpus-per-node=8 --ntasks-per-node=8 --cpus-per-task=12 --signal=TERM@300 \
 #       --wrap "scripts/instructgpt.sh launch=slurm"
 #
-# At its time limit, a job saves and exits with 143. Submit it again, or see docs/multi-gpu.md for requeueing.
+# At its time limit, a job saves and exits with 143. Submit it again, or see docs/topics/clusters.md for requeueing.
 #
 # Arguments override every stage; SFT_ARGS, RM_ARGS and PPO_ARGS override one stage each.
 set -euo pipefail

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Teach SmolLM2-135M-Instruct to follow verifiable constraints, by SFT on checked edits of its own drafts, and compare it
-# with the base model. A CPU is enough (docs/instructions.md). Run it again to resume.
+# with the base model. A CPU is enough (docs/topics/instructions.md). Run it again to resume.
 #
 #   scripts/instructions.sh                                   the model comes from the Hugging Face Hub (270 MB)
 #   IFEVAL=input_data.jsonl scripts/instructions.sh           also generate responses to the benchmark's prompts
@@ -23,7 +23,7 @@ fail() {
     exit 2
 }
 [[ "$MODEL" != *=* || -e "$MODEL" ]] || fail "the first argument is the model, but got $MODEL; put options after it"
-[[ -z "${LLAMA_CPP:-}" || -d "$LLAMA_CPP" ]] || fail "LLAMA_CPP=$LLAMA_CPP is not a directory; see docs/export.md"
+[[ -z "${LLAMA_CPP:-}" || -d "$LLAMA_CPP" ]] || fail "LLAMA_CPP=$LLAMA_CPP is not a directory; see docs/guides/export.md"
 if [[ -n "${IFEVAL:-}" ]]; then
     run rlhf generate model.path="$MODEL" data.path="$IFEVAL" "${GREEDY[@]}" run_dir="$RUNS/ifeval_base"
 fi

@@ -35,6 +35,6 @@ fi
 policies="'$RUNS/sft'"
 for name in $ALIGN; do policies+=", '$RUNS/$name'"; done
 echo
-echo "To rate 20 samples of each policy blindly (docs/annotate.md):"
+echo "To rate 20 samples of each policy blindly (docs/guides/annotate.md):"
 typed rlhf annotate "data.path=[$policies]" data.limit=20 'data.columns={score: reward/probability}' \
     annotate.mode=rate 'annotate.scales={positive: 5, makes sense: 5}' run_dir="$RUNS/judged"

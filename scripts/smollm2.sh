@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # GRPO with verifiable rewards on a real chat model: SmolLM2-135M-Instruct is trained to give the sum of two numbers
-# within 16 tokens, then compared with the base model. A CPU is enough (docs/grpo.md). Run it again to resume.
+# within 16 tokens, then compared with the base model. A CPU is enough (docs/guides/grpo.md). Run it again to resume.
 #
 #   scripts/smollm2.sh                                        the model comes from the Hugging Face Hub (270 MB)
 #   scripts/smollm2.sh /models/SmolLM2-360M-Instruct          or any other chat model, by directory or Hub id

@@ -30,7 +30,7 @@ CONTEXT_CHARS = 50  # of an example, on each side of its trait
 
 @dataclass(frozen=True)
 class Finding:
-    """A trait that a source favors or penalizes, or that has changed; docs/findings.md describes the fields."""
+    """A trait that a source favors or penalizes, or that has changed; docs/reference/evaluation.md lists the fields."""
 
     name: str
     kind: Kind

@@ -1,4 +1,4 @@
-"""Read the responses that a run of any release has stored, also while it trains. docs/runs.md has the format."""
+"""Read the responses that a run of any release has stored, also while it trains. See docs/reference/runs.md."""
 
 from __future__ import annotations
 

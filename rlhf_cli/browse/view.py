@@ -24,7 +24,7 @@ LAST_ITERATION = 10**9
 
 @dataclass(frozen=True)
 class View:
-    """The parameters of a URL, as they were typed. An empty filter is not applied. docs/browse.md describes them."""
+    """The parameters of a URL, as they were typed. An empty filter is not applied. See docs/reference/runs.md."""
 
     split: str = TRAINING
     prompt: str = ""

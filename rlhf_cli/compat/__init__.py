@@ -1,1 +1,1 @@
-"""Code that exists only to read what earlier releases stored. See docs/upgrading.md."""
+"""Code that exists only to read what earlier releases stored. See docs/reference/upgrading.md."""

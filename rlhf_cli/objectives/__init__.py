@@ -1,4 +1,4 @@
-"""The interface of replaceable advantage estimators and losses. See docs/objectives.md."""
+"""The interface of replaceable advantage estimators and losses. See docs/guides/objectives.md."""
 
 from rlhf_cli.objectives.policy import AdvantageInputs, PolicyLossInputs, policy_loss
 from rlhf_cli.objectives.preference import PreferenceLossInputs

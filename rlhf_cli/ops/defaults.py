@@ -22,7 +22,8 @@ LONG_RUN = 10_000
 REFERENCE_WIDTH = 4096  # the hidden size of a 7B or 8B model
 MIN_WIDTH = 800  # narrower models get the rates of this hidden size in short runs
 SFT_RATE = SFT_TUNING.long_rate
-# A rate and the hidden size that it suits, that of SmolLM2-135M (docs/ppo.md); it becomes 8e-6 at 1B and 4e-6 at 7B.
+# A rate and the hidden size that it suits, that of SmolLM2-135M (docs/reference/methods.md).
+# It becomes 8e-6 at 1B and 4e-6 at 7B.
 RL_RATE = (3e-5, 576)
 
 

@@ -1,4 +1,4 @@
-"""Metrics of a PPO, GRPO or RAFT iteration, under the names that TRL uses (see docs/ppo.md)."""
+"""Metrics of a PPO, GRPO or RAFT iteration, under the names that TRL uses (see docs/reference/metrics.md)."""
 
 from __future__ import annotations
 

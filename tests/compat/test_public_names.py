@@ -1,4 +1,4 @@
-"""The list of public names in docs/runs.md is true, and covers all that any release has documented."""
+"""The list of public names in docs/reference/upgrading.md is true, and covers all that any release has documented."""
 
 import importlib
 import re
@@ -10,7 +10,9 @@ import pytest
 
 from tests.releases import RELEASES, interface, read_json
 
-SECTION = (interface.TREE / "docs/python.md").read_text().partition("## Public names")[2].partition("\n#")[0]
+SECTION = (
+    (interface.TREE / "docs/reference/upgrading.md").read_text().partition("## Public names")[2].partition("\n#")[0]
+)
 NAMES = [
     f"{module}:{name}"
     for module, names in re.findall(r"(?m)^\| `([\w.]+)` \|(.*?)\|", SECTION)

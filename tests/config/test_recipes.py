@@ -101,7 +101,7 @@ CASES = {recipe: case for names, case in SHARED.items() for recipe in names.spli
 DOCUMENTED = {  # GiB for each GPU
     f"{stage}/{name}": float(size)
     for stage, name, size in re.findall(
-        r"^\| `rlhf (\w+) conf=(\w+)` \|.*\| ([\d.]+) \|$", (ROOT / "docs/multi-gpu.md").read_text("utf-8"), re.M
+        r"^\| `rlhf (\w+) conf=(\w+)` \|.*\| ([\d.]+) \|$", (ROOT / "docs/topics/gpus.md").read_text("utf-8"), re.M
     )
 }
 SHOWN = {
@@ -150,7 +150,7 @@ def test_every_recipe_passes_its_dry_run_and_fits_what_its_head_claims(
     needed = float(found[1]) * (2**30 if found[2] == "G" else 2**20) / 1e9
     assert claim is None or needed < int(claim[2]), "what the recipe's head promises"
     needed_gib = needed * 1e9 / 2**30
-    assert needed_gib == pytest.approx(DOCUMENTED.get(recipe, needed_gib), abs=0.06), "docs/multi-gpu.md"
+    assert needed_gib == pytest.approx(DOCUMENTED.get(recipe, needed_gib), abs=0.06), "docs/topics/gpus.md"
     if claim and ANY_VLLM in case.words:
         assert re.search(rf"vLLM on {claim[2]} GiB\W+\d+% of each GPU", shown), shown
     assert SHOWN.get(recipe, "") in shown

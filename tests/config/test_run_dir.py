@@ -158,7 +158,7 @@ def test_a_run_of_a_newer_release_is_left_alone(tmp_path: Path, name: str) -> No
 
 
 def test_the_manual_lists_exactly_the_options_that_may_change() -> None:
-    page = (ROOT / "docs" / "runs.md").read_text()
+    page = (ROOT / "docs/reference/runs.md").read_text()
     table = page.partition("| may change |")[2].partition("\n\n")[0]
     listed = {name for row in table.splitlines()[2:] for name in re.findall(r"`([\w.]+)\*?`", row.split("|")[2])}
     entries = [entry for stage in STAGES.values() for entry in (*stage.may_differ, *stage.may_change)]

@@ -154,5 +154,5 @@ def test_no_message_points_outside_the_wheel():
         first, *rest = path.read_text().splitlines()
         texts += [(path.name, line) for line in [first, *(line for line in rest if line.startswith("#   rlhf"))]]
     texts += [(path.name, path.read_text()) for path in (ROOT / "rlhf_cli").rglob("*.html")]
-    outside = re.compile(r"(?<![\w/])(?:docs/[\w-]+\.md|scripts/\w+\.\w+|data/download\.|rlhf.cli\[)|pip install -e")
+    outside = re.compile(r"(?<![\w/])(?:docs/[\w/-]+\.md|scripts/\w+\.\w+|data/download\.|rlhf.cli\[)|pip install -e")
     assert [(name, found) for name, text in texts for found in outside.findall(text)] == []

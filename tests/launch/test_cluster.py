@@ -143,7 +143,7 @@ def test_ctrl_c_saves_and_a_second_one_ends_all_machines(cluster: Cluster, tmp_p
 def test_signals_of_slurm_let_every_rank_save_and_the_job_runs_again(cluster: Cluster, tmp_path: Path) -> None:
     run_dir = make_run(tmp_path / "run", {"do": "train"})
     command = f"{' '.join(LAUNCHER)} {run_dir} launch.num_processes=1; code=$?; echo $code >> {run_dir}/code"
-    command += "; [ $code != 143 ] || scontrol requeue $SLURM_JOB_ID; exit $code"  # as docs/multi-gpu.md has it
+    command += "; [ $code != 143 ] || scontrol requeue $SLURM_JOB_ID; exit $code"  # as docs/topics/clusters.md has it
     sbatch = ["sbatch", "--parsable", "--nodes=2", "--output=/dev/null", "--exclusive", "--requeue", "--wrap", command]
     number = cluster.run("login", *sbatch).strip()
 

@@ -74,8 +74,8 @@ def test_fp32_has_no_second_copies(stage: int, world_size: int, optimizer: float
 
 
 def test_the_documented_table_by_zero_stage() -> None:
-    """docs/multi-gpu.md: GiB of a GPU, and of the host where it is used."""
-    page = (ROOT / "docs" / "multi-gpu.md").read_text(encoding="utf-8")
+    """docs/topics/gpus.md: GiB of a GPU, and of the host where it is used."""
+    page = (ROOT / "docs/topics/gpus.md").read_text(encoding="utf-8")
     rows = re.findall(r"^\| `deepspeed=(\w+)`.*?\|.*?\| (.*) \|$", page, re.M)
     assert len(rows) == 5
     more = {"model": ModelConfig(gradient_checkpointing=True), "micro_batch_size": 4}
@@ -113,7 +113,7 @@ def test_the_documented_table_for_one_gpu(size, hidden_size, layers, heads, inte
         settings = compose_stage("sft", [f"lora={group}", "model.gradient_checkpointing=true"]).config
         found = estimate(config, zero, model=settings.model, lora=settings.lora, world_size=1, length=2048)
         cells.append(f"{sum(found.device.values()) / 2**30:.0f}")
-    page = (ROOT / "docs" / "multi-gpu.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/topics/gpus.md").read_text(encoding="utf-8")
     assert re.findall(rf"^\| Qwen3-{size} \| (.*) \|$", page, re.M) == [" | ".join(cells)]
 
 

@@ -90,9 +90,11 @@ def test_rounds(labeller: str, old: list[str], weights: dict[str | None, int], t
 
 
 def test_the_ranks_of_every_command_shown_divide_every_batch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of those in the scripts' heads and in docs/multi-gpu.md that start a chain on several ranks."""
+    """Of those in the scripts' heads and in docs/topics/clusters.md that start a chain on several ranks."""
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    pages = [path.read_text(encoding="utf-8") for path in (*SCRIPTS.glob("*.sh"), SCRIPTS.parent / "docs/multi-gpu.md")]
+    pages = [
+        path.read_text(encoding="utf-8") for path in (*SCRIPTS.glob("*.sh"), SCRIPTS.parent / "docs/topics/clusters.md")
+    ]
     command = r"^(?:#   )?([A-Z.].*?)?(?:sbatch --nodes=(\d) .*)?scripts/(\w+\.sh)([^;\"'\n]*)"
     shown = re.findall(command, re.sub(r"\\\n#? *", "", "\n".join(pages)), re.MULTILINE)
     several = [found for found in shown if found[1] or "RANKS=" in found[0] or "num_processes=" in found[3]]

@@ -66,7 +66,7 @@ def _composes(stage, override):
 
 def manual():
     """The text of the user manual. design.md describes internals."""
-    pages = [TREE / "README.md", *TREE.glob("docs/*.md")]
+    pages = [TREE / "README.md", *TREE.glob("docs/**/*.md")]
     return "\n".join(page.read_text() for page in pages if page.name != "design.md")
 
 

@@ -3,7 +3,7 @@
     python -m tests.releases.make RELEASE
 
 Run it from the project's root, once for each release, and commit tests/releases/RELEASE.tar.xz. The release's commit
-is read from the table in docs/upgrading.md. It takes about five minutes.
+is read from the table in docs/reference/upgrading.md. It takes about five minutes.
 """
 
 from __future__ import annotations
@@ -188,10 +188,12 @@ def pack(work: Path, target: Path) -> None:
 
 
 def commit_of(release: str) -> str:
-    page = (FOLDER.parent.parent / "docs/upgrading.md").read_text()
+    page = (FOLDER.parent.parent / "docs/reference/upgrading.md").read_text()
     commits = dict(re.findall(r"(?m)^\| ([\d.]+) \| `(\w+)` \|$", page))
     if release not in commits:
-        sys.exit(f"add {release} to the table of releases in docs/upgrading.md first; it has {', '.join(commits)}")
+        sys.exit(
+            f"add {release} to the table of releases in docs/reference/upgrading.md first; it has {', '.join(commits)}"
+        )
     return commits[release]
 
 

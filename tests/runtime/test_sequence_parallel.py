@@ -24,7 +24,7 @@ from tests.support.saved_bytes import saved_bytes
 
 pytestmark = pytest.mark.distributed
 
-DOCS = ROOT / "docs" / "long-context.md"
+DOCS = ROOT / "docs/reference/models.md"
 REJECTED = {
     "gemma2": "eager",
     "gpt_oss": "sink",
@@ -106,7 +106,7 @@ def test_layers_that_reuse_keys_and_values(ranks):
 
 
 def test_the_manual_names_the_rejected_families():
-    section = DOCS.read_text().partition("## Models")[2].partition("\n## ")[0]
+    section = DOCS.read_text().partition("## Sequence parallelism")[2].partition("\n## ")[0]
     assert [name for name in REJECTED if FAMILIES[name].title.split(",")[0] not in section] == []
 
 

@@ -138,10 +138,10 @@ def test_the_snippets_of_the_page_score_as_the_runs_do(
     write_chat_model(tmp_path / "models" / "base", tokenizer)
     options = {"data__template": "auto", "train__max_steps": 3, "data__validation_split_percentage": 0}
     overrides = words_from(tmp_path / "models/base", rm_words(pairs, **options))
-    page = (ROOT / "docs" / "rm.md").read_text()
+    page = (ROOT / "docs/reference/reward-models.md").read_text()
     monkeypatch.chdir(tmp_path)
     names: dict[str, Any] = {}
-    snippets = re.findall(r"```python\n(.*?)```", page, re.S)
+    snippets = [code for code in re.findall(r"```python\n(.*?)```", page, re.S) if "AutoModelForSequence" in code]
     for snippet, run, more in zip(snippets, ("runs/rm", "runs/rm_lora"), ([], ["lora=r16"]), strict=True):
         train(run, [*overrides, *more])
         exec(snippet, names)

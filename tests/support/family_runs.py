@@ -25,7 +25,7 @@ from tests.support.families import FAMILIES, write_family
 from tests.support.rl_cases import function
 from tests.support.stage_cases import run_stage, write_rows
 
-DOCS = ROOT / "docs" / "models.md"
+DOCS = ROOT / "docs/reference/models.md"
 ROWS = [  # prompt, chosen, rejected
     ("Speak.", "We are all resolved.", "No."),
     ("hear me, Citizen", "ay", "rather die"),
@@ -150,7 +150,8 @@ def documented_reward_model(folder: Path) -> Any:
     """A saved reward model, loaded without this package as the docs say."""
     if type(transformers.AutoConfig.from_pretrained(folder)) in transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING:
         return transformers.AutoModelForSequenceClassification.from_pretrained(folder)
-    code = next(block for block in re.findall(r"```python\n(.*?)```", DOCS.read_text(), re.S) if "Generic" in block)
+    page = (ROOT / "docs/reference/reward-models.md").read_text()
+    code = next(block for block in re.findall(r"```python\n(.*?)```", page, re.S) if "Generic" in block)
     names: dict[str, Any] = {"__name__": __name__}
     exec(code.replace('"runs/rm/model"', repr(str(folder))), names)
     return names["model"]

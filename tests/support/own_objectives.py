@@ -31,8 +31,8 @@ def dpo(batch):
 
 
 def write_objectives(folder):
-    """Write restated.py, and each example of docs/objectives.md under the name in its first line."""
-    examples = re.findall(r"(?s)```python\n# (\w+\.py)\n(.*?)```", (ROOT / "docs" / "objectives.md").read_text())
+    """Write restated.py, and each example of docs/guides/objectives.md under the name in its first line."""
+    examples = re.findall(r"(?s)```python\n# (\w+\.py)\n(.*?)```", (ROOT / "docs/guides/objectives.md").read_text())
     for name, code in [*examples, ("restated.py", RESTATED)]:
         (folder / name).write_text(code)
     return folder

@@ -1,4 +1,4 @@
-"""The calling conventions of reward functions: ours, TRL's, verl's and OpenRLHF's. See docs/rewards.md."""
+"""The calling conventions of reward functions: ours, TRL's, verl's and OpenRLHF's. See docs/reference/rewards.md."""
 
 from __future__ import annotations
 

@@ -50,7 +50,7 @@ def make_verdict(
     cross_validated: Estimate | None = None,
     caveats: Sequence[str] = (),
 ) -> dict[str, Any]:
-    """Compare a model with each baseline on the same rows, by the rules in docs/rm.md. The result is JSON.
+    """Compare a model with each baseline on the same rows (docs/reference/reward-models.md). The result is JSON.
 
     Args:
         correct: The model's accuracy on each row, shape (G,).

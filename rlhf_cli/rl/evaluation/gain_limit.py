@@ -2,8 +2,8 @@
 
 A learned reward is accurate on responses like those that it was trained on. Once the policy's mean score lies in the
 far tail of the initial policy's scores, and its KL is beyond the budget, further gains mostly exploit the model's
-errors. The gain alone cuts an easy task short (docs/overoptimization.md), and the KL alone grows with the responses'
-length. The gain is used rather than the score itself, whose level depends on the prompt and on rounding.
+errors. The gain alone cuts an easy task short (docs/topics/overoptimization.md), and the KL alone grows with the
+responses' length. The gain is used rather than the score itself, whose level depends on the prompt and on rounding.
 """
 
 from __future__ import annotations

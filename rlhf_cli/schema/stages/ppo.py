@@ -56,7 +56,7 @@ GROUP_ESTIMATORS = ("rloo", "grpo")
 AUTO_EVALUATIONS = 10  # after the one before training
 EVAL_TIME_FRACTION = 0.15
 LEAST_EVAL_COST = 0.75  # in iterations: on a GPU, generating a few responses takes nearly as long as a whole batch
-EVAL_PROMPT_COST = 1.1  # in training responses; the higher of two timed runs, see docs/best-policy.md
+EVAL_PROMPT_COST = 1.1  # in training responses; the higher of two timed runs, see docs/topics/best-policy.md
 TAX_ROW_COST = 0.25  # in responses: the row is only read
 
 

@@ -1,4 +1,4 @@
-"""The metrics and sample responses of a PPO or GRPO iteration, under TRL's names (see docs/ppo.md)."""
+"""The metrics and sample responses of a PPO or GRPO iteration, under TRL's names (see docs/reference/metrics.md)."""
 
 from __future__ import annotations
 
