@@ -2,6 +2,7 @@
 site_name: rlhf
 site_dir: build/site
 use_directory_urls: false
+extra_css: [site.css]
 
 theme:
   font: false
