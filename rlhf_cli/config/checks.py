@@ -167,8 +167,8 @@ def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.
         return
     data_size = config.train.data_size(world_size)
     ranks = "number of ranks" if group_ranks == 1 else "number of sequence-parallel groups"
-    if isinstance(config, schema.RlConfig) and config.train.micro_batch_tokens is not None:
-        return  # any number of responses can be divided by a token budget
+    if isinstance(config.train.micro_batch_tokens, int):
+        return  # any number of rows can be divided by a token budget
     key, size, steps, group_size = config.batch
     if size % steps or size % group_size:
         return  # reported by the schema

@@ -121,10 +121,18 @@ def split_groups(
     shared_lengths (B,): tokens of each group where a group is one row that holds its prompt once.
     """
     sizes, widths = (longest, counts) if shared_lengths is None else (shared_lengths, np.ones_like(counts))
-    order = np.argsort(-sizes, kind="stable")
-    sizes, widths = sizes[order].tolist(), widths[order].tolist()
     fits = math.ceil(int(counts.sum()) / (sequences_per_row * micro_batch_size * world_size))
     per_rank = max(1, min(fits, math.ceil(len(groups) / world_size)))
+    return split_padded(groups, sizes, widths, world_size, per_rank)
+
+
+def split_padded(
+    groups: np.ndarray, lengths: np.ndarray, counts: np.ndarray, world_size: int, per_rank: int
+) -> list[list[list[int]]]:
+    """Cut groups (B,) of `counts` sequences of `lengths` tokens into `per_rank` padded micro-batches for each rank."""
+    order = np.argsort(-lengths, kind="stable")
+    sizes = lengths[order].tolist()
+    widths = counts[order].tolist()
     runs = _cut(sizes, widths, per_rank * world_size)
     costs = [sum(widths[start:end]) * sizes[start] if end > start else 0 for start, end in runs]
     ranks: list[list[list[int]]] = [[] for _ in range(world_size)]
@@ -163,10 +171,10 @@ def _pack(lengths: np.ndarray, capacity: int, world_size: int) -> list[Bin]:
     even = math.ceil(len(bins) / world_size) * world_size
     if even == len(bins) or even > len(lengths):
         return bins
-    return _spread(lengths, capacity, even) or bins
+    return spread_evenly(lengths, capacity, even) or bins
 
 
-def _spread(lengths: np.ndarray, capacity: int, num_bins: int) -> list[Bin] | None:
+def spread_evenly(lengths: np.ndarray, capacity: int, num_bins: int) -> list[Bin] | None:
     """Longest first, each into the emptiest bin; None if one overflows."""
     bins: list[Bin] = [[] for _ in range(num_bins)]
     loads = [(0, number) for number in range(num_bins)]

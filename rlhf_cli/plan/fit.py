@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import torch
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, SPARE
 from rlhf_cli.plan.overrides import Suggestion
 from rlhf_cli.runtime.distributed import Ranks, broadcast_object, gather_objects
 from rlhf_cli.schema import RlConfig, SupervisedConfig
@@ -17,6 +18,7 @@ from rlhf_cli.schema import RlConfig, SupervisedConfig
 PLANNED_GPUS = tuple(size * 2**30 for size in (24, 40, 80))  # what a dry run plans for on a node without a GPU
 # The parts of a plan that assume sequences of full length, which a run may never see.
 LENGTH_DEPENDENT = ("activations", "head", "KV cache", "logits")
+ACTIVATION_MARGIN = 0.1  # added to the estimated activations where they are chosen to fill a GPU
 NOTHING_FITS = "it does not fit with any overrides that leave the result unchanged"
 
 Search = Callable[[int], Suggestion | None]  # from the size of the GPUs
@@ -48,21 +50,40 @@ def gpu_bytes() -> int | None:
     return torch.cuda.mem_get_info()[1] if torch.cuda.device_count() else None
 
 
-def check_on_all_ranks(check: Callable[[int], None], ranks: Ranks) -> None:
-    """If the ranks have GPUs, call `check` on rank 0 with the smallest GPU's size, and raise its ConfigError on all."""
+def planned_gpu_bytes(for_gpu: bool) -> int | None:
+    """The size of the GPUs that a dry run fills: this node's, else the largest usual one. None for a CPU."""
+    return gpu_bytes() or (PLANNED_GPUS[-1] if for_gpu else None)
+
+
+def check_on_all_ranks(check: Callable[[int], ResultT], ranks: Ranks) -> ResultT | None:
+    """If the ranks have GPUs, call `check` with the smallest GPU's size; see `plan_on_main`."""
     if ranks.device.type != "cuda":
-        return
+        return None
     smallest = min(gather_objects(torch.cuda.mem_get_info(ranks.device)[1]))
+    return plan_on_main(partial(check, smallest), ranks)
+
+
+def plan_on_main(plan: Callable[[], ResultT], ranks: Ranks) -> ResultT | None:
+    """Call `plan` on rank 0, and return its result or raise its ConfigError on all ranks. None if it fails."""
     problems: list[Problem] = []
+    result = None
     try:
         if ranks.is_main:
-            check(smallest)
+            result = plan()
     except ConfigError as error:
         problems = list(error.problems)
     except Exception:  # a model that cannot be estimated may still run; one that cannot be loaded is reported then
         log.info("the memory plan could not be checked", exc_info=True)
-    if problems := broadcast_object(problems):
+    problems, result = broadcast_object((problems, result))
+    if problems:
         raise ConfigError(problems)
+    return result
+
+
+def fits_with_margin(sizes: Mapping[str, int], total: int) -> bool:
+    """Whether a phase that was sized to fill GPUs of `total` bytes leaves enough for errors of the estimate."""
+    uncertain = sum(sizes.get(purpose, 0) for purpose in ("activations", "vision tower"))
+    return sum(sizes.values()) + ACTIVATION_MARGIN * uncertain + CUDA_CONTEXT <= (1 - SPARE) * total
 
 
 def fits(phases: Mapping[str, Mapping[str, int]], total: int) -> bool:
@@ -132,9 +153,10 @@ def _less_state(config: SupervisedConfig | RlConfig, phase: str) -> str:
 
 
 def _fewer_activations(config: SupervisedConfig | RlConfig, phase: str) -> str:
-    options = ["lower generation.batch_size" if phase == "generation" else "lower train.micro_batch_size"]
+    unit = "tokens" if config.train.micro_batch_tokens else "size"
+    options = ["lower generation.batch_size" if phase == "generation" else f"lower train.micro_batch_{unit}"]
     if phase == "scoring":
         options.append("lower reward.batch_size")
-    if phase == "training" and not config.model.gradient_checkpointing:
+    if phase == "training" and config.model.recomputed_fraction < 1:
         options.append("set model.gradient_checkpointing=true")
     return f"{', '.join(options)}, or {_less_state(config, phase)}"

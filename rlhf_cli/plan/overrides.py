@@ -17,7 +17,7 @@ from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.ops.defaults import MAX_MICRO_BATCH_SIZE
 from rlhf_cli.schema import DeepspeedConfig, RlConfig, SupervisedConfig
-from rlhf_cli.schema.options import Unset
+from rlhf_cli.schema.options import AUTO, Unset
 
 MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
 OFFLOAD_TRAINER = "generation.vllm.offload_trainer"
@@ -175,7 +175,7 @@ def _group(current: DeepspeedConfig, name: str) -> DeepspeedConfig:
 def _divides_batch(config: TrainingConfig, world_size: int) -> bool:
     """Whether config/checks.py accepts the batch arithmetic."""
     batch_size = config.batch.rows_per_step
-    if isinstance(batch_size, Unset) or (isinstance(config, RlConfig) and config.train.micro_batch_tokens):
+    if isinstance(batch_size, Unset) or isinstance(config.train.micro_batch_tokens, int):
         return True
     micro = config.train.micro_batch_size
     return batch_size % ((1 if isinstance(micro, Unset) else micro) * config.train.data_size(world_size)) == 0
@@ -203,8 +203,8 @@ def halved(key: str, value: int, least: int = 1) -> list[Change]:
 
 def recomputation(config: TrainingConfig) -> list[Change]:
     """Ways to keep fewer activations for the backward pass."""
-    is_on = {"gradient_checkpointing": config.model.gradient_checkpointing, "tiled_mlp": config.model.tiled_mlp}
-    return [Change(f"model.{name}", True) for name in is_on if not is_on[name]]
+    changes = [Change("model.gradient_checkpointing", AUTO)] if config.model.recomputed_fraction < 1 else []
+    return changes if config.model.tiled_mlp else [*changes, Change("model.tiled_mlp", True)]
 
 
 def deepspeed_groups(config: TrainingConfig, *names: str) -> list[Change]:

@@ -104,8 +104,7 @@ def predict_grpo(config: PpoConfig, prompt_length: int, world_size: int, device:
 def _training_speed(config: SftConfig | PpoConfig, world_size: int, device: Device) -> float:
     total = multiplied_parameters(meta_model(load_config(str(config.model.path)))).total
     work = flops_per_token(0 if config.lora.enabled else total, total)
-    if config.model.gradient_checkpointing:
-        work += 2 * total
+    work += 2 * total * config.model.recomputed_fraction
     return TRAINING_EFFICIENCY * device.flops * world_size / work
 
 

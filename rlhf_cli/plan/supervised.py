@@ -6,6 +6,7 @@ import math
 import sys
 import tempfile
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -19,16 +20,17 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import message
-from rlhf_cli.models.architecture import context_length, hidden_size
+from rlhf_cli.models.architecture import context_length, hidden_size, num_layers
 from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.models.memory.estimate import MemoryEstimate, estimate_memory
+from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
-from rlhf_cli.plan import fit, overrides
+from rlhf_cli.plan import budget, fit, overrides
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import describe_images, for_data, has_images, most_image_tokens
 from rlhf_cli.run.data.inputs import (
@@ -41,7 +43,7 @@ from rlhf_cli.run.data.inputs import (
 )
 from rlhf_cli.run.data.leakage import eval_rows_seen
 from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text
-from rlhf_cli.run.derived import BATCH, resolve_options
+from rlhf_cli.run.derived import BATCH, SupervisedT, resolve_options
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.model.build import check_rows, model_config
 from rlhf_cli.run.model.start import Start, describe_adapter, find_start
@@ -49,9 +51,11 @@ from rlhf_cli.run.model.untrained_tokens import describe_check
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
+from rlhf_cli.schema.options import AUTO
 from rlhf_cli.schema.sections import ParallelConfig
 
 EXAMPLE_CHARS = 600  # of each part of the example
+TOKENS = "train.micro_batch_tokens"
 Rows = list[tuple[str, str]]
 
 
@@ -76,49 +80,137 @@ def dry_run(config: SupervisedConfig, world_size: int, describe_data: Callable[[
     if config.train.sequence_parallel > 1:
         check_split(attention_shell(architecture, config.model))
     num_rows = int(data.train.repeats.sum())
-    search = override_search(config, data, architecture, world_size)
+    memo = fit.Memo()
+    search = override_search(config, data, architecture, world_size, memo)
     config = resolve_options(config, num_rows, hidden_size(architecture), world_size)
     # Several ranks are several GPUs, also when they are planned on a machine without.
     for_gpu = torch.cuda.is_available() or world_size > 1
-    rows = describe_run(config, data, architecture, world_size, for_gpu)
+    planned_gpu = fit.planned_gpu_bytes(for_gpu)
+    choices = choose_memory_options(config, data, architecture, world_size, planned_gpu, memo)
+    chosen = describe_choices(config, choices, architecture, planned_gpu)
+    config = overrides.with_overrides(config, choices)
+    rows = describe_run(config, data, architecture, world_size, for_gpu, memo)
     rows += describe_images(bundle, config.model)
     rows += describe_tax_text(load_tax_text(config.tax, config.data, bundle, context_length(architecture), None, data))
     rows += describe_check(config, data.train, bundle.tokenizer)
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     display.table("the first row to train on, as the model reads it", first_example(data, partial(shown_text, bundle)))
+    if chosen:
+        print(chosen)
     if alarm := few_steps(length_in_epochs(config.train, num_rows, world_size)):
         print(alarm.text)
     for warning in slow_kernel_warnings(architecture) if for_gpu else []:
         print(warning)
     if (gpu_bytes := fit.gpu_bytes()) is not None:
-        fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, print, search)
+        fit.check_fit(_phases(config, data, architecture, world_size, memo), gpu_bytes, config, print, search)
     elif world_size > 1:
         print(*fit.describe_planned_gpus(search), sep="\n")
 
 
-def check_memory(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> None:
+def plan_memory(config: SupervisedT, bundle: TokenizerBundle, data: Dataset, run: Run) -> SupervisedT:
     """Before any weights are loaded, name missing GPU kernels and reject a run that cannot fit. All ranks call it.
+
+    Returns:
+        The config with the result of `choose_memory_options`.
 
     Raises:
         ConfigError: On all ranks; see `fit.check_fit`.
     """
 
-    def check(gpu_bytes: int) -> None:
+    def plan(gpu_bytes: int | None = None) -> overrides.Overrides:
         labels = data.labels or None if isinstance(data, PreparedComparisons) else None
         architecture = model_config(config, bundle, labels)
+        world_size = run.ranks.world_size
+        memo = fit.Memo()
+        choices = choose_memory_options(config, data, architecture, world_size, gpu_bytes, memo)
+        if gpu_bytes is None:
+            return choices
         for warning in slow_kernel_warnings(architecture):
             run.say(warning)
-        world_size = run.ranks.world_size
-        search = override_search(overrides.as_requested(config, run.run_dir), data, architecture, world_size)
-        fit.check_fit(_phases(config, data, architecture, world_size), gpu_bytes, config, run.say, search)
+        if chosen := describe_choices(config, choices, architecture, gpu_bytes):
+            run.say(chosen)
+        planned = overrides.with_overrides(config, choices)
+        search = override_search(overrides.as_requested(config, run.run_dir), data, architecture, world_size, memo)
+        fit.check_fit(_phases(planned, data, architecture, world_size, memo), gpu_bytes, planned, run.say, search)
+        return choices
 
-    fit.check_on_all_ranks(check, run.ranks)
+    on_all_ranks = fit.check_on_all_ranks if run.ranks.device.type == "cuda" else fit.plan_on_main
+    choices = on_all_ranks(plan, run.ranks)
+    if choices is None:  # the model cannot be estimated
+        tokens = config.train.micro_batch_tokens
+        choices = {TOKENS: TokenBudget(tokens, round(budget.GPU_PASS.weights)) if isinstance(tokens, int) else None}
+    return overrides.with_overrides(config, choices)
 
 
-def override_search(config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int) -> fit.Search:
-    """The search for overrides that make a plan fit, for a config whose derived options are still unset."""
-    memo = fit.Memo()
+def choose_memory_options(
+    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, gpu_bytes: int | None, memo: fit.Memo
+) -> overrides.Overrides:
+    """Return the values that replace `auto` in train.micro_batch_tokens and model.gradient_checkpointing.
+
+    Args:
+        config: After `resolve_options`.
+        gpu_bytes: The size of the GPUs. None for a CPU, whose memory is shared with other programs: there a pass holds
+            no more than with train.micro_batch_tokens=null.
+    """
+    train = config.train
+    chooses_blocks = config.model.gradient_checkpointing == AUTO and gpu_bytes is not None
+    if train.micro_batch_tokens is None and not chooses_blocks:
+        return {}
+    training = _training_memory(config, data, architecture, world_size, gpu_bytes is not None, memo)
+    fixed_tokens = budget.pass_tokens(training.shell, gpu_bytes is None) * train.sequence_parallel
+    if gpu_bytes is None:
+        if isinstance(train.micro_batch_tokens, int):
+            return {TOKENS: TokenBudget(train.micro_batch_tokens, fixed_tokens)}
+        sequences = train.micro_batch_size * _sequences_per_row(data)
+        return {TOKENS: TokenBudget(sequences * _longest_row(config, data), fixed_tokens, sequences)}
+
+    def fits(choice: budget.Choice) -> bool:
+        tokens = train.micro_batch_tokens and choice.tokens
+        sizes = _estimate(
+            training, overrides.with_overrides(config, {TOKENS: tokens}), data, choice.recomputed_fraction
+        )
+        return fit.fits_with_margin(sizes.device, gpu_bytes)
+
+    def reference_fits(tokens: int) -> bool:
+        changed = overrides.with_overrides(config, {TOKENS: tokens})
+        return fit.fits_with_margin(reference_memory(changed, data, architecture, world_size, True, memo), gpu_bytes)
+
+    least = most = round(_pass_rows(config, data) * _longest_row(config, data))
+    rows_per_rank = math.ceil(train.global_batch_size / train.data_size(world_size))
+    if train.micro_batch_tokens == AUTO:
+        most = max(least, rows_per_rank * _largest_row(data))
+        # With offloaded weights, the reference can need more than training does.
+        while config.loads_reference and most > least and not reference_fits(most):
+            most = max(least, most // 2)
+    candidates = range(least, most + budget.TOKEN_STEP, budget.TOKEN_STEP)
+    fractions = budget.block_fractions(training.num_blocks) if chooses_blocks else [config.model.recomputed_fraction]
+    step_tokens = rows_per_rank * int(data.train.lengths.sum()) / len(data.train)
+    choice = budget.fastest_choice(fits, candidates, fractions, step_tokens, fixed_tokens)
+    choices: overrides.Overrides = {budget.CHECKPOINTING: choice.recomputed_fraction} if chooses_blocks else {}
+    if train.micro_batch_tokens is not None:
+        tokens = choice.tokens if train.micro_batch_tokens == AUTO else train.micro_batch_tokens
+        choices[TOKENS] = TokenBudget(tokens, fixed_tokens)
+    return choices
+
+
+def describe_choices(
+    config: SupervisedConfig, choices: overrides.Overrides, architecture: Any, gpu_bytes: int | None
+) -> str:
+    """The line about the options of `config` that were `auto`; empty if there are none."""
+    parts = [f"{TOKENS}={choices[TOKENS]}"] if config.train.micro_batch_tokens == AUTO else []
+    if config.model.gradient_checkpointing == AUTO:
+        parts.append(budget.describe_recomputation(choices.get(budget.CHECKPOINTING, 1.0), num_layers(architecture)))
+    return budget.describe_choices(parts, gpu_bytes)
+
+
+def override_search(
+    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, memo: fit.Memo
+) -> fit.Search:
+    """The search for overrides that make a plan fit, for a config whose derived options are still unset.
+
+    Options that the plan chooses count with the values that need the least memory.
+    """
     num_rows = int(data.train.repeats.sum())
 
     def resolved(changed: SupervisedConfig) -> SupervisedConfig:
@@ -130,8 +222,12 @@ def override_search(config: SupervisedConfig, data: Dataset, architecture: Any, 
         # A derived batch is at least one micro-batch, and would shrink with it.
         pinned = {} if smallest.train.global_batch_size == batch_size else {BATCH: batch_size}
         can_split = not has_images(data) and memo.call(why_unsplittable, architecture, config.model) is None
+        tokens = resolved(config).train.micro_batch_tokens
+        smaller = overrides.smaller_micro_batches(config, batch_size, pinned) if tokens is None else []
+        if isinstance(tokens, int):
+            smaller = overrides.halved(TOKENS, tokens, _longest_row(config, data))
         return [
-            *overrides.smaller_micro_batches(config, batch_size, pinned),
+            *smaller,
             *overrides.recomputation(config),
             *overrides.deepspeed_groups(config, "zero2", "zero3"),
             *overrides.sequence_splits(config, world_size if can_split else 1),
@@ -159,22 +255,35 @@ def planned_memory(
     memo: fit.Memo | None = None,
 ) -> MemoryEstimate:
     """What a rank needs for a micro-batch of the longest rows."""
-    sequences = 1 if isinstance(data, PreparedText) else data.sequences_per_row
-    return (memo or fit.Memo()).call(
-        estimate_memory,
+    training = _training_memory(config, data, architecture, world_size, for_gpu, memo or fit.Memo())
+    return _estimate(training, config, data, config.model.recomputed_fraction)
+
+
+def _training_memory(
+    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, for_gpu: bool, memo: fit.Memo
+) -> TrainingMemory:
+    return memo.call(
+        TrainingMemory,
         architecture,
-        config.model,
+        replace(config.model, gradient_checkpointing=False),  # unread, so that all values share the result
         config.lora,
         config.deepspeed,
         planned_dtype(config.model, for_gpu),
         world_size,
-        sequences * config.train.micro_batch_size,
         _longest_row(config, data),
         on_cpu=not for_gpu,
         sequence_parallel=config.train.sequence_parallel,
         is_packed=_is_packed(config),
         image_tokens=most_image_tokens(data, architecture.image_token_id) if has_images(data) else 0,
     )
+
+
+def _estimate(training: TrainingMemory, config: SupervisedConfig, data: Dataset, fraction: float) -> MemoryEstimate:
+    num_rows = _pass_rows(config, data)
+    image_rows = None
+    if config.train.micro_batch_tokens is not None and training.image_tokens:  # all tokens may be those of images
+        image_rows = num_rows * _longest_row(config, data) / training.image_tokens
+    return training.estimate(num_rows, fraction, image_rows)
 
 
 def reference_memory(
@@ -194,7 +303,7 @@ def reference_memory(
     sizes = {"weights": round(width * total)}
     if config.deepspeed.zero_stage == 3 and world_size > 1:
         sizes = {"weights": sizes["weights"] // world_size, "gathered": dtype.itemsize * live}
-    shape = (data.sequences_per_row * config.train.micro_batch_size, _longest_row(config, data))
+    shape = (math.ceil(_pass_rows(config, data)), _longest_row(config, data))
     split = config.train.sequence_parallel
     return sizes | {"activations": memo.call(memory.reading_bytes, architecture, dtype, *shape, not for_gpu, split)}
 
@@ -218,7 +327,28 @@ def _longest_row(config: SupervisedConfig, data: Dataset) -> int:
     return capacity or int(data.train.lengths.max())
 
 
-def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, for_gpu: bool) -> Rows:
+def _sequences_per_row(data: Dataset) -> int:
+    return 1 if isinstance(data, PreparedText) else data.sequences_per_row
+
+
+def _largest_row(data: Dataset) -> int:
+    """The most tokens that all sequences of a row take when they are padded."""
+    rows = data.train
+    return int((rows.lengths if isinstance(rows, TokenRows) else rows.counts * rows.longest).max())
+
+
+def _pass_rows(config: SupervisedConfig, data: Dataset) -> float:
+    """The tokens of the largest micro-batch, in sequences of `_longest_row`. `auto` counts as the smallest budget."""
+    tokens = config.train.micro_batch_tokens
+    if tokens is None:
+        return _sequences_per_row(data) * config.train.micro_batch_size
+    length = _longest_row(config, data)
+    return max(tokens if isinstance(tokens, int) else 0, length, _largest_row(data)) / length
+
+
+def describe_run(
+    config: SupervisedConfig, data: Dataset, architecture: Any, world_size: int, for_gpu: bool, memo: fit.Memo
+) -> Rows:
     """The table of a dry run. for_gpu: model.dtype=auto then means bf16."""
     settings = config.train
     rows = int(data.train.repeats.sum())
@@ -226,7 +356,7 @@ def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, wor
     dtype = planned_dtype(config.model, for_gpu)
     packing = _is_packed(config)
     length = _longest_row(config, data)
-    needs = planned_memory(config, data, architecture, world_size, for_gpu)
+    needs = planned_memory(config, data, architecture, world_size, for_gpu, memo)
     checkpoint = 12 * needs.trainable_params
     if config.model.trainable.mode == "lisa":
         checkpoint += dtype.itemsize * needs.total_params
@@ -240,7 +370,10 @@ def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, wor
     held_out = f"{len(data.eval)} to evaluate on" if data.eval is not None else "none to evaluate on"
     is_exact = accumulation * settings.micro_batch_size * data_size == settings.global_batch_size
     batch = f"{settings.global_batch_size} rows per step {'=' if is_exact else '<='} {settings.micro_batch_size} {what}"
-    batch += f" x {describe_data_ranks(settings, world_size)}"
+    batch += f" x {describe_data_ranks(settings, world_size)} x {accumulation} accumulation"
+    if settings.micro_batch_tokens is not None:
+        batch = f"{settings.global_batch_size} rows per step on {describe_data_ranks(settings, world_size)}"
+        batch += f", in passes of at most {settings.micro_batch_tokens:,} tokens"
     reference: Rows = []
     if config.loads_reference:
         sizes = reference_memory(config, data, architecture, world_size, for_gpu)
@@ -248,7 +381,7 @@ def describe_run(config: SupervisedConfig, data: Dataset, architecture: Any, wor
     precision = str(dtype).removeprefix("torch.")
     return [
         ("data", f"{kept}, {held_out}, mean {data.train.lengths.mean():.0f} tokens"),
-        ("batch", f"{batch} x {accumulation} accumulation" + (", packed into fewer sequences" if packing else "")),
+        ("batch", batch + (", packed into fewer sequences" if packing else "")),
         ("steps", f"{steps} ({per_epoch} per epoch), {warmup_steps(config.optim, steps)} of them warm-up"),
         ("model", f"{needs.total_params:,} parameters, {needs.trainable_params:,} trained, {precision}"),
         *describe_lora(config, architecture),

@@ -116,14 +116,14 @@ class IterationLoop(Generic[StateT]):
         self.config = config
         self.run = run
         self.state = state
-        check_memory(config, bundle, prompts, run)
+        planned = check_memory(config, bundle, prompts, run)
         run.warn(few_steps(length_in_iterations(config)))
         run.record_alarms(Alarm(*stored) for stored in state.alarms)
         for verdict in stored_verdicts(config.reward):
             run.say(f"reward {verdict.name}: {verdict.text}")
             run.warn(Alarm(WEAK_REWARD_MODEL, 0, verdict.warning) if verdict.warning else None)
         run.announce("loading the models")
-        self.models = models = Models(config, bundle, run, checkpoint)
+        self.models = models = Models(planned, bundle, run, checkpoint)
         self.parts = models.parts()
         self._checkpoint = checkpoint
         if checkpoint is not None:

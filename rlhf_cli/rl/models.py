@@ -263,7 +263,7 @@ class Models:
         config = self.config
         ranks = self.run.ranks
         if config.model.gradient_checkpointing:
-            enable_gradient_checkpointing(plain_model(model))
+            enable_gradient_checkpointing(plain_model(model), config.model.recomputed_fraction)
         if config.model.tiled_mlp:
             enable_tiled_mlp(model)
         (enable_loss if name == POLICY else reward_head.enable_scores)(model)

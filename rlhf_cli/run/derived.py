@@ -18,7 +18,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.schema import RlConfig, SupervisedConfig
-from rlhf_cli.schema.options import Unset
+from rlhf_cli.schema.options import AUTO, Unset
 
 BATCH = "train.global_batch_size"
 EPOCHS = "train.epochs"
@@ -111,11 +111,13 @@ def _apply(
         report(line)
     if isinstance(train.micro_batch_size, Unset):
         return with_micro_batch(config, world_size)
+    if train.micro_batch_tokens == AUTO:  # only an unset size leaves the choice to the memory plan
+        config = _with_option(config, "train.micro_batch_tokens", None)
     rows_per_rank = math.ceil(train.global_batch_size / train.data_size(world_size))  # fewer with a derived batch
     return _with_option(config, "train.micro_batch_size", min(train.micro_batch_size, rows_per_rank))
 
 
-def _with_option(config: ConfigT, key: str, value: float) -> ConfigT:
+def _with_option(config: ConfigT, key: str, value: float | None) -> ConfigT:
     section, name = key.split(".")
     return replace(config, **{section: replace(getattr(config, section), **{name: value})})
 

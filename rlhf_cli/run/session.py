@@ -42,7 +42,6 @@ from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
-from rlhf_cli.schema.options import Unset
 
 ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
 TrainingConfig = SupervisedConfig | RlConfig
@@ -359,7 +358,7 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     set_template_time(datetime.fromisoformat(template_time))
     run = Run(with_commits(config, run_dir, ranks), run_dir, ranks, process.watch, display)
     run.config = resolve_run_lengths(run.config, run_dir, run.say)
-    if trains and not isinstance(config.batch.size, Unset):  # otherwise it has to wait for the data
+    if isinstance(config, RlConfig):  # a supervised stage has to wait for its data
         run.config = with_micro_batch(run.config, ranks.world_size)
     if hasattr(config, "environment") and hasattr(config, "reward"):
         run.config = with_environment_reward(run.config)

@@ -106,8 +106,12 @@ class ReadModelConfig(ModelLoadingConfig, ModelPlaceConfig):
 class LoadedModelConfig(ReadModelConfig):
     """A model that exists, and what of it is trained."""
 
-    gradient_checkpointing: bool = opt(
-        False, "recompute activations in the backward pass: less memory, about a third slower"
+    gradient_checkpointing: bool | float | Literal["auto"] = opt(
+        False,
+        "recompute activations in the backward pass: less memory, up to a third slower; true = all blocks; a number ="
+        " that fraction of them; auto = as many as the GPU's memory requires (on a CPU, all)",
+        ge=0,
+        le=1,
     )
     tiled_mlp: bool = opt(
         False, "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows"
@@ -135,6 +139,11 @@ class LoadedModelConfig(ReadModelConfig):
         " resuming older runs",
         before="legacy",
     )
+
+    @property
+    def recomputed_fraction(self) -> float:
+        """The fraction of the blocks under gradient checkpointing; all, until a memory plan has replaced `auto`."""
+        return 1.0 if self.gradient_checkpointing == "auto" else float(self.gradient_checkpointing)
 
 
 @dataclass

@@ -77,9 +77,16 @@ class TrainConfig(ParallelConfig):
     )
     micro_batch_size: IntOrAuto = opt(
         UnsetInt(8),
-        "average rows per forward pass on one rank, for speed and memory; auto = at most 8, following the global"
-        " batch. A ranking of K responses counts as K / 2 pairs",
+        "average rows per forward pass on one rank, for speed and memory; auto = by train.micro_batch_tokens."
+        " A ranking of K responses counts as K / 2 pairs",
         ge=1,
+    )
+    micro_batch_tokens: int | Literal["auto"] | None = opt(
+        "auto",
+        "maximum tokens per forward pass on one rank, padding included, but at least the longest row; a number replaces"
+        " train.micro_batch_size; auto = what fits in the GPU's memory, unless that option is set; null = up to 8 rows",
+        ge=1,
+        before=None,
     )
     eval_every: int = opt(
         0, "steps between evaluations; 0 = only at the end (sft: also before the first step; rm: see rm.result)", ge=0

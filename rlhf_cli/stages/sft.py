@@ -8,6 +8,7 @@ import numpy as np
 
 from rlhf_cli.data import batches
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run, as_rank
@@ -30,7 +31,8 @@ class LanguageModelObjective(TextObjective):
         pack_length = batches.pack_length(config.data, np.concatenate(lengths))
         flatten = config.data.packing and config.model.attn_implementation.startswith("flash")
         pad_id = bundle.tokenizer.pad_token_id
-        reader = TextReader(data.train, pad_id, config.train.micro_batch_size, pack_length, flatten)
+        budget = planned_budget(config.train.micro_batch_tokens)
+        reader = TextReader(data.train, pad_id, config.train.micro_batch_size, pack_length, flatten, budget=budget)
         super().__init__(reader, config.train, run)
         self.held_out = None if data.eval is None else replace(self.text, rows=data.eval)
         source = (self.held_out or self.text).rows

@@ -17,6 +17,7 @@ from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch, collate_groups
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -42,6 +43,7 @@ class ResponseReader:
     Attributes:
         sequences_per_row: The number of sequences that a row counts as in `micro_batch_size`.
         shared_prefixes: Gives the tokens that are computed once per row; None computes every sequence in full.
+        budget: Replaces `micro_batch_size` as the size of a micro-batch.
     """
 
     run: Run
@@ -49,11 +51,13 @@ class ResponseReader:
     micro_batch_size: int
     sequences_per_row: int
     shared_prefixes: PrefixLengths | None = None
+    budget: TokenBudget | None = None
 
     @classmethod
     def of(cls, data: PreparedComparisons, train: TrainConfig, bundle: TokenizerBundle, run: Run) -> ResponseReader:
         """Create a reader that does not share prompts."""
-        return cls(run, bundle.tokenizer.pad_token_id, train.micro_batch_size, data.sequences_per_row)
+        budget = planned_budget(train.micro_batch_tokens)
+        return cls(run, bundle.tokenizer.pad_token_id, train.micro_batch_size, data.sequences_per_row, budget=budget)
 
     def sharing_if_faster(self, model: Model, source: ComparisonRows, prefixes: PrefixLengths) -> ResponseReader:
         """Return a reader that shares prompts if that saves work and leaves the model's outputs unchanged.
@@ -85,6 +89,9 @@ class ResponseReader:
         lengths = None
         if self.shared_prefixes is not None:
             lengths = source.lengths_sharing(self.shared_prefixes(source))[rows]
+        if self.budget is not None:
+            sizes = (source.counts[rows], source.longest[rows])
+            return split_responses(rows, *sizes, ranks.data_size, self.budget, lengths)[ranks.data_rank]
         by_rank = batches.split_groups(
             rows,
             source.counts[rows],

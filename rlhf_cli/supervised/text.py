@@ -11,6 +11,7 @@ import torch
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import MicroBatch, collate
+from rlhf_cli.data.token_budget import TokenBudget, split_text
 from rlhf_cli.run.movement import PROBE_TOKENS, Movement, probe_rows, text_movement
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_batches
@@ -31,6 +32,7 @@ class TextReader:
     Attributes:
         pack_length: Pack several rows into sequences of this many tokens; None gives each row its own sequence.
         flatten: Join a micro-batch into one sequence; see `collate`.
+        budget: Replaces `micro_batch_size` as the size of a micro-batch.
     """
 
     rows: TokenRows
@@ -38,10 +40,14 @@ class TextReader:
     micro_batch_size: int
     pack_length: int | None = None
     flatten: bool = False
+    budget: TokenBudget | None = None
 
     def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
         """Return this rank's part of `rows`, shape (B,)."""
         lengths = self.rows.lengths[rows]
+        if self.budget is not None:
+            by_rank = split_text(rows, lengths, ranks.data_size, self.budget, self.pack_length, self.flatten)
+            return by_rank[ranks.data_rank]
         split = batches.split_batch(rows, lengths, ranks.data_size, self.micro_batch_size, self.pack_length)
         return split[ranks.data_rank]
 

@@ -13,13 +13,14 @@ from typing import Any
 import torch
 from torch import nn
 
+from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, plain_model
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.ops.schedule import learning_rate
-from rlhf_cli.plan.supervised import check_memory
+from rlhf_cli.plan.supervised import plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
@@ -67,8 +68,8 @@ def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT
     num_rows = int(data.train.repeats.sum())
     width = hidden_size(model_config(config, bundle))
     config = resolve_run_options(config, num_rows, width, run.ranks.world_size, run.run_dir, run.say)
+    config = plan_memory(config, bundle, data, run)
     run.config = config
-    check_memory(config, bundle, data, run)
     return config, bundle, data
 
 
@@ -77,7 +78,8 @@ def prepare_tax_text(config: SupervisedConfig, bundle: TokenizerBundle, data: Da
     rows = load_tax_text(config.tax, config.data, bundle, context_length(model_config(config, bundle)), run, data)
     if rows is None:
         return None
-    text = TextReader(rows, bundle.tokenizer.pad_token_id, config.train.micro_batch_size)
+    budget = planned_budget(config.train.micro_batch_tokens)
+    text = TextReader(rows, bundle.tokenizer.pad_token_id, config.train.micro_batch_size, budget=budget)
     return within_training_memory(text, int(data.train.lengths.max()))
 
 

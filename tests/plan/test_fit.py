@@ -141,10 +141,10 @@ def test_the_cache_grows_as_transformers_does(name):
     ("recipe", "num_blocks", "overrides"),
     [
         ("grpo/qwen3_8b", 4, ()),
-        ("dpo/llama3_70b_lora", 4, ()),
-        ("sft/qwen3_30b_a3b_lora", 2, ()),
+        ("dpo/llama3_70b_lora", 4, ("model.gradient_checkpointing=0.5",)),
+        ("sft/qwen3_30b_a3b_lora", 2, ("model.gradient_checkpointing=true",)),
         ("sft/qwen3_30b_a3b_lora", 2, VARIANTS["sft/qwen3_30b_a3b_lora"][0]),
-        ("sft/llama3_8b_128k", 2, VARIANTS["sft/llama3_8b_128k"][0]),
+        ("sft/llama3_8b_128k", 2, (*VARIANTS["sft/llama3_8b_128k"][0], "model.gradient_checkpointing=true")),
     ],
 )
 def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):

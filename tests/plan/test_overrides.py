@@ -8,6 +8,7 @@ from contextlib import redirect_stdout
 from types import SimpleNamespace
 
 import pytest
+import torch
 from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 from rlhf_cli.config.compose import compose_stage
@@ -99,14 +100,15 @@ def suggested(line):
 @pytest.mark.parametrize(
     ("command", "gib", "wanted"),
     [
-        (f"{SFT} train.global_batch_size=48", 60, "train.micro_batch_size="),
+        (f"{SFT} train.global_batch_size=48 train.micro_batch_tokens=null", 60, "train.micro_batch_size="),
+        (f"{SFT} train.micro_batch_tokens=200000", 60, "train.micro_batch_tokens="),
         (f"{SFT} train.micro_batch_size=64", 60, "train.global_batch_size=64"),
         (f"{SFT} lora=r16", LEAST, "model.tiled_mlp=true"),
         (f"{SFT} deepspeed=zero1 model.gradient_checkpointing=true", 26, "deepspeed=zero2"),
         (f"{SFT} lora=r16 deepspeed=zero3", f"{LEAST} train.sequence_parallel=4", "train.sequence_parallel="),
         (f"{SFT} deepspeed.json.zero_optimization.stage=1", 26, "deepspeed.json.zero_optimization.stage=2"),
         (f"{SFT} launch.num_processes=1", 34, "deepspeed=zero2_offload"),
-        (f"rm {PAIRS} lora=qlora", 22, "model.gradient_checkpointing=true"),
+        (f"rm {PAIRS} lora=qlora", 22, "model.gradient_checkpointing=auto"),
         (f"dpo {PAIRS}", 7, "deepspeed=zero3_offload"),
         (f"grpo {RL} train.micro_batch_tokens=100000", 60, "train.micro_batch_tokens="),
         (f"{VLLM} lora=r16 generation.vllm.memory=0.95 train.micro_batch_size=1", 80, "generation.vllm.memory=auto"),
@@ -136,7 +138,7 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
 
 
 def test_the_largest_micro_batch_that_fits_is_chosen(planned):
-    command = f"{SFT} lora=r16 train.global_batch_size=48"
+    command = f"{SFT} lora=r16 train.global_batch_size=48 train.micro_batch_tokens=null"
     gib = just_enough(planned, f"{command} train.micro_batch_size=3")
     assert suggested(complaint(planned(command, gib))) == ["train.micro_batch_size=3"]
     assert suggested(complaint(planned(command, gib - 0.1))) == ["train.micro_batch_size=2"]
@@ -154,7 +156,7 @@ def test_checkpointing_is_not_suggested_for_a_model_without_it(planned, monkeypa
     gib = just_enough(planned, f"{command} model.gradient_checkpointing=true")
     monkeypatch.setattr(LlamaForCausalLM, "supports_gradient_checkpointing", False)
     message = complaint(planned(command, gib))
-    assert "model.gradient_checkpointing=true" not in suggested(message)
+    assert "model.gradient_checkpointing=auto" not in suggested(message)
 
 
 def test_quantized_weights_are_not_sharded(planned):
@@ -211,13 +213,15 @@ def test_a_starting_run_suggests_the_same(planned, tmp_path, monkeypatch):
     request = composed(command)
     freeze(tmp_path, request.values)
     said = []
-    run = SimpleNamespace(run_dir=tmp_path, ranks=SimpleNamespace(world_size=8), say=said.append)
+    run = SimpleNamespace(
+        run_dir=tmp_path, ranks=SimpleNamespace(world_size=8, device=torch.device("cuda")), say=said.append
+    )
     monkeypatch.setattr(fit, "check_on_all_ranks", lambda check, ranks: check(round(gib * GIB)))
     bundle = load_tokenizer_bundle(request.config, tmp_path, None)
     data = prepare_rows(request.config.data, bundle, said.append)
-    estimate.check_memory(with_micro_batch(request.config, 8), bundle, data, run)
+    estimate.plan_memory(with_micro_batch(request.config, 8), bundle, data, run)
     assert said[-1] == wanted
-    estimate.check_memory(with_micro_batch(composed(f"{command} model.path=hybrid").config, 8), bundle, data, run)
+    estimate.plan_memory(with_micro_batch(composed(f"{command} model.path=hybrid").config, 8), bundle, data, run)
     assert any("flash-linear-attention" in line for line in said)
 
 

@@ -33,6 +33,7 @@ from rlhf_cli.runtime import layout_probes
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
+from rlhf_cli.schema.options import Unset
 from rlhf_cli.stages import dpo, sft
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo import rollout as ppo_rollout
@@ -90,6 +91,8 @@ RECIPES = {
     "dpo/llama3_70b_lora": (LLAMA3_70B, 80),
     "sft/qwen3_30b_a3b_lora": (QWEN3_30B_A3B, 80),
     "sft/llama3_8b_128k": (LLAMA3_1_8B, 80),
+    "sft/llama3_8b": (LLAMA3_1_8B, 80),
+    "dpo/llama3_8b": (LLAMA3_1_8B, 80),
 }
 # The overrides that the recipes' headers show.
 VARIANTS = {
@@ -239,13 +242,16 @@ def write_inputs(folder, stage, model, given):
     long = "speak, " * 700
     if stage == "sft":
         config = compose(stage, (*given, *words)).config
-        num_rows = config.train.micro_batch_size * config.train.data_size(WORLD_SIZE)
+        num_rows = config.train.micro_batch_size
+        if isinstance(num_rows, Unset):
+            num_rows = max(1, 16384 // config.data.max_length)
+        num_rows *= config.train.data_size(WORLD_SIZE)
         rows = [{"prompt": f"{i}?", "response": "speak, " * (config.data.max_length // 6)} for i in range(num_rows)]
         words += [f"train.global_batch_size={num_rows}", "train.epochs=4"]
         words += [f"data.cache_dir={folder / 'cache'}", "generation.num_prompts=0"]
     elif stage == "dpo":
-        rows = [{"prompt": f"{i}?", "chosen": f"yes {long}", "rejected": f"no {long}"} for i in range(16)]
-        words += ["train.global_batch_size=16", "train.epochs=4", f"data.cache_dir={folder / 'cache'}"]
+        rows = [{"prompt": f"{i}?", "chosen": f"yes {long}", "rejected": f"no {long}"} for i in range(32)]
+        words += ["train.global_batch_size=32", "train.epochs=4", f"data.cache_dir={folder / 'cache'}"]
         words += ["generation.num_prompts=0"]  # the other ranks' samples would be missing
     else:
         rows = [{"question": f"{long} {i}", "answer": "1"} for i in range(16)]

@@ -6,7 +6,7 @@ defaults:
   - deepspeed: zero3
   - launch: gpus8
 model:
-  gradient_checkpointing: true
+  gradient_checkpointing: auto
 data:
   max_length: 2048
   validation_split_percentage: 1
@@ -15,6 +15,5 @@ optim:
 train:
   epochs: 1
   global_batch_size: 128
-  micro_batch_size: 2
   eval_every: 100
   save_every: 100

@@ -7,7 +7,7 @@ defaults:
   - deepspeed: zero3
   - launch: gpus8
 model:
-  gradient_checkpointing: true
+  gradient_checkpointing: auto
 data:
   columns: {prompt: question, reference: answer}
   max_prompt_length: 1024

@@ -6,7 +6,7 @@ defaults:
   - deepspeed: zero3
   - launch: gpus8
 model:
-  gradient_checkpointing: true
+  gradient_checkpointing: auto
 data:
   max_length: 131072
   packing: true
@@ -17,6 +17,5 @@ train:
   sequence_parallel: 8
   epochs: 1
   global_batch_size: 32
-  micro_batch_size: 1
   eval_every: 100
   save_every: 100

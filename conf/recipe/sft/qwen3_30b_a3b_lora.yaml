@@ -7,7 +7,7 @@ defaults:
   - deepspeed: zero3
   - launch: gpus8
 model:
-  gradient_checkpointing: true
+  gradient_checkpointing: auto
 data:
   max_length: 4096
   validation_split_percentage: 1
@@ -16,6 +16,5 @@ optim:
 train:
   epochs: 1
   global_batch_size: 128
-  micro_batch_size: 4
   eval_every: 200
   save_every: 200

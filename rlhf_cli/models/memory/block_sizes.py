@@ -31,7 +31,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.models import architecture
 from rlhf_cli.models.dense_mlps import NUM_TILES
 from rlhf_cli.models.layout.sequence_shard import exchanged_heads
-from rlhf_cli.models.trainable import find_blocks
+from rlhf_cli.models.trainable import count_parameters, find_blocks
 
 GATED_OUTPUTS = ("down_proj", "w2", "output_linear")  # names of the last matrix of a gated MLP
 RECURRENT = ("linear_attention", "mamba", "conv")  # layer types whose state does not grow with the sequence
@@ -72,6 +72,16 @@ def gradients_per_position(shell: Any, tiled: Collection[nn.Module] = ()) -> int
         if any(_stacked_experts(module) is not None for module in block.modules()):
             sizes.append(3 * _top_k(config) * config.hidden_size)
     return max(sizes)
+
+
+def active_parameters(shell: Any) -> int:
+    """The parameters of a model, less those of the experts that a token is not routed to."""
+    total = count_parameters(shell).total
+    for block, config in zip(find_blocks(shell), _layer_configs(shell.config), strict=True):
+        for module in block.modules():
+            if (experts := _stacked_experts(module)) is not None:
+                total -= count_parameters(module).total * (len(experts) - _top_k(config)) // len(experts)
+    return total
 
 
 def cache_per_token(config: PretrainedConfig) -> int:

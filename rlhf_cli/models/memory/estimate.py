@@ -8,10 +8,10 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     optimizer   12·T/N: fp32 master weights and Adam's two moments; 8·T/N where `shares_master_weights`
     buckets     w·min(T, reduce_bucket_size), gradients on their way; none where `steps_in_place`
     activations see block_sizes.py; dropout before adapters adds an input and a mask for each adapted layer,
-                where otherwise neighbors share one input. Within about 20% of what autograd saves. With gradient
-                checkpointing, h per position and block. Plus as much as exceeds the head of what one block needs in
-                the backward pass: gradients, one more copy of its trained or adapted experts, and with checkpointing
-                its activations.
+                where otherwise neighbors share one input. Within about 20% of what autograd saves. A recomputed
+                block keeps h per position. Plus as much as exceeds the head of what one block needs in the backward
+                pass: gradients, one more copy of its trained or adapted experts, and if it is recomputed its
+                activations.
     head        logits of one chunk three times in fp32, hidden states of the trained positions twice, and the fp32
                 gradient of the head's weight if it is trained; of a reward model (whose micro-batch is one of
                 sequences) the hidden states and their gradient alone, the rest is a few rows
@@ -25,8 +25,10 @@ them.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -36,7 +38,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.models import architecture
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.dense_mlps import dense_mlps
-from rlhf_cli.models.load import check_gradient_checkpointing, meta_model
+from rlhf_cli.models.load import check_gradient_checkpointing, meta_model, num_recomputed_blocks
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.memory import block_sizes
@@ -85,8 +87,93 @@ def estimate_memory(
 
     image_tokens: the most in a row.
     """
-    kernel = None if model.attn_implementation == "auto" else model.attn_implementation
-    shell = meta_model(config, attn_implementation=kernel)
+    settings = (config, model, lora, deepspeed, dtype, world_size)
+    training = TrainingMemory(*settings, length, on_cpu, sequence_parallel, is_packed, image_tokens)
+    return training.estimate(micro_batch_size, model.recomputed_fraction)
+
+
+class TrainingMemory:
+    """`estimate_memory` for any micro-batch size and fraction of recomputed blocks, from one pass over the model."""
+
+    def __init__(
+        self,
+        config: PretrainedConfig,
+        model: LoadedModelConfig,
+        lora: LoraConfig,
+        deepspeed: DeepspeedConfig,
+        dtype: torch.dtype,
+        world_size: int,
+        length: int,
+        on_cpu: bool,
+        sequence_parallel: int = 1,
+        is_packed: bool = False,
+        image_tokens: int = 0,
+    ):
+        kernel = None if model.attn_implementation == "auto" else model.attn_implementation
+        self.shell = shell = meta_model(config, attn_implementation=kernel)
+        self._config = config
+        self._model = model
+        self._dtype = dtype
+        self._on_cpu = on_cpu
+        self._has_lora = lora.enabled
+        self.image_tokens = image_tokens
+        self._positions_per_row = -(-length // sequence_parallel)
+        self._state = _state(shell, model, lora, deepspeed, dtype, world_size, on_cpu)
+        tiled = dense_mlps(shell) if model.tiled_mlp else []
+        # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
+        dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / dtype.itemsize, tiled)
+        per_position = block_sizes.activations_per_position(shell, dtype, length, tiled, sequence_parallel, is_packed)
+        self._per_block = [size + dropout for size in per_position]
+        self._gradients = block_sizes.gradients_per_position(shell, tiled)
+        self._experts = _expert_sizes(shell, lora)
+        self._hidden_size = architecture.hidden_size(shell)
+        self.num_blocks = len(per_position)
+
+    def estimate(self, num_rows: float, recomputed_fraction: float, image_rows: float | None = None) -> MemoryEstimate:
+        """What one rank needs for micro-batches with the tokens of `num_rows` rows of full length.
+
+        Args:
+            image_rows: How many rows with images they can hold, if that is not `num_rows`.
+        """
+        if recomputed_fraction:
+            check_gradient_checkpointing(self.shell)
+        positions = math.ceil(num_rows * self._positions_per_row)
+        head = _head(self.shell, self._dtype.itemsize, positions, self._on_cpu, not self._has_lora)
+        num_recomputed = num_recomputed_blocks(recomputed_fraction, self.num_blocks)
+        sizes = self._state.device | {"activations": self._activations(positions, num_recomputed, head), "head": head}
+        if self.image_tokens:
+            model = replace(self._model, gradient_checkpointing=bool(num_recomputed))
+            rows = image_rows or num_rows
+            sizes["vision tower"] = tower_bytes(self._config, model, self._dtype, rows, self.image_tokens)
+        return self._state._replace(device=sizes)
+
+    def _activations(self, positions: int, num_recomputed: int, head: int) -> int:
+        """Bytes at the peak, beyond the `head`, which has finished before the blocks' backward pass."""
+        experts = self._experts
+        recomputed = self._per_block[:num_recomputed]
+        others = self._per_block[num_recomputed:]
+        gradients = positions * self._gradients
+        inputs = positions * num_recomputed * self._hidden_size
+        phases = []  # the elements that are kept, and those that one block's backward pass adds
+        if others:
+            kept = inputs + positions * sum(others) + experts.adapters * len(others) // self.num_blocks
+            phases.append((kept, max(gradients, experts.block + experts.largest)))
+        if recomputed:
+            phases.append((inputs, positions * max(recomputed) + experts.block + max(gradients, experts.largest)))
+        width = self._dtype.itemsize
+        return max(width * kept + max(0, width * working - head) for kept, working in phases)
+
+
+def _state(
+    shell: PreTrainedModel,
+    model: LoadedModelConfig,
+    lora: LoraConfig,
+    deepspeed: DeepspeedConfig,
+    dtype: torch.dtype,
+    world_size: int,
+    on_cpu: bool,
+) -> MemoryEstimate:
+    """The part of an estimate that does not depend on the micro-batch. It also sets the shell's `requires_grad`."""
     if lora.enabled:
         trained = adapter_size(shell, lora, model.path, model.train_vision)
         total = count_parameters(shell).total + trained
@@ -95,24 +182,10 @@ def estimate_memory(
         trained, total = count_parameters(shell)
     w = torch.finfo(dtype).bits // 8
     stage = max(1, deepspeed.zero_stage)  # zero0 is run as stage 1
-    tiled = dense_mlps(shell) if model.tiled_mlp else []
-    # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
-    dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / w, tiled)
-    per_position = block_sizes.activations_per_position(shell, dtype, length, tiled, sequence_parallel, is_packed)
-    per_block = [size + dropout for size in per_position]
-    positions = micro_batch_size * -(-length // sequence_parallel)
-    head = _head(shell, w, positions, on_cpu, not lora.enabled)
-    experts = _expert_sizes(shell, lora)
-    gradients = positions * block_sizes.gradients_per_position(shell, tiled)
-    if model.gradient_checkpointing:
-        check_gradient_checkpointing(shell)
-        kept = positions * len(per_block) * architecture.hidden_size(shell)
-        working = positions * max(per_block) + experts.block + max(gradients, experts.largest)
-    else:
-        kept = positions * sum(per_block) + experts.adapters
-        working = max(gradients, experts.block + experts.largest)
-    activations = w * kept + max(0, w * working - head)  # the head has finished before the blocks' backward pass
-    share = lambda n: -(-n // world_size)
+
+    def share(count: int) -> int:
+        return -(-count // world_size)
+
     bucket = deepspeed.zero.get("reduce_bucket_size", DEFAULT_BUCKET)
     weights = w * total
     if model.quantization == "nf4":
@@ -123,12 +196,10 @@ def estimate_memory(
         "gradients": share(4 * trained) if stage >= 2 else (8 if dtype == torch.bfloat16 else 4) * trained,
         "optimizer": share((8 if shares_master_weights(deepspeed, dtype) else 12) * trained),
         "buckets": w * min(trained, int(bucket) if isinstance(bucket, int | float) else DEFAULT_BUCKET),
-        "activations": activations,
-        "head": head,
+        "activations": 0,
+        "head": 0,
         "libraries": LIBRARIES if on_cpu else 0,
     }
-    if image_tokens:
-        sizes["vision tower"] = tower_bytes(config, model, dtype, micro_batch_size, image_tokens)
     if steps_in_place(deepspeed, dtype, world_size):
         sizes["buckets"] = 0
     host = 0

@@ -19,7 +19,7 @@ PLAIN_BLOCK = (8, 2)
 
 
 def tower_bytes(
-    config: PretrainedConfig, model: LoadedModelConfig, dtype: torch.dtype, rows: int, image_tokens: int
+    config: PretrainedConfig, model: LoadedModelConfig, dtype: torch.dtype, rows: float, image_tokens: int
 ) -> int:
     """For `rows` rows with `image_tokens` image tokens each. A frozen tower reads one image at a time."""
     if not image_tokens:

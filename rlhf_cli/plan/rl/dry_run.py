@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
@@ -15,13 +16,13 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import visible
-from rlhf_cli.models.architecture import context_length
+from rlhf_cli.models.architecture import context_length, num_layers
 from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.layout.sequence_shard import check_split
-from rlhf_cli.plan import fit
-from rlhf_cli.plan.overrides import as_requested
+from rlhf_cli.plan import budget, fit
+from rlhf_cli.plan.overrides import Overrides, as_requested, with_overrides
 from rlhf_cli.plan.rl.memory import Estimate, agree_on_training_engine, choose_training_engine, with_engine
-from rlhf_cli.plan.rl.models import find_models
+from rlhf_cli.plan.rl.models import PlannedModels, find_models
 from rlhf_cli.plan.rl.search import override_search
 from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
 from rlhf_cli.reward.dry_run import training_workload, try_on_prompt
@@ -38,7 +39,7 @@ from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import DataConfig, RlConfig
-from rlhf_cli.schema.options import Unset
+from rlhf_cli.schema.options import AUTO, Unset
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 
 ConfigT = TypeVar("ConfigT", bound=RlConfig)
@@ -83,6 +84,9 @@ def show_plan(
         chosen, why = choose_training_engine(config, bundle, world_size, for_gpu, found=models)
         config = with_engine(config, chosen)
         engine = [("generation.engine=auto", f"{chosen}, since {why}")]
+    planned_gpu = fit.planned_gpu_bytes(for_gpu)
+    choices, recomputation = choose_recomputation(config, bundle, longest, world_size, planned_gpu, models)
+    config = with_overrides(config, choices)
     found = Estimate(config, bundle, longest, world_size, for_gpu, fit.gpu_bytes(), models, search)
     others = [source for source in config.reward.sources if source.type not in ("model", "classifier")]
     rewards = open_rewards(replace(config.reward, sources=others), device=None)
@@ -118,6 +122,8 @@ def show_plan(
         rows.append(describe_limit(config.logging.max_rollouts_mb))
     command = command_name(config)
     Display(sys.stdout, "none", command).table(f"rlhf {command} --dry-run: nothing was started", rows)
+    if recomputation:
+        print(recomputation)
     if alarm := few_steps(length_in_iterations(config)):
         print(alarm.text)
     for verdict in verdicts:
@@ -130,8 +136,11 @@ def show_plan(
         print(*fit.describe_planned_gpus(search), sep="\n")
 
 
-def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run) -> None:
+def check_memory(config: ConfigT, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run) -> ConfigT:
     """Before any weights are loaded, name missing GPU kernels and reject a run that cannot fit. All ranks call it.
+
+    Returns:
+        The config with a fraction for model.gradient_checkpointing=auto, if the ranks have GPUs.
 
     Raises:
         ConfigError: On all ranks; see `Estimate.check_fit`.
@@ -139,15 +148,44 @@ def check_memory(config: RlConfig, bundle: TokenizerBundle, prompts: PreparedPro
     planned = with_engine(config, agree_on_training_engine(config, bundle, run.ranks, lambda choice: None))
     longest = prompts.longest(config.generation.max_new_tokens)
 
-    def check(gpu_bytes: int) -> None:
+    def check(gpu_bytes: int) -> Overrides:
         world_size = run.ranks.world_size
         models = find_models(planned, bundle, planned_dtype(config.model, for_gpu=True))
         for warning in slow_kernel_warnings(models.trained[0].config):
             run.say(warning)
         search = override_search(as_requested(config, run.run_dir), bundle, longest, world_size, models)
-        Estimate(planned, bundle, longest, world_size, True, gpu_bytes, models, search).check_fit(run.say)
+        choices, recomputation = choose_recomputation(planned, bundle, longest, world_size, gpu_bytes, models)
+        if recomputation:
+            run.say(recomputation)
+        chosen = with_overrides(planned, choices)
+        Estimate(chosen, bundle, longest, world_size, True, gpu_bytes, models, search).check_fit(run.say)
+        return choices
 
-    fit.check_on_all_ranks(check, run.ranks)
+    return with_overrides(config, fit.check_on_all_ranks(check, run.ranks) or {})
+
+
+def choose_recomputation(
+    config: RlConfig,
+    bundle: TokenizerBundle,
+    longest: int,
+    world_size: int,
+    gpu_bytes: int | None,
+    models: PlannedModels,
+) -> tuple[Overrides, str]:
+    """Replace model.gradient_checkpointing=auto with the fewest blocks that let the update fit, and describe that."""
+    if config.model.gradient_checkpointing != AUTO or gpu_bytes is None:
+        return {}, ""
+
+    def fits(fraction: float) -> bool:
+        changed = with_overrides(config, {budget.CHECKPOINTING: fraction})
+        plan = Estimate(changed, bundle, longest, world_size, True, gpu_bytes, models)
+        return fit.fits_with_margin({"at rest": sum(plan.at_rest.values())} | plan.phases["train"], gpu_bytes)
+
+    num_blocks = num_layers(models.trained[0].config)
+    fractions = budget.block_fractions(num_blocks)
+    fraction = fractions[bisect_left(fractions, True, hi=num_blocks, key=fits)]
+    line = budget.describe_choices([budget.describe_recomputation(fraction, num_blocks)], gpu_bytes)
+    return {budget.CHECKPOINTING: fraction}, line
 
 
 def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:

@@ -276,21 +276,22 @@ class Estimate:
             sequences, length = max((sequences, length), ptx, key=math.prod)
             is_packed = config.ptx.data.packing and (sequences, length) == ptx
         is_policy = model.name == "policy"
-        needs = self.found.memo.call(
-            memory.estimate_memory,
+        path = config.model.path if is_policy else None  # the policy's adapter is its own
+        training = self.found.memo.call(
+            memory.TrainingMemory,
             model.config,
-            config.model if is_policy else replace(config.model, path=None),  # the policy's adapter is its own
+            replace(config.model, path=path, gradient_checkpointing=False),  # all its values share the result
             config.lora,
             config.deepspeed,
             self.dtype,
             self.world_size,
-            sequences,
             length,
             self.on_cpu,
             sequence_parallel=config.train.sequence_parallel,
             is_packed=is_packed,
             image_tokens=self.image_tokens,
         )
+        needs = training.estimate(sequences, config.model.recomputed_fraction)
         own = self.dtype.itemsize * needs.trainable_params
         own = self._share(own) if self.is_sharded else own
         self.at_rest[model.name] = own if model.on_base else needs.device["weights"]

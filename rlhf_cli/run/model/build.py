@@ -95,7 +95,7 @@ def build_model(
     if rows is not None:
         check_rows(model.config, config.data, settings.attn_implementation)
     if settings.gradient_checkpointing:
-        enable_gradient_checkpointing(model)
+        enable_gradient_checkpointing(model, settings.recomputed_fraction)
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
     if not config.HAS_SCORE_HEAD:
         train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
