@@ -17,6 +17,7 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import check_splitting, choose_batching
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.images import check_image_inputs
+from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.schema import RewardMaximizingConfig
 
 RESPONSES_PER_KL_SAMPLE = 16
@@ -30,6 +31,7 @@ class ForwardPasses:
         self.models = models
         self.config = models.config
         self.run = models.run
+        _compile(models)
         check_image_inputs(models.policy.module, models.policy.forward, self.run.ranks)
         check_splitting(models)
         self.batching = choose_batching(models)
@@ -70,3 +72,17 @@ def num_kl_samples(config: RewardMaximizingConfig, num_responses: int) -> int:
         is_filtered = config.generation.filters or config.reward.discarding
         wanted = max(MIN_RESPONSES if is_filtered else MIN_KL_SAMPLES, num_responses // RESPONSES_PER_KL_SAMPLE)
     return min(wanted, num_responses)
+
+
+def _compile(models: Models) -> None:
+    """Apply model.compile to the trained models, and to the reference so that it rounds like the policy."""
+    setting = models.config.model.compile
+    run = models.run
+    is_compiled = compile_model(models.policy.module, models.policy.forward, setting, run.ranks, run.say, "policy")
+    run.update_manifest(compiled=is_compiled)
+    if not is_compiled:
+        return
+    if models.critic is not None:
+        compile_model(models.critic.module, models.critic.forward, setting, run.ranks, run.say, "critic")
+    with models.reference.gathered() as call:
+        compile_model(models.reference.module, call, setting, run.ranks, run.say, models.config.models.reference_role)

@@ -32,6 +32,7 @@ from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_
 from rlhf_cli.models.token_rows import ROWS
 from rlhf_cli.models.vision.inputs import FEATURES, IMAGES, vision_of
 from rlhf_cli.runtime import in_place
+from rlhf_cli.runtime.compiled.forwards import plain_kernels
 from rlhf_cli.runtime.distributed import Ranks, any_rank
 from rlhf_cli.runtime.host_memory import release_freed_memory
 from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
@@ -296,7 +297,7 @@ def gathered_for_generation(engine: Engine) -> Iterator[nn.Module]:
     was_training = module.training
     module.eval()
     try:
-        with gathered(module.parameters()):
+        with gathered(module.parameters()), plain_kernels():
             yield module
     finally:
         module.train(was_training)

@@ -15,6 +15,8 @@ from torch import Tensor, nn
 
 from rlhf_cli.models.dense_mlps import NUM_TILES, dense_mlps
 
+UNTILED = "untiled_forward"  # the method of a tiled MLP that computes one tile
+
 
 def enable_tiled_mlp(model: nn.Module) -> None:
     """Tile the dense MLPs of a model, plain or PEFT-wrapped, before it gets an engine.
@@ -23,6 +25,7 @@ def enable_tiled_mlp(model: nn.Module) -> None:
         ModelError: The model has none that can be tiled.
     """
     for mlp in dense_mlps(model):
+        setattr(mlp, UNTILED, MethodType(type(mlp).forward, mlp))
         mlp.forward = MethodType(_forward_in_tiles, mlp)
 
 
@@ -37,7 +40,7 @@ def gather_once_for_all_tiles(model: nn.Module) -> None:
 def _forward_in_tiles(self: nn.Module, *args: Tensor, **kwargs: Tensor) -> Tensor:
     """Hidden states (..., H) -> (..., H)."""
     if not torch.is_grad_enabled():
-        return type(self).forward(self, *args, **kwargs)
+        return getattr(self, UNTILED)(*args, **kwargs)
     from deepspeed.runtime.sequence_parallel.ulysses_sp import TiledMLP  # slow to import
 
     (hidden,) = (*args, *kwargs.values())
@@ -66,10 +69,10 @@ class _Tiles:
         self._num_calls += 1
         if number < NUM_TILES:
             self._random_states.append(_random_state(tile.device))
-            return type(mlp).forward(mlp, tile)
+            return getattr(mlp, UNTILED)(tile)
         current = _random_state(tile.device)
         _set_random_state(self._random_states[number % NUM_TILES], tile.device)
-        output: Tensor = type(mlp).forward(mlp, tile)
+        output: Tensor = getattr(mlp, UNTILED)(tile)
         _set_random_state(current, tile.device)
         return output
 

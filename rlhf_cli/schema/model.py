@@ -116,6 +116,12 @@ class LoadedModelConfig(ReadModelConfig):
     tiled_mlp: bool = opt(
         False, "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows"
     )
+    compile: bool | None = opt(
+        None,
+        "fuse norms, gated activations and RoPE with torch.compile, after checking them against the plain code; null ="
+        " on with a GPU, off on a CPU",
+        before=False,
+    )
     trainable: TrainableConfig = section(TrainableConfig, "which parameters are trained")
     train_vision: Literal["none", "connector", "all"] = opt(
         "none", "with images, also train the connector, or it and the vision tower; with LoRA, adapters on them"

@@ -33,6 +33,7 @@ from rlhf_cli.run.model.build import model_start
 from rlhf_cli.run.model.start import load_reference
 from rlhf_cli.run.resumable_pass import measure_in_parts, remove_parts
 from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.compiled.probe import compile_model, wants_compiling
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.runtime.layout_probes import require_splitting
@@ -93,6 +94,8 @@ def _cache_entry(
     # Kernels round differently, which would count as a reward. Older runs resume with the entry that they began with.
     if not broadcast_object(started_before(run.run_dir, "0.5.0") if run.ranks.is_main else None):
         content.append(settings.attn_implementation)
+    if wants_compiling(settings.compile, run.ranks.device):
+        content.append("compiled")
     return cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
 
 
@@ -117,7 +120,9 @@ def _measure_reference(
         return loaded
 
     is_sharded = config.deepspeed.zero_stage == 3 and ranks.world_size > 1
-    with load_frozen(load, "shard" if is_sharded else "keep", ranks).gathered() as model:
+    frozen = load_frozen(load, "shard" if is_sharded else "keep", ranks)
+    with frozen.gathered() as model:
+        compile_model(frozen.module, model, config.model.compile, ranks, run.say, "reference")
         require_splitting(model, model, ranks)
         quiet_run = replace(run, display=None)  # the policy's reader reports whether prompts are shared
         reader = policy_reader(model, data, config.train, share_prompts, bundle, quiet_run)

@@ -31,6 +31,7 @@ from rlhf_cli.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.run.session import Run, TrainingConfig, engine_part
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
+from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
@@ -127,6 +128,7 @@ def train_model(
     if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
+    run.update_manifest(compiled=compile_model(engine.module, engine.forward, config.model.compile, run.ranks, run.say))
     check_image_inputs(engine.module, engine.forward, run.ranks)
     require_splitting(engine.module, engine.forward, run.ranks)
     objective = make_objective(engine)

@@ -144,6 +144,7 @@ FACTORS = {
         "whole": Choice(),
         "tiled": Choice(("model.tiled_mlp=true",), only={"model": ("untied", "tied", "wrapper", "hybrid", *SEEING)}),
     },
+    "kernels": {"eager": Choice(), "compiled": Choice(("model.compile=true",))},
     "lag": {"on_policy": Choice(), "lag": Choice(LAG, only={"stage": ("ppo", "grpo")}, rejected_as="ppo.lag")},
     "tools": {
         "no_tools": Choice(),
@@ -370,6 +371,7 @@ def assert_features_were_used(case, run_dir, policy):
     assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
     if has_gain_limit(case):
         assert "reward_gain" in [alarm["name"] for alarm in read_manifest(run_dir)["alarms"]]
+    assert read_manifest(run_dir)["compiled"] == (case["kernels"] == "compiled")
     has_tax = case["cache"] == "lost" and case["stage"] in WITH_TAX
     assert ("alignment_tax_stderr" in read_manifest(run_dir)["metrics"]) == has_tax
     trained = tensors(run_dir / "model")

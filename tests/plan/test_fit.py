@@ -19,7 +19,17 @@ from rlhf_cli.schema.generation import VllmConfig
 from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.families import FAMILIES, family_config, family_model
 from tests.support.ranks import fork_context
-from tests.support.simulated_runs import GIB, LLAMA3_70B, QWEN3_8B, QWEN3_32B, RECIPES, USABLE, VARIANTS, simulate
+from tests.support.simulated_runs import (
+    GIB,
+    LLAMA3_70B,
+    QWEN3_8B,
+    QWEN3_32B,
+    RECIPES,
+    UNCOMPILED,
+    USABLE,
+    VARIANTS,
+    simulate,
+)
 
 
 def check(folder, model, recipe, gpu, *words):
@@ -155,7 +165,7 @@ def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):
     if hasattr(model, "layer_types"):
         model.layer_types = model.layer_types[:num_blocks]
     with ProcessPoolExecutor(1, fork_context()) as pool:
-        phases = pool.submit(simulate, recipe, model, USABLE[size], overrides).result()
+        phases = pool.submit(simulate, recipe, model, USABLE[size], (*overrides, UNCOMPILED)).result()
     assert len(phases) >= (2 if recipe.startswith("sft") else 3)
     for name, (simulated, planned) in phases.items():
         assert name == "load" or planned == pytest.approx(simulated, rel=0.1), name

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from unittest import mock
 
 from rlhf_cli.data.render.clock import template_time
+from rlhf_cli.ops import compiler
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rollout import driver
@@ -84,6 +85,7 @@ def start(ranks, stage, run_dir, options, now, place=None, killed_dir=None) -> S
 
     with ExitStack() as stack:
         stack.enter_context(mock.patch.object(sampler, "LOOKS_PER_POLL", 1))
+        stack.enter_context(mock.patch.object(compiler, "compile_function", lambda function: function))  # for speed
         stack.enter_context(mock.patch.object(manifest, "utc_now", return_value=now))
         stack.enter_context(_observed(Engine, "step", count_step))
         stack.enter_context(_observed(checkpoint, "load", note_checkpoint))

@@ -28,6 +28,7 @@ from torch.testing._internal.distributed import fake_pg  # noqa: F401 - register
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+from rlhf_cli.ops import compiler
 from rlhf_cli.runtime import distributed
 
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
@@ -376,6 +377,18 @@ def fake_cuda() -> None:
     accelerator.current_device_index, accelerator.current_stream = lambda: 0, lambda *args: Done()
 
 
+def as_one_kernel(function: Any) -> Any:
+    """In place of torch.compile, which cannot trace under these modes. Intermediate results take no memory."""
+
+    def kernel(*args: Any) -> Any:
+        peak = held.peak
+        results = function(*args)
+        held.peak = max(peak, held.now)
+        return results
+
+    return kernel
+
+
 def install(operations: Operations | None = None) -> None:
     """Make this process believe in the device, for good. Before its process group is made."""
     # As some schedulers name a GPU, and where DeepSpeed finds pynvml, which knows GPUs by their numbers.
@@ -399,6 +412,7 @@ def install(operations: Operations | None = None) -> None:
     materialize = CausalBias._materialize
     CausalBias._materialize = lambda bias, device=None: mark(materialize(bias), True)
     fake_nccl()
+    compiler.compile_function = as_one_kernel
     # A function mode is off inside the call that it sees; a backward pass is such a call, and has hooks in it.
     run_backward = torch.autograd.graph._engine_run_backward
 

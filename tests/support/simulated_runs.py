@@ -94,6 +94,8 @@ RECIPES = {
     "sft/llama3_8b": (LLAMA3_1_8B, 80),
     "dpo/llama3_8b": (LLAMA3_1_8B, 80),
 }
+# The plan is for the plain path, which a run may fall back to. Compiled kernels keep fewer activations.
+UNCOMPILED = "model.compile=false"
 # The overrides that the recipes' headers show.
 VARIANTS = {
     "sft/qwen3_30b_a3b_lora": [("model.gradient_checkpointing=false", "train.micro_batch_size=1")],
@@ -328,7 +330,7 @@ def main(recipes):
         model, size = RECIPES[recipe]
         for overrides in [(), *VARIANTS.get(recipe, [])]:
             with ProcessPoolExecutor(1, fork_context()) as pool:
-                phases = pool.submit(simulate, recipe, model, USABLE[size], overrides).result()
+                phases = pool.submit(simulate, recipe, model, USABLE[size], (*overrides, UNCOMPILED)).result()
             label = " ".join([recipe, *overrides])
             for name, (simulated, planned) in phases.items():
                 plan = f"{planned / GIB:.1f}" if planned else ""

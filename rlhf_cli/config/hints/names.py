@@ -26,6 +26,7 @@ SAME = {
     "model.revision": "model_revision revision",
     "model.attn_implementation": "attention attn",
     "model.gradient_checkpointing": "grad_checkpointing activation_checkpointing",
+    "model.compile": "torch_compile",
     "model.tokenizer.path": "tokenizer tokenizer_name tokenizer_name_or_path tokenizer_path",
     "model.trainable.last_layers": "freeze_trainable_layers",
     "merge.adapter": "lora",
@@ -150,7 +151,7 @@ UNNEEDED = {
 
 # Features that rlhf lacks, with the closest thing that it has.
 UNSUPPORTED = {
-    "": "neftune_noise_alpha torch_compile sync_ref_model ref_model_mixup_alpha ref_model_sync_steps entropy_coef delta"
+    "": "neftune_noise_alpha sync_ref_model ref_model_mixup_alpha ref_model_sync_steps entropy_coef delta"
     " top_entropy_quantile repetition_penalty min_p num_beams lora_modules_to_save lora_target_parameters streaming"
     " dataset_streaming use_bnb_nested_quant activation_offloading label_smoothing_factor loraplus_lr_ratio data_seed"
     " group_by_length use_weighting ld_alpha f_divergence_type metric_for_best_model"

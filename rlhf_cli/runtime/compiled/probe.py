@@ -1,0 +1,118 @@
+"""Build the compiled kernels of a model, compare them with the plain code on its device, and install them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from types import MethodType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.models import architecture
+from rlhf_cli.runtime.compiled.forwards import Method, suspendable
+from rlhf_cli.runtime.compiled.sites import Check, Site, as_list, find_sites
+from rlhf_cli.runtime.distributed import Ranks, gather_objects
+
+# The compiler tunes a kernel for the size of its first call. A fixed size also gives a resumed run the same kernels.
+PROBE_ROWS = 1021
+PROBE_TOKENS = 7
+# The largest accepted error of a result or gradient, relative to its norm. bf16 rounds to 0.4%, several times.
+TOLERANCE = 1e-5
+LOW_PRECISION_TOLERANCE = 0.02
+
+
+def wants_compiling(setting: bool | None, device: torch.device) -> bool:
+    """Resolve model.compile."""
+    return device.type == "cuda" if setting is None else setting
+
+
+def compile_model(
+    model: nn.Module,
+    call: Callable[..., Any],
+    setting: bool | None,
+    ranks: Ranks,
+    say: Callable[[str], None],
+    name: str = "model",
+) -> bool:
+    """Make a model use compiled kernels, unless they fail on any rank. All ranks call it.
+
+    Args:
+        call: The model after enable_loss or enable_scores, or its engine's forward.
+        setting: model.compile.
+        say: Gets one line about the outcome.
+
+    Returns:
+        Whether the model now uses them.
+    """
+    if not wants_compiling(setting, ranks.device):
+        return False
+    sites = find_sites(model, partial(_run_once, model, call, ranks.device))
+    problems = [problem for problem in gather_objects(_first_problem(sites, ranks.device)) if problem is not None]
+    if problems:
+        say(f"warning: the {name} runs uncompiled, because {problems[0]}; model.compile=false skips the attempt")
+        return False
+    for site in sites:
+        plain = getattr(site.module, site.name).__func__
+        setattr(site.module, site.name, MethodType(suspendable(site.method, plain), site.module))
+    parts = ", ".join(dict.fromkeys(site.part for site in sites))
+    say(f"{name}: compiled {parts}" if sites else f"{name}: has no layers that model.compile supports")
+    return bool(sites)
+
+
+@torch.no_grad()
+def _run_once(model: nn.Module, call: Callable[..., Any], device: torch.device) -> None:
+    tokens = torch.full((1, PROBE_TOKENS), architecture.vocab_size(model) // 2, device=device)
+    if architecture.head(model) is None:
+        outputs = {"last": torch.zeros_like(tokens[:, 0])}
+    else:
+        outputs = {"targets": torch.full_like(tokens, IGNORED)}
+    was_training = model.training
+    model.eval()
+    call(input_ids=tokens, position_ids=torch.arange(PROBE_TOKENS, device=device)[None], sequence_group=None, **outputs)
+    model.train(was_training)
+
+
+def _first_problem(sites: Sequence[Site], device: torch.device) -> str | None:
+    checks = {check.key: (site.part, check) for site in sites for check in site.checks}
+    for part, check in checks.values():
+        inputs = _random_inputs(check, device)
+        expected = _results(check.plain, inputs)
+        try:
+            found = _results(check.compiled, inputs)
+        except Exception as error:  # a missing compiler or Triton, an unwritable cache and so on have no common class
+            reason = next(iter(str(error).strip().splitlines()), "")
+            return f"torch.compile failed ({type(error).__name__}: {reason})"
+        is_low = any(tensor.dtype.itemsize < 4 for tensor in inputs)
+        errors = torch.stack([_relative_error(*pair) for pair in zip(found, expected, strict=True)])
+        worst = errors.nan_to_num(nan=torch.inf).max().item()
+        if worst > (LOW_PRECISION_TOLERANCE if is_low else TOLERANCE):
+            return f"its compiled {part} differ from the plain code by {worst:.2g} on {device}"
+    return None
+
+
+def _random_inputs(check: Check, device: torch.device) -> list[Tensor]:
+    inputs = []
+    for seed, (shape, dtype, has_gradient) in enumerate(check.inputs):
+        inputs.append(_random([size or PROBE_ROWS for size in shape], dtype, device, seed).requires_grad_(has_gradient))
+    return inputs
+
+
+def _random(shape: Sequence[int], dtype: torch.dtype, device: torch.device, seed: int) -> Tensor:
+    """Leaves the run's random generators alone."""
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed)).to(device, dtype)
+
+
+@torch.enable_grad()
+def _results(function: Method, inputs: Sequence[Tensor]) -> list[Tensor]:
+    """A function's outputs, and the gradients of its inputs for random gradients of the outputs."""
+    outputs = as_list(function(*inputs))
+    upstream = [_random(part.shape, part.dtype, part.device, len(inputs) + i) for i, part in enumerate(outputs)]
+    gradients = torch.autograd.grad(outputs, [tensor for tensor in inputs if tensor.requires_grad], upstream)
+    return [tensor.detach() for tensor in (*outputs, *gradients)]
+
+
+def _relative_error(found: Tensor, expected: Tensor) -> Tensor:
+    return (found.float() - expected.float()).norm() / expected.float().norm()

@@ -1,0 +1,271 @@
+"""model.compile gives the results of the plain model, compiles each kernel once, and falls back if it cannot."""
+
+import copy
+from contextlib import contextmanager
+from unittest import mock
+
+import pytest
+import torch
+from torch._dynamo.utils import counters
+from transformers import CONFIG_MAPPING, AutoModelForCausalLM
+
+from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.models.lora import add_lora
+from rlhf_cli.ops import compiler, fused
+from rlhf_cli.runtime.compiled import probe
+from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.engine import gathered_for_generation
+from rlhf_cli.runtime.frozen import FrozenModel
+from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
+from rlhf_cli.schema import LoraConfig
+from tests.support.dist_cases import make
+from tests.support.families import FAMILIES, family_model
+from tests.support.tiny_models import SIZES, noisy
+
+ALONE = Ranks(0, 1, 0, torch.device("cpu"))
+ALL_PARTS = "norms, MLP activations, RoPE"
+PARTS = {
+    "gpt2": "",
+    "opt": "",
+    "gpt_neox": "RoPE",
+    "llama4": "norms, MLP activations",
+    "gpt_oss": "norms",
+    "deepseek_v3": "norms, MLP activations",
+    "nemotron_h": "norms",
+    "granitemoehybrid": "norms, MLP activations",
+}
+
+
+@contextmanager
+def compiling_with(compile_function):
+    with (
+        mock.patch.object(compiler, "compile_function", compile_function),
+        mock.patch.dict(compiler._compiled, clear=True),
+    ):
+        yield
+
+
+@contextmanager
+def counting_kernels():
+    """The formulas run uncompiled. Yields the names of those that were called."""
+    calls = []
+
+    def counted(function):
+        return lambda *args: calls.append(function.__name__) or function(*args)
+
+    with compiling_with(counted):
+        yield calls
+
+
+def build(name="llama", **changes):
+    model = family_model(name, **changes).train()
+    enable_loss(model)
+    return model
+
+
+def compile_alone(model):
+    """Returns the line that the user reads."""
+    lines = []
+    with mock.patch.object(probe, "gather_objects", lambda value: [value]):
+        probe.compile_model(model, model, True, ALONE, lines.append)
+    (line,) = lines
+    return line
+
+
+def batch(shape=(2, 9), seed=0):
+    tokens = torch.randint(5, 50, shape, generator=torch.Generator().manual_seed(seed))
+    return {"input_ids": tokens, "targets": tokens.roll(-1, 1)}
+
+
+def loss_and_gradients(model, shape=(2, 9)):
+    model.zero_grad()
+    loss = model(**batch(shape))
+    loss.backward()
+    return {"loss": loss.detach()} | {name: p.grad for name, p in model.named_parameters() if p.grad is not None}
+
+
+def assert_close(found, expected, tolerance=1e-5):
+    assert found.keys() == expected.keys()
+    floor = 1e-3 * max(value.norm() for name, value in expected.items() if name != "loss")  # some are zero in theory
+    for name, value in expected.items():
+        assert (found[name] - value).norm() <= tolerance * max(value.norm(), floor), name
+
+
+@pytest.mark.parametrize("name", FAMILIES)
+def test_every_family_has_the_plain_loss_and_gradients(name):
+    model = build(name)
+    expected = loss_and_gradients(model)
+    parts = PARTS.get(name, ALL_PARTS)
+    with counting_kernels() as calls:
+        line = compile_alone(model)
+        calls.clear()
+        assert_close(loss_and_gradients(model), expected)
+    assert line.endswith(f"compiled {parts}" if parts else "supports")
+    assert ("_norm_gradients" in calls) == ("norms" in parts)
+    assert bool({"_gate_gradients", "_halves_gradient"} & set(calls)) == ("MLP" in parts)
+    assert ("_rotation_gradient" in calls) == ("RoPE" in parts)
+
+
+@pytest.mark.parametrize("name", ["llama", "gemma3_text", "olmo3", "qwen3_moe"])
+def test_bf16_rounds_where_the_family_does(name):
+    model = build(name).bfloat16()
+    expected = model(**batch())
+    with counting_kernels():
+        assert compile_alone(model) == f"model: compiled {ALL_PARTS}"
+        assert model(**batch()) == expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "settings", "parts"),
+    [
+        ("cohere", {}, "MLP activations"),  # RoPE on interleaved pairs
+        ("seed_oss", {"residual_dropout": 1e-4}, "norms, RoPE"),
+        ("llama", {"hidden_act": "relu"}, "norms, RoPE"),
+        ("falcon_h1", {"mlp_multipliers": [2.0, 1.0], **FAMILIES["falcon_h1"].settings}, "norms, RoPE"),
+    ],
+)
+def test_modules_that_compute_something_else_keep_their_code(kind, settings, parts):
+    known = vars(CONFIG_MAPPING[kind]())
+    sizes = {key: value for key, value in SIZES.items() if key in known}
+    model = AutoModelForCausalLM.from_config(CONFIG_MAPPING[kind](**sizes | settings))
+    enable_loss(model)
+    with counting_kernels():
+        assert compile_alone(model) == f"model: compiled {parts}"
+
+
+def test_adapters_tiles_and_checkpointing_keep_their_gradients():
+    model = noisy(add_lora(family_model("qwen3", use_cache=False), LoraConfig(enabled=True, r=2))).train()
+    enable_gradient_checkpointing(plain_model(model))
+    enable_tiled_mlp(model)
+    enable_loss(model)
+    expected = loss_and_gradients(model)
+    with counting_kernels() as calls:
+        compile_alone(model)
+        calls.clear()
+        assert_close(loss_and_gradients(model), expected)
+    assert calls.count("_gate_gradients") == 2 * 8, "two blocks of eight tiles"
+
+
+def test_a_copy_uses_its_own_weights_and_other_models_are_unaffected():
+    model = build()
+    other = build()
+    state = torch.get_rng_state()
+    with counting_kernels() as calls:
+        compile_alone(model)
+        assert torch.equal(state, torch.get_rng_state())
+        assert model.state_dict().keys() == other.state_dict().keys()
+        twin = copy.deepcopy(model)
+        noisy(model)
+        calls.clear()
+        expected = loss_and_gradients(other)
+        assert not calls
+        assert_close(loss_and_gradients(twin), expected)
+        assert calls
+
+
+def test_no_shape_or_mode_compiles_again():
+    def without_code_generation(function, options, compile=torch.compile, **settings):
+        return compile(function, backend="eager", **settings)
+
+    model = build(use_cache=False)
+    with compiling_with(compiler.compile_function), mock.patch.object(torch, "compile", without_code_generation):
+        before = counters["stats"]["unique_graphs"]
+        compile_alone(model)
+        after = counters["stats"]["unique_graphs"]
+        assert after - before == 8, "two passes of the norm, the activation, and RoPE for queries and for keys"
+        for shape in ((1, 1), (1, 2), (3, 1), (1, 32), (2, 9)):
+            loss_and_gradients(model, shape)
+            with torch.no_grad():
+                model(**batch(shape))
+        enable_gradient_checkpointing(model)
+        loss_and_gradients(model)
+        assert counters["stats"]["unique_graphs"] == after
+
+
+@pytest.mark.slow
+def test_inductor_builds_one_kernel_for_all_lengths():
+    norm = family_model("llama").model.norm
+    form = fused.NormForm(norm.variance_epsilon, adds_one=False, rounds_first=True)
+    before = counters["stats"]["unique_graphs"]
+    # Testing the CPU's vector instructions, and precompiling headers, would take longer than the kernel.
+    quickly = torch._inductor.config.patch({"cpp.vec_isa_ok": True, "cpp_cache_precompile_headers": False})
+    with compiling_with(compiler.compile_function), quickly:
+        for length in (probe.PROBE_ROWS, 2, 5000):
+            hidden = torch.randn(1, length, len(norm.weight))
+            torch.testing.assert_close(fused.rms_norm(hidden, norm.weight, form), norm(hidden))
+    assert counters["stats"]["unique_graphs"] == before + 1
+
+
+def test_a_failed_build_leaves_the_plain_model():
+    model = build()
+    expected = model(**batch())
+    with compiling_with(mock.Mock(side_effect=OSError("no compiler\nand a long trace"))):
+        line = compile_alone(model)
+        assert model(**batch()) == expected
+    assert "OSError: no compiler)" in line
+    assert "model.compile" in line
+
+
+@pytest.mark.parametrize("wrong", ["norm_formula", "_norm_gradients", "_gate_gradients", "_rotation_gradient"])
+@pytest.mark.parametrize("factor", [1.001, float("nan")])
+def test_a_wrong_kernel_fails_the_probe(wrong, factor):
+    def miscompile(function):
+        def call(*args):
+            result = function(*args)
+            return (*result[:-1], result[-1] * factor) if isinstance(result, tuple) else result * factor
+
+        return call if function.__name__ == wrong else function
+
+    model = build()
+    expected = loss_and_gradients(model)
+    with compiling_with(miscompile):
+        assert compile_alone(model).startswith("warning:")
+        assert_close(loss_and_gradients(model), expected, tolerance=0)
+
+
+@pytest.mark.distributed
+def test_all_ranks_fall_back_if_one_fails(ranks):
+    model = build()
+    lines = []
+    with compiling_with(mock.Mock(side_effect=OSError) if ranks.rank == 1 else lambda function: function):
+        assert not probe.compile_model(model, model, True, ranks, lines.append)
+    assert "OSError" in lines[0]
+
+
+@pytest.mark.distributed
+def test_a_sharded_reference_is_compiled(ranks):
+    expected = build("qwen3_moe")(**batch())
+    reference = FrozenModel(build("qwen3_moe"), "shard", ranks)
+    lines = []
+    with counting_kernels(), reference.gathered() as call:
+        probe.compile_model(reference.module, call, True, ranks, lines.append)
+        assert call(**batch()).item() == pytest.approx(expected.item(), rel=1e-5)
+    assert lines == [f"model: compiled {ALL_PARTS}"]
+
+
+@pytest.mark.distributed
+def test_zero3_trains_alike_and_generation_is_plain(ranks):
+    def train(setting):
+        engine = make(ranks, 3, model=build("qwen3_moe", mlp_only_layers=[0], use_cache=False))
+        probe.compile_model(engine.module, engine.forward, setting, ranks, lambda line: None)
+        calls.clear()
+        found = []
+        for step in range(2):
+            loss = engine.forward(**batch((2, 5 + ranks.rank), step))
+            engine.backward(loss)
+            found += [loss.item(), engine.step(1e-3)]
+        return found
+
+    with counting_kernels() as calls:
+        expected = train(None)
+        assert not calls, "off by default on a CPU"
+        assert train(True) == pytest.approx(expected, rel=1e-5)
+        assert {"_norm_gradients", "_gate_gradients", "_halves_gradient", "_rotation_gradient"} <= set(calls)
+        engine = make(ranks, 2, model=build())
+        probe.compile_model(engine.module, engine.forward, True, ranks, lambda line: None)
+        calls.clear()
+        with gathered_for_generation(engine) as model:
+            model(input_ids=batch()["input_ids"])
+        assert not calls
