@@ -31,6 +31,7 @@ from tests.support.dist_cases import (
     weights,
     zero_config,
 )
+from tests.support.families import FAMILIES, family_model
 from tests.support.launch_case import until
 from tests.support.ppo_models import open_train_read, ppo_config, write_adapter_run, write_policy_run
 from tests.support.tiny_models import tiny_model
@@ -182,6 +183,27 @@ def test_sharded_loading(ranks: Ranks, tmp_path: Path, dtype: str, lora: bool, r
         assert difference(found[0][1], found[1][1]) < rounding
         assert len(trained) == (28 if lora else 21)  # 2 layers x 7 x (A, B); both names of tied weights
         assert lora or trained["lm_head.weight"] is trained["model.embed_tokens.weight"]
+
+
+def buffers_that_sharding_changes(ranks, folder):
+    changed = []
+    for name in FAMILIES:
+        path = Path(folder, name)
+        model = family_model(name)
+        model.save_pretrained(path)
+        expected = dict(type(model).from_pretrained(path, dtype=torch.bfloat16).named_buffers())
+        with engines.sharded_loading(zero_config(3), torch.bfloat16):
+            sharded = load_policy(ModelConfig(), path, torch.bfloat16)
+        assert all(hasattr(parameter, "ds_id") for parameter in sharded.parameters())
+        for key, buffer in sharded.named_buffers():
+            if buffer.dtype != expected[key].dtype or not torch.equal(buffer, expected[key]):
+                changed.append(f"{name}: {key}")
+    return changed
+
+
+def test_sharded_loading_in_bf16_keeps_the_buffers_of_every_family(run_on_ranks, tmp_path):
+    """The reference, vLLM and the saved model have RoPE's frequencies in fp32."""
+    assert run_on_ranks(1, f"{__name__}:buffers_that_sharding_changes", folder=str(tmp_path)) == [[]]
 
 
 # --- models that are only read
