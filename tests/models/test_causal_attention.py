@@ -4,6 +4,7 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from torch.utils._python_dispatch import TorchDispatchMode
 
 from rlhf_cli.models.layout.causal_attention import causal_attention, lower_right
 from tests.support.saved_bytes import saved_bytes
@@ -29,6 +30,32 @@ def test_outputs_and_gradients_follow_the_formula(num_queries, num_earlier, wind
     expected = by_formula(*inputs, window)
     torch.testing.assert_close(found, expected)
     torch.testing.assert_close(*(torch.autograd.grad(output.square().sum(), inputs) for output in (found, expected)))
+
+
+def test_a_window_that_is_longer_than_a_block(monkeypatch):
+    monkeypatch.setattr("rlhf_cli.models.layout.causal_attention.MAX_BLOCK", 5)
+    inputs = states(60, 63)
+    outputs = causal_attention(*inputs, 13, scale=0.3), by_formula(*inputs, 13)
+    torch.testing.assert_close(*outputs)
+    torch.testing.assert_close(*(torch.autograd.grad(output.square().sum(), inputs) for output in outputs))
+
+
+def test_the_backward_pass_of_a_window_grows_linearly():
+    class Written(TorchDispatchMode):
+        num_elements = 0
+
+        def __torch_dispatch__(self, function, types, args=(), kwargs=None):
+            result = function(*args, **kwargs or {})
+            self.num_elements += result.numel() if isinstance(result, torch.Tensor) else 0
+            return result
+
+    def written(length):
+        loss = causal_attention(*states(length, length), 16).sum()
+        with Written() as counter:
+            loss.backward()
+        return counter.num_elements
+
+    assert written(1024) <= 2.1 * written(512)
 
 
 def test_the_bias_for_gpus_aligns_with_the_last_key():

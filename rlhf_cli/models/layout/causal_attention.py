@@ -6,6 +6,7 @@ T keys.
 
 from __future__ import annotations
 
+import math
 from functools import lru_cache
 from typing import Any
 
@@ -14,11 +15,11 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.nn.attention.bias import CausalBias, CausalVariant
 
+from rlhf_cli.models.layout.kernel_checks import Heads
+
 # CUDA's kernel copies a mask, in each call, if its rows are not aligned to this many elements.
 MASK_ALIGNMENT = 16
 MAX_BLOCK = 1024  # queries per call with a sliding window
-MAX_FLASH_WIDTH = 256
-FLASH_CAPABILITY = (8, 0)  # Ampere
 
 
 def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | None = None, **options: Any) -> Tensor:
@@ -30,7 +31,7 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | No
     """
     has_window = window is not None and window < key.shape[2]
     repeats = query.shape[1] // key.shape[1]
-    if repeats > 1 and query.is_cuda and (has_window or not _suits_flash(key, value)):
+    if repeats > 1 and query.is_cuda and (has_window or not Heads.of(query, key, value).suit_flash()):
         # Of CUDA's kernels that need linear memory, only flash attention takes grouped queries.
         key = key.repeat_interleave(repeats, dim=1)
         value = value.repeat_interleave(repeats, dim=1)
@@ -40,11 +41,6 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | No
     else:
         output = _over_all_keys(query, key, value, options)
     return output.transpose(1, 2).contiguous()
-
-
-def _suits_flash(key: Tensor, value: Tensor) -> bool:
-    is_supported = torch.cuda.get_device_capability(key.device) >= FLASH_CAPABILITY and key.dtype.itemsize == 2
-    return is_supported and key.shape[-1] == value.shape[-1] <= MAX_FLASH_WIDTH
 
 
 def _over_all_keys(query: Tensor, key: Tensor, value: Tensor, options: dict[str, Any]) -> Tensor:
@@ -80,11 +76,19 @@ def _within_window(query: Tensor, key: Tensor, value: Tensor, window: int, optio
         outputs.append(_over_all_keys(first, key[:, :, :window], value[:, :, :window], options))
         end = window
     mask = _window_mask(window, query.dtype, query.device)
-    for block in query.split(len(mask), dim=2):
-        start = end - window + 1
-        end += block.shape[2]
-        seen = (key[:, :, start:end], value[:, :, start:end])
-        outputs.append(F.scaled_dot_product_attention(block, *seen, mask[: block.shape[2], : end - start], **options))
+    # The gradient of a slice is as large as its source, so blocks are sliced from spans of about two windows.
+    span = len(mask) * math.ceil(window / len(mask))
+    seen = [states[:, :, end - window + 1 : end] for states in (key, value)]
+    spans = [states.split(span, dim=2) for states in (query, key[:, :, end:], value[:, :, end:])]
+    for queries, *own in zip(*spans, strict=True):
+        earlier = [states[:, :, states.shape[2] - window + 1 :] for states in seen]
+        seen = [torch.cat(parts, dim=2) for parts in zip(earlier, own, strict=True)]
+        for number, block in enumerate(queries.split(len(mask), dim=2)):
+            width = block.shape[2] + window - 1
+            keys, values = (states.narrow(2, number * len(mask), width) for states in seen)
+            outputs.append(
+                F.scaled_dot_product_attention(block, keys, values, mask[: block.shape[2], :width], **options)
+            )
     return torch.cat(outputs, dim=2)
 
 

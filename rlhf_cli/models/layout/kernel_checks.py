@@ -1,0 +1,139 @@
+"""Compare a fast attention kernel with the formula, on the device and with the heads that it is about to be used for.
+
+A check needs no communication, and its fallback changes no collective, so each rank decides for itself.
+
+Shapes: N queries, M keys; H query heads, K key/value heads, D head width.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+MAX_FLASH_WIDTH = 256
+FLASH_ALIGNMENT = 8
+FLASH_CAPABILITY = (8, 0)  # Ampere
+# The largest accepted error of a token, relative to the root mean square of all tokens. In bf16, rounding gives about
+# 0.02, and a window that is off by one key or a missed boundary more than 1.
+TOLERANCE = 1e-4
+LOW_PRECISION_TOLERANCE = 0.15
+
+
+@dataclass
+class FastKernels:
+    """The state of this process, which run/model/attention.py sets and reports.
+
+    Attributes:
+        are_allowed: model.varlen_attention.
+        failures: A description of each failed check that has not been reported.
+    """
+
+    are_allowed: bool = True
+    failures: list[str] = field(default_factory=list)
+
+
+fast_kernels = FastKernels()
+
+
+class Heads(NamedTuple):
+    """What decides whether a kernel applies to an attention layer."""
+
+    device: torch.device
+    dtype: torch.dtype
+    num_queries: int
+    num_keys: int
+    key_width: int
+    value_width: int
+
+    @classmethod
+    def of(cls, query: Tensor, key: Tensor, value: Tensor) -> Heads:
+        """From tensors whose second dimension holds the heads."""
+        return cls(query.device, query.dtype, query.shape[1], key.shape[1], key.shape[-1], value.shape[-1])
+
+    def suit_flash(self) -> bool:
+        if self.device.type != "cuda" or torch.cuda.get_device_capability(self.device) < FLASH_CAPABILITY:
+            return False
+        is_aligned = self.key_width % FLASH_ALIGNMENT == 0
+        return self.dtype.itemsize == 2 and is_aligned and self.key_width == self.value_width <= MAX_FLASH_WIDTH
+
+
+def passes(
+    name: str,
+    kernel: Callable[..., Tensor],
+    heads: Heads,
+    num_queries: Sequence[int],
+    num_keys: Sequence[int],
+    window: int | None = None,
+) -> bool:
+    """Whether a kernel's output and gradients follow the formula for sequences of these lengths.
+
+    Args:
+        kernel: Takes queries (N, H, D), keys and values (M, K, D) and `scale=`, and returns (N, H, D).
+    """
+    scale = 0.7 * heads.key_width**-0.5  # not the default, which a kernel that ignores it would use
+    formula = partial(_by_formula, num_queries=num_queries, num_keys=num_keys, window=window, scale=scale)
+    # The first use may be inside a checkpointed block, whose hooks must not see what is saved here.
+    own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
+    with torch.inference_mode(False), torch.enable_grad(), own_hooks:
+        *states, weights = _random_states(heads, sum(num_queries), sum(num_keys))
+        expected = _with_gradients(formula, [part.float() for part in states], weights.float())
+        try:
+            found = _with_gradients(partial(kernel, scale=scale), states, weights)
+        except RuntimeError as failure:
+            fast_kernels.failures.append(f"{name} does not run here ({failure})")
+            return False
+    error = float(torch.stack([_error(*pair) for pair in zip(found, expected, strict=True)]).max())
+    if error < (TOLERANCE if heads.dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE):
+        return True
+    fast_kernels.failures.append(f"{name} differs from plain attention here (relative error {error:.2g})")
+    return False
+
+
+def _random_states(heads: Heads, num_queries: int, num_keys: int) -> list[Tensor]:
+    """Queries, keys, values and the gradient of the output. The global random state stays as it is."""
+    generator = torch.Generator().manual_seed(0)
+    shapes = [
+        (num_queries, heads.num_queries, heads.key_width),
+        (num_keys, heads.num_keys, heads.key_width),
+        (num_keys, heads.num_keys, heads.value_width),
+        (num_queries, heads.num_queries, heads.value_width),
+    ]
+    return [torch.randn(shape, generator=generator).to(heads.device, heads.dtype) for shape in shapes]
+
+
+def _with_gradients(attend: Callable[..., Tensor], states: list[Tensor], weights: Tensor) -> list[Tensor]:
+    inputs = [part.detach().requires_grad_() for part in states]
+    output = attend(*inputs)
+    return [output.detach(), *torch.autograd.grad(output, inputs, weights)]
+
+
+def _by_formula(
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    num_queries: Sequence[int],
+    num_keys: Sequence[int],
+    window: int | None,
+    scale: float,
+) -> Tensor:
+    repeats = query.shape[1] // key.shape[1]
+    keys = key.repeat_interleave(repeats, dim=1).split(list(num_keys))
+    values = value.repeat_interleave(repeats, dim=1).split(list(num_keys))
+    outputs = []
+    for own_query, own_key, own_value in zip(query.split(list(num_queries)), keys, values, strict=True):
+        positions = torch.arange(len(own_key), device=query.device)
+        distance = positions[-len(own_query) :, None] - positions
+        is_hidden = (distance < 0) | (distance >= (window or len(own_key)))
+        scores = scale * torch.einsum("nhd,mhd->hnm", own_query, own_key)
+        outputs.append(torch.einsum("hnm,mhd->nhd", scores.masked_fill(is_hidden, -torch.inf).softmax(-1), own_value))
+    return torch.cat(outputs)
+
+
+def _error(found: Tensor, expected: Tensor) -> Tensor:
+    errors = (found.float() - expected).square().sum(dim=(1, 2))
+    return (errors.max() / expected.square().sum(dim=(1, 2)).mean()).sqrt()
