@@ -50,7 +50,7 @@ MAY_DIFFER = (
     "train.micro_batch_tokens", "train.share_prompts", "train.sequence_parallel", "reward.batch_size",
     "data.max_row_mb", "data.image_dir", "data.image_urls", "data.max_image_megapixels",
     "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.",
-    "environment.timeout", "environment.max_concurrent", "model.compile",
+    "environment.timeout", "environment.max_concurrent", "model.compile", "model.varlen_attention",
 )  # fmt: skip
 MAY_GROW = (
     "train.max_steps",

@@ -14,7 +14,7 @@ from torch import Tensor
 from rlhf_cli.ops.kl import MIN_RESPONSES
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.sharing import check_splitting, choose_batching
+from rlhf_cli.rl.sharing import choose_batching, prepare_models
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.images import check_image_inputs
 from rlhf_cli.runtime.compiled.probe import compile_model
@@ -33,7 +33,7 @@ class ForwardPasses:
         self.run = models.run
         _compile(models)
         check_image_inputs(models.policy.module, models.policy.forward, self.run.ranks)
-        check_splitting(models)
+        prepare_models(models)
         self.batching = choose_batching(models)
 
     def policy_and_reference(

@@ -1,22 +1,28 @@
-"""Probe the models of a run for shared prompts and sequence parallelism (runtime/layout_probes.py)."""
+"""Probe the models of a run for shared prompts and the other layouts (runtime/layout_probes.py)."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 
 from torch import nn
 
 from rlhf_cli.models import router
+from rlhf_cli.models.layout.documents import documents_min_length, use_documents
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.models import Models
-from rlhf_cli.runtime.layout_probes import Call, require_splitting, sharing_obstacle
+from rlhf_cli.run.model.attention import prepare_attention, report_failed_kernels
+from rlhf_cli.runtime.layout_probes import Call, sharing_obstacle
 
 
-def check_splitting(models: Models) -> None:
-    """Raise ModelError if train.sequence_parallel would change the results of a model. All ranks call it."""
-    if models.run.ranks.sequence is not None:
-        _probe_each(models, partial(require_splitting, ranks=models.run.ranks))
+def prepare_models(models: Models) -> None:
+    """`prepare_attention` for each model. All ranks call it."""
+
+    def prepare(model: nn.Module, call: Call, name: str) -> None:
+        prepare_attention(model, call, models.run, name, is_packed=name == "policy" and models.config.packs_rows)
+
+    _probe_each(models, prepare)
+    if models.config.models.reference is None:  # a copy of the policy, with which it has to round alike
+        use_documents(models.reference.module, documents_min_length(models.policy.module))
 
 
 def choose_batching(models: Models) -> Batching:
@@ -34,6 +40,7 @@ def choose_batching(models: Models) -> Batching:
         return None if found is None else f"the {name} {found}"
 
     reason = _probe_each(models, obstacle)  # all models share or none does, so that policy and reference round alike
+    report_failed_kernels(models.run)
     if reason is not None:
         models.run.say(f"prompts are computed again for each response: {reason}")
         return unshared

@@ -1,4 +1,4 @@
-"""Check at the start of a run that a model computes the same with shared prompts or split rows as without.
+"""Check at the start of a run that a model computes the same with a layout of its rows as without.
 
 A model qualifies by what it does, not by its name: its architecture must allow the layout
 (models/layout/row_layout.py), and on a small batch its hidden states must be those of plain padded rows.
@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture, router
+from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
@@ -27,6 +28,7 @@ from rlhf_cli.runtime.distributed import Ranks, gather_objects
 SHARED_GROUPS = ((1, (4, 3)), (4, (2, 3, 2)))
 # Two packed documents of an odd total length. The longer one spans the border between any two ranks.
 SPLIT_GROUPS = ((2, (2,)), (6, (11,)))
+SPLIT_LENGTH = 17  # of the longer one
 # The largest accepted error, relative to the effect that other prefixes have on the same suffixes.
 TOLERANCE = 1e-3
 LOW_PRECISION_TOLERANCE = 0.1
@@ -61,6 +63,20 @@ def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | 
     layout = PrefixLayout(SHARED_GROUPS, device)
     hidden = probe.hidden_states(row.input_ids, row.position_ids, layout.model_inputs(device))
     return probe.verdict(layout, hidden[row.is_probed], "with a shared prompt")
+
+
+def documents_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
+    """`why_not_by_document`, the same on every rank. All ranks call it."""
+    return _first(why_not_by_document(model, call, ranks.device))
+
+
+def why_not_by_document(model: nn.Module, call: Call, device: torch.device) -> str | None:
+    """Why the layout `Documents` would change the results of a model that `why_no_layout` accepts; None if not."""
+    probe = _Probe(model, call, device, SPLIT_GROUPS)
+    row = probe.flat_row()
+    layout = Documents(row.position_ids)
+    hidden = probe.hidden_states(row.input_ids, row.position_ids, layout.model_inputs(device))
+    return probe.verdict(layout, hidden[row.is_probed], "when each document attends to itself")
 
 
 def require_splitting(model: nn.Module, call: Call, ranks: Ranks, name: str = "model") -> None:

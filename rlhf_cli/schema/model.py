@@ -122,6 +122,12 @@ class LoadedModelConfig(ReadModelConfig):
         " on with a GPU, off on a CPU",
         before=False,
     )
+    varlen_attention: bool = opt(
+        True,
+        "compute attention over packed, windowed, long and shared rows without a dense mask, on a GPU by torch's"
+        " varlen kernel or cuDNN; false = transformers' own masks",
+        before=False,
+    )
     trainable: TrainableConfig = section(TrainableConfig, "which parameters are trained")
     train_vision: Literal["none", "connector", "all"] = opt(
         "none", "with images, also train the connector, or it and the vision tower; with LoRA, adapters on them"

@@ -29,6 +29,7 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import model_start
 from rlhf_cli.run.model.start import load_reference
 from rlhf_cli.run.resumable_pass import measure_in_parts, remove_parts
@@ -36,7 +37,6 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.compiled.probe import compile_model, wants_compiling
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.frozen import load_frozen
-from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.schema import PreferenceConfig
 from rlhf_cli.supervised.responses import policy_reader
 
@@ -123,7 +123,7 @@ def _measure_reference(
     frozen = load_frozen(load, "shard" if is_sharded else "keep", ranks)
     with frozen.gathered() as model:
         compile_model(frozen.module, model, config.model.compile, ranks, run.say, "reference")
-        require_splitting(model, model, ranks)
+        prepare_attention(model, model, run, "reference")
         quiet_run = replace(run, display=None)  # the policy's reader reports whether prompts are shared
         reader = policy_reader(model, data, config.train, share_prompts, bundle, quiet_run)
 

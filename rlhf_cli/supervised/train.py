@@ -26,6 +26,7 @@ from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
 from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.run.derived import SupervisedT, resolve_run_options
+from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_path
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.run.session import Run, TrainingConfig, engine_part
@@ -33,7 +34,6 @@ from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
 from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
-from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.supervised.loop import Loop, LoopState, Objective
@@ -130,7 +130,7 @@ def train_model(
 
     run.update_manifest(compiled=compile_model(engine.module, engine.forward, config.model.compile, run.ranks, run.say))
     check_image_inputs(engine.module, engine.forward, run.ranks)
-    require_splitting(engine.module, engine.forward, run.ranks)
+    prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
     objective = make_objective(engine)
     loop = Loop(
         run,

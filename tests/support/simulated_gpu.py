@@ -6,7 +6,7 @@ graph (`graphs` lists them) repeats the operations of its capture over the same 
 `install_shapes` is the same with shapes alone: this process is rank 0 of several, collectives do nothing, and `held`
 follows the bytes that the device would hold.
 
-Not covered: NCCL, streams, nf4, flash attention, fragmentation, speed.
+Not covered: NCCL, streams, nf4, the kernels of flash attention and cuDNN, fragmentation, speed.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from rlhf_cli.ops import compiler
 from rlhf_cli.runtime import distributed
+from tests.support import flash_stand_in
 
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
 GIB = 2**30
@@ -44,6 +45,7 @@ WAITS = ("_local_scalar_dense", "nonzero", "masked_select", "equal")
 
 waits: list[str] = []
 graphs: list[Graph] = []
+libraries: list[torch.library.Library] = []
 
 
 class DeviceMismatch(RuntimeError):
@@ -413,6 +415,7 @@ def install(operations: Operations | None = None) -> None:
     CausalBias._materialize = lambda bias, device=None: mark(materialize(bias), True)
     fake_nccl()
     compiler.compile_function = as_one_kernel
+    libraries.append(flash_stand_in.register())
     # A function mode is off inside the call that it sees; a backward pass is such a call, and has hooks in it.
     run_backward = torch.autograd.graph._engine_run_backward
 

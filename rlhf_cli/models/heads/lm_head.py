@@ -35,6 +35,7 @@ from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
 from rlhf_cli.models.heads.divergence_head import module_divergence
+from rlhf_cli.models.layout.documents import with_documents
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
@@ -158,7 +159,7 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         router = router_arguments(base)
         all_kept = targets != IGNORED
         with taking_images(self, kwargs) as inputs:
-            columns = own_columns(sequence_group, inputs)
+            columns = own_columns(sequence_group, with_documents(self, inputs))
             targets = columns.cut(targets, IGNORED)
             kept = targets != IGNORED
             if how.path == "logits":

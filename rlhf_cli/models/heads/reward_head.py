@@ -38,6 +38,7 @@ from rlhf_cli.models.heads import foreign_head
 from rlhf_cli.models.heads.foreign_head import SCALE
 from rlhf_cli.models.heads.lm_head import probe_head
 from rlhf_cli.models.heads.unused_tensors import check_all_used
+from rlhf_cli.models.layout.documents import with_documents
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.lora import shared_copy, wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
@@ -365,7 +366,7 @@ def _scores(
     base = plain_model(self)
     router = router_arguments(base)
     with taking_images(self, inputs) as with_images:
-        columns = own_columns(sequence_group, with_images)
+        columns = own_columns(sequence_group, with_documents(self, with_images))
         output = base.base_model(**columns.inputs, **router, use_cache=False)
     hidden = output.last_hidden_state
     rows = torch.arange(len(last), device=hidden.device) if rows is None else rows

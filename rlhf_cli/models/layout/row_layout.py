@@ -1,9 +1,9 @@
 """Let a forward pass say which tokens of its rows attend to each other, in place of an attention mask.
 
 Only attention mixes tokens, so every other layer can work on rows in any arrangement. A `RowLayout` takes them apart
-for attention: models/layout/shared_prefix.py and models/layout/sequence_shard.py have one each. It reaches the
-attention function as a keyword argument of the model, so calls without one are not affected, and a block that is
-recomputed in the backward pass gets it again. runtime/layout_probes.py checks that a model honors it.
+for attention: documents.py, shared_prefix.py and sequence_shard.py have one each. It reaches the attention function as
+a keyword argument of the model, so calls without one are not affected, and a block that is recomputed in the backward
+pass gets it again. runtime/layout_probes.py checks that a model honors it.
 
 Shapes: B rows, T tokens; H query heads, K key/value heads, D head width.
 """
@@ -13,7 +13,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -24,12 +24,29 @@ from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.causal_attention import causal_attention
+from rlhf_cli.models.layout.kernel_checks import Heads
+from rlhf_cli.models.layout.long_rows import long_row_kernel
+from rlhf_cli.models.layout.varlen import AttendVarlen, varlen_kernel
 
 LAYOUT = "row_layout"
 NO_MASK = (1, 1, 1, 1)  # the shape of a placeholder: transformers builds no mask if it gets one of four dimensions
 
 # Causal attention of queries (B, H, T, D) over keys and values (B, K, at least T, D) -> (B, T, H, D)
 Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
+
+
+class Kernels(NamedTuple):
+    """The ways to compute the attention of one layer.
+
+    Attributes:
+        rows: Always applies.
+        varlen: Takes any number of sequences in one call.
+        long: As `rows`, and faster, for long sequences with as many queries as keys.
+    """
+
+    rows: Attend
+    varlen: AttendVarlen | None = None
+    long: Attend | None = None
 
 
 class RowLayout(ABC):
@@ -50,8 +67,8 @@ class RowLayout(ABC):
         self.ignored: set[str] = set()
 
     @abstractmethod
-    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        """The attention of the whole forward pass, made of calls of `attend`, and with its shapes."""
+    def attend(self, kernels: Kernels, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+        """The attention of the whole forward pass, with the shapes of `Attend`."""
 
     def model_inputs(self, device: torch.device) -> dict[str, Any]:
         """Keyword arguments for the forward pass, in addition to `input_ids` and `position_ids`."""
@@ -125,10 +142,8 @@ def _attention(
         layout.ignored.add("attention_mask")
     if not is_flash:
         layout.ignored |= {name for name in ("softcap", "s_aux") if kwargs.get(name) is not None}
-        attend = partial(
-            causal_attention, window=window, scale=kwargs.get("scaling"), dropout_p=kwargs.get("dropout", 0.0)
-        )
-        return layout.attend(attend, query, key, value), None
+        kernels = _torch_kernels(Heads.of(query, key, value), window, kwargs.get("scaling"), kwargs.get("dropout", 0.0))
+        return layout.attend(kernels, query, key, value), None
     # Flash attention would read document boundaries from the positions. It aligns its causal mask with the last key.
     options = {name: argument for name, argument in kwargs.items() if name not in tensors}
     if "s_aux" in tensors and "s_aux" in layout.harmless_tensors:
@@ -137,4 +152,11 @@ def _attention(
     def attend_by_flash(query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         return attention(module, query, key, value, None, *args, **options)[0]
 
-    return layout.attend(attend_by_flash, query, key, value), None
+    return layout.attend(Kernels(attend_by_flash), query, key, value), None
+
+
+def _torch_kernels(heads: Heads, window: int | None, scale: float | None, dropout: float) -> Kernels:
+    rows = partial(causal_attention, window=window, scale=scale, dropout_p=dropout)
+    if dropout:
+        return Kernels(rows)
+    return Kernels(rows, varlen_kernel(heads, window, scale), None if window else long_row_kernel(heads, scale))

@@ -10,7 +10,6 @@ Shapes: B rows, T columns, t = ceil(T / P) columns of a rank; H query heads, K k
 from __future__ import annotations
 
 from collections.abc import Callable
-from itertools import pairwise
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -19,7 +18,8 @@ from torch import Tensor, nn
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
-from rlhf_cli.models.layout.row_layout import LAYOUT, Attend, RowLayout, why_no_layout
+from rlhf_cli.models.layout.documents import Documents
+from rlhf_cli.models.layout.row_layout import LAYOUT, Attend, Kernels, RowLayout, why_no_layout
 
 
 class SequenceGroup(Protocol):
@@ -110,36 +110,16 @@ class Shard(Columns, RowLayout):
         zeros = torch.zeros(len(columns), *values.shape[1:], dtype=values.dtype, device=values.device)
         return self.sum(zeros.index_put((is_own,), values))
 
-    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    def attend(self, kernels: Kernels, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         num_padded = self.group.size * self.width - self.length
 
         def attend_to_rows(*states: Tensor) -> Tensor:
             if not num_padded:
-                return self.inner.attend(attend, *states)
-            output = self.inner.attend(attend, *(part[:, :, : self.length] for part in states))
+                return self.inner.attend(kernels, *states)
+            output = self.inner.attend(kernels, *(part[:, :, : self.length] for part in states))
             return F.pad(output, (0, 0, 0, 0, 0, num_padded))
 
         return self.group.attend(attend_to_rows, query, key, value)
-
-
-class Documents(RowLayout):
-    """Rows in which a document begins wherever a position does not follow the one before it, as in transformers."""
-
-    def __init__(self, position_ids: Tensor):
-        super().__init__()
-        starts: list[list[int]] = [[0] for _ in range(len(position_ids))]
-        for row, column in (position_ids.diff(dim=1) != 1).nonzero().tolist():
-            starts[row].append(column + 1)
-        self.lengths = [[end - start for start, end in pairwise([*row, position_ids.shape[1]])] for row in starts]
-
-    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
-        if all(len(lengths) == 1 for lengths in self.lengths):
-            return attend(query, key, value)
-        outputs = []
-        for lengths, *row in zip(self.lengths, query.split(1), key.split(1), value.split(1), strict=True):
-            documents = zip(*(states.split(lengths, dim=2) for states in row), strict=True)
-            outputs += [attend(*document) for document in documents]
-        return torch.cat(outputs, dim=1).squeeze(0).unflatten(0, (len(query), -1))
 
 
 def own_columns(group: SequenceGroup | None, inputs: dict[str, Any]) -> Columns:

@@ -13,11 +13,14 @@ Shapes: S tokens of the row, P of a prefix, n suffixes of at most T tokens; H he
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
 
 import torch
 from torch import Tensor
 
-from rlhf_cli.models.layout.row_layout import Attend, RowLayout
+from rlhf_cli.models.layout.row_layout import Attend, Kernels, RowLayout
+from rlhf_cli.models.layout.varlen import Spans
 
 
 class PrefixGroup:
@@ -56,10 +59,38 @@ class PrefixLayout(RowLayout):
 
     def __init__(self, groups: Sequence[tuple[int, Sequence[int]]], device: torch.device):
         super().__init__()
+        self._lengths = groups
+        self._device = device
         self.groups = [PrefixGroup(prefix_length, lengths, device) for prefix_length, lengths in groups]
 
-    def attend(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+    def attend(self, kernels: Kernels, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         """Queries (1, H, S, D), keys and values (1, K, S, D) -> (1, S, H, D)."""
+        if kernels.varlen is None:
+            return self._group_by_group(kernels.rows, query, key, value)
+        spans, sources = self._sequences
+        keys, values = (_Select.apply(states.squeeze(0).transpose(0, 1), sources) for states in (key, value))
+        return kernels.varlen(query.squeeze(0).transpose(0, 1), keys, values, spans)[None]
+
+    @cached_property
+    def _sequences(self) -> tuple[Spans, Tensor]:
+        """Each prefix and each suffix as a sequence, and the index in the row of each of their keys."""
+        num_queries = []
+        sources = []
+        start = 0
+        for prefix_length, suffix_lengths in self._lengths:
+            prefix = torch.arange(start, start + prefix_length)
+            start += prefix_length
+            if prefix_length:
+                num_queries.append(prefix_length)
+                sources.append(prefix)
+            for length in suffix_lengths:
+                num_queries.append(length)
+                sources.append(torch.cat([prefix, torch.arange(start, start + length)]))
+                start += length
+        spans = Spans.of(num_queries, [len(keys) for keys in sources], self._device)
+        return spans, torch.cat(sources).to(self._device, non_blocking=True)
+
+    def _group_by_group(self, attend: Attend, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         sizes = [size for group in self.groups for size in (group.prefix_length, group.num_suffix_tokens)]
         parts = [states.squeeze(0).transpose(0, 1).split(sizes) for states in (query, key, value)]
         outputs: list[Tensor] = []
@@ -76,3 +107,18 @@ class PrefixLayout(RowLayout):
             outputs.append(attend(*(states.transpose(0, 1)[None] for states in prefixes)).squeeze(0))
             outputs.append(group.unpad(attend(group.pad(suffixes[0]).transpose(1, 2), keys, values)))
         return torch.cat(outputs)[None]
+
+
+class _Select(torch.autograd.Function):
+    """`index_select` that sums the gradients of a repeated row in fp32. torch's would round after each addition."""
+
+    @staticmethod
+    def forward(ctx: Any, states: Tensor, sources: Tensor) -> Tensor:
+        ctx.sources = sources
+        ctx.shape = states.shape
+        return states.index_select(0, sources)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
+        total = gradient.new_zeros(ctx.shape, dtype=torch.float32).index_add_(0, ctx.sources, gradient.float())
+        return total.to(gradient.dtype), None

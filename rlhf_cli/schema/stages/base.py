@@ -104,6 +104,11 @@ class TrainingStageConfig(StageConfig):
         raise NotImplementedError
 
     @property
+    def packs_rows(self) -> bool:
+        """Whether some of the trained model's forward passes have several documents in a row."""
+        return False
+
+    @property
     def options_following_rate(self) -> dict[str, float]:
         """The options that are derived together with the learning rate, so that setting `optim.lr` changes them."""
         return {}

@@ -379,6 +379,10 @@ class PpoConfig(RewardMaximizingConfig):
         return self.ppo.ptx if self.ppo.ptx.coef else None
 
     @property
+    def packs_rows(self) -> bool:
+        return self.ptx is not None and self.ptx.data.packing
+
+    @property
     def requires_reward(self) -> bool:
         return not (self.ppo.ref and self.ppo.kl_coef)  # the KL to another model is a reward too
 

@@ -27,6 +27,10 @@ class SftConfig(LanguageModelConfig):
     data: DataConfig = section(DataConfig, "training data and tokenization")
     generation: GenerationConfig = section(GenerationConfig, "samples generated at each evaluation")
 
+    @property
+    def packs_rows(self) -> bool:
+        return self.data.packing
+
     def check(self) -> Iterator[Problem]:
         yield from super().check()
         if self.data.format in ("prompts", "labelled") and not self.data.row_format:

@@ -1,0 +1,63 @@
+"""Choose how a model computes attention, at the start of a run."""
+
+from __future__ import annotations
+
+import logging
+
+import torch
+from torch import nn
+
+from rlhf_cli.models import architecture
+from rlhf_cli.models.layout import long_rows
+from rlhf_cli.models.layout.documents import use_documents
+from rlhf_cli.models.layout.kernel_checks import fast_kernels
+from rlhf_cli.models.layout.row_layout import sliding_windows, why_no_layout
+from rlhf_cli.models.vision.inputs import vision_of
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.distributed import gather_objects
+from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, require_splitting
+
+log = logging.getLogger(__name__)
+
+
+def prepare_attention(model: nn.Module, call: Call, run: Run, name: str = "model", is_packed: bool = False) -> None:
+    """Probe a model, and let its packed, windowed and long rows do without a dense mask. All ranks call it.
+
+    Raises:
+        ModelError: If train.sequence_parallel would change the model's results.
+    """
+    fast_kernels.are_allowed = run.config.model.varlen_attention
+    if run.ranks.sequence is not None:
+        require_splitting(model, call, run.ranks, name)
+    if fast_kernels.are_allowed:
+        _use_documents_if_equal(model, call, run, name, is_packed)
+    report_failed_kernels(run)
+
+
+def report_failed_kernels(run: Run) -> None:
+    """Warn of the kernels that failed their check on any rank since the last call. All ranks call it."""
+    failures = [failure for of_rank in gather_objects(fast_kernels.failures.copy()) for failure in of_rank]
+    fast_kernels.failures.clear()
+    for failure in dict.fromkeys(failures):
+        run.say(f"warning: {failure}, so a slower kernel is used")
+
+
+def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, is_packed: bool) -> None:
+    if vision_of(model) is not None or architecture.context_length(model) < SPLIT_LENGTH:
+        return  # images can have masks and positions of their own
+    if (reason := why_no_layout(model)) is not None:
+        log.info("the %s keeps transformers' attention, because it %s", name, reason)
+        return
+    min_length = 0 if is_packed else _shortest_slow_row(model, run.ranks.device)
+    if min_length is None:
+        return
+    if (reason := documents_obstacle(model, call, run.ranks)) is None:
+        use_documents(model, min_length)
+    elif min_length != long_rows.MIN_TOKENS:
+        run.say(f"warning: the {name} {reason}, so it keeps transformers' attention with a dense mask")
+
+
+def _shortest_slow_row(model: nn.Module, device: torch.device) -> int | None:
+    """The length from which transformers builds a mask for an unpacked row, or misses a faster kernel."""
+    lengths = sliding_windows(model) | ({long_rows.MIN_TOKENS} if long_rows.has_cudnn(device) else set())
+    return min((length for length in lengths if length <= architecture.context_length(model)), default=None)
