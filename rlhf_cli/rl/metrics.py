@@ -9,7 +9,10 @@ from functools import lru_cache
 from typing import Any, NamedTuple
 
 import numpy as np
+from torch import nn
 
+from rlhf_cli.models.architecture import text_config
+from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.ops.diversity import SEPARATORS, distinct_n, expectation_adjusted_distinct, repetition
 from rlhf_cli.rl.micro_batches import count_tokens
@@ -66,12 +69,21 @@ def iteration_flops(models: Models, samples: Sequence[Sample], work: Work) -> fl
     policy = multiplied_parameters(models.policy.module)
     generated = count_tokens(samples, rows, share_prompts=True) if work.has_generated else 0
     flops = 2.0 * policy.total * (generated + work.read + work.reference) + flops_per_token(*policy) * work.trained
+    num_forward = generated + work.read + work.reference + 3 * work.trained
+    flops += _attention_per_token(models.policy.module, samples) * num_forward
     # The reference counts as the size of the policy above; the difference is charged with the reward models.
     flops += 2.0 * (models.num_read - policy.total) * count_tokens(samples, rows, share_prompts=False)
     if models.critic is not None:
         critic = multiplied_parameters(models.critic.module)
         flops += 2.0 * critic.total * generated + flops_per_token(*critic) * work.trained
+        flops += _attention_per_token(models.critic.module, samples) * (generated + 3 * work.trained)
     return flops
+
+
+def _attention_per_token(model: nn.Module, samples: Sequence[Sample]) -> float:
+    """The mean FLOPs of attention in a forward pass."""
+    lengths = np.array([len(sample.prompt_ids) + len(sample.response_ids) for sample in samples])
+    return attention_flops(text_config(model), lengths) / max(1, int(lengths.sum()))
 
 
 class Clock:

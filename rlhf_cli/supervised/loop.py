@@ -18,6 +18,8 @@ import torch
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.batches import BatchSchedule, num_steps
 from rlhf_cli.models import router
+from rlhf_cli.models.architecture import text_config
+from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.run.advice import Alarm
 from rlhf_cli.run.movement import Movement
 from rlhf_cli.run.session import Run, TrainingConfig
@@ -52,7 +54,8 @@ class StepData(NamedTuple):
         normaliser: The denominator of the loss, such as the number of trained tokens.
         samples: The number of rows.
         sequences: The number of sequences, if a row has several (pairs, rankings).
-        shared_tokens: Repeated prompt tokens, which are included in `tokens` but not computed.
+        lengths: The tokens of each sequence.
+        shared_lengths: The tokens of a prompt, once for each repetition that is included in `tokens` but not computed.
     """
 
     micro_batches: Sequence[Any]
@@ -60,7 +63,8 @@ class StepData(NamedTuple):
     tokens: int
     samples: int
     sequences: int | None = None
-    shared_tokens: int = 0
+    lengths: np.ndarray = np.zeros(0, np.int64)
+    shared_lengths: np.ndarray = np.zeros(0, np.int64)
 
 
 class Objective(Protocol):
@@ -207,7 +211,7 @@ class Loop:
         save_checkpoint, save_best: Called on all ranks when a checkpoint is due, and after the best evaluation so far.
         measure_tax: Adds the alignment tax to each evaluation, and is also called before the first step.
         flops_per_token, peak: For perf/mfu; `peak` is that of one rank.
-        tokens, shared_tokens, samples, seconds: Totals since the last logged line.
+        tokens, flops, samples, seconds: Totals since the last logged line.
     """
 
     run: Run[TrainingConfig]
@@ -224,7 +228,7 @@ class Loop:
     flops_per_token: float = 0.0
     peak: PeakFlops = field(default_factory=lambda: PeakFlops(lambda: 1.0))
     tokens: int = 0
-    shared_tokens: int = 0
+    flops: float = 0.0
     samples: int = 0
     seconds: float = 0.0
 
@@ -333,10 +337,16 @@ class Loop:
         seconds = time.monotonic() - began
         state.seconds += seconds
         self.tokens += data.tokens
-        self.shared_tokens += data.shared_tokens
+        self.flops += self._flops(data)
         self.samples += data.samples
         self.seconds += seconds
         return line, stop, is_unsaved
+
+    def _flops(self, data: StepData) -> float:
+        """The work of a step on all ranks, without recomputation. A backward pass counts as two forward passes."""
+        config = text_config(self.engine.module)
+        attention = attention_flops(config, data.lengths) - attention_flops(config, data.shared_lengths)
+        return (data.tokens - int(data.shared_lengths.sum())) * self.flops_per_token + 3 * attention
 
     def _evaluate(self, line: dict[str, Any]) -> bool:
         """Evaluate after `state.step` steps, add the metrics to that step's line, and keep the best weights.
@@ -383,7 +393,7 @@ class Loop:
         """Return the perf/ metrics of the steps since the last logged line, and reset the totals."""
         seconds = max(self.seconds, 1e-9)
         speed = self.tokens / seconds
-        flops = (self.tokens - self.shared_tokens) * self.flops_per_token / self.run.ranks.world_size
+        flops = self.flops / self.run.ranks.world_size
         metrics = {
             "perf/tokens_per_s": speed,
             "perf/samples_per_s": self.samples / seconds,
@@ -396,7 +406,7 @@ class Loop:
         self.tokens = 0
         self.samples = 0
         self.seconds = 0.0
-        self.shared_tokens = 0
+        self.flops = 0.0
         return metrics
 
     def _show(self, line: dict[str, Any]) -> None:

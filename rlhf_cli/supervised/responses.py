@@ -79,11 +79,12 @@ class ResponseReader:
     def step_data(self, source: ComparisonRows, rows: np.ndarray, normaliser: float) -> StepData:
         """Describe an optimizer step on `rows` (G,), whose summed loss is divided by `normaliser`."""
         num_sequences = int(source.counts[rows].sum())
-        shared_tokens = 0
+        lengths = source.lengths[[sequence for row in rows.tolist() for sequence in source.sequences(row)]]
+        shared = np.zeros(0, np.int64)
         if self.shared_prefixes is not None:
-            shared_tokens = int(((source.counts[rows] - 1) * self.shared_prefixes(source)[rows]).sum())
+            shared = np.repeat(self.shared_prefixes(source)[rows], source.counts[rows] - 1)
         micro_batches = self.micro_batches(source, rows)
-        return StepData(micro_batches, normaliser, source.tokens(rows), len(rows), num_sequences, shared_tokens)
+        return StepData(micro_batches, normaliser, source.tokens(rows), len(rows), num_sequences, lengths, shared)
 
     def micro_batches(self, source: ComparisonRows, rows: np.ndarray) -> list[list[int]]:
         """Return this rank's part of `rows` (G,). All ranks get as many micro-batches, so some may be empty."""

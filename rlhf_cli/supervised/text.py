@@ -106,8 +106,8 @@ class TextObjective(Objective):
         rows = self.schedule.rows(step)
         source = self.text.rows
         micro_batches = self.text.micro_batches(rows, self.run.ranks)
-        num_tokens = int(source.lengths[rows].sum())
-        return StepData(micro_batches, float(source.num_trained(rows)), num_tokens, len(rows))
+        lengths = source.lengths[rows]
+        return StepData(micro_batches, float(source.num_trained(rows)), int(lengths.sum()), len(rows), lengths=lengths)
 
     def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, torch.Tensor]:
         return {"loss": self.text.loss(engine, batch)}

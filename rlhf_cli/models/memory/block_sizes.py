@@ -24,6 +24,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+import numpy as np
 import torch
 from torch import nn
 from transformers import PretrainedConfig
@@ -93,6 +94,25 @@ def cache_per_token(config: PretrainedConfig) -> int:
         if "attention" in kind and kind not in RECURRENT:
             _, kv_heads, key_size, value_size = _attention_shape(layer)
             total += kv_heads * (key_size + value_size)
+    return total
+
+
+def attention_flops(config: PretrainedConfig, lengths: np.ndarray) -> float:
+    """FLOPs of attention in a forward pass over sequences of these lengths, shape (N,). Masked pairs do not count."""
+    text = architecture.text_config(config)
+    tokens = lengths.astype(np.float64)
+    longest = int(lengths.max(initial=0))
+    total = 0.0
+    for layer, kind in zip(_layer_configs(config), _layer_types(config), strict=True):
+        if "attention" not in kind or kind in RECURRENT:
+            continue
+        heads, _, key_size, value_size = _attention_shape(layer)
+        window = (
+            _first(text, "sliding_window", "attention_chunk_size") if _has_window(config, kind, longest) else longest
+        )
+        seen = np.minimum(tokens, window)  # by the last token
+        pairs = seen * (seen + 1) / 2 + (tokens - seen) * seen
+        total += 2.0 * heads * (key_size + value_size) * float(pairs.sum())
     return total
 
 

@@ -44,7 +44,7 @@ def private_memory_gb() -> float:
 
 def flops_per_token(trainable: int, total: int) -> float:
     """Work of training on one token: 2 per parameter forward, 2 for the gradient of the activations, 2 for that of the
-    trained parameters (Kaplan et al. 2001.08361, section 2.1). Attention itself is left out.
+    trained parameters (Kaplan et al. 2001.08361, section 2.1). Attention adds `attention_flops`.
 
     trainable, total: parameters that are multiplied; input embeddings are not, unless they are the head as well.
     """
