@@ -39,12 +39,12 @@ def one_rank_without_earlier_checks(monkeypatch):
 
 
 def prepared(name, is_packed=True, is_allowed=True):
-    """A model after the start of a run, and what the run said."""
+    """A model after the start of a run, and the run's alarms."""
     model = family_model(name).train()
     enable_loss(model)
     said = []
     config = SimpleNamespace(model=SimpleNamespace(varlen_attention=is_allowed))
-    run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, CPU), say=said.append)
+    run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, CPU), warn=said.append)
     prepare_attention(model, model, run, is_packed=is_packed)
     return model, said
 
@@ -203,14 +203,14 @@ def test_a_run_with_a_wrong_kernel_warns_and_computes_the_right_result():
         calls.clear()
         assert_equal(together(model, ROWS), one_by_one(model, ROWS))
     assert not calls
-    assert [line.startswith("warning: torch's varlen attention differs") for line in said] == [True]
+    assert [(alarm.name, "varlen" in alarm.message) for alarm in said] == [("slow_path", True)]
 
 
 def test_a_layout_that_merges_documents_fails_the_probe_of_the_model():
     with mock.patch.object(Documents, "attend", lambda layout, kernels, *states: kernels.rows(*states)):
         model, said = prepared("llama")
     assert documents_min_length(model) is None
-    assert [line.startswith("warning: the model computes other") for line in said] == [True]
+    assert [alarm.name for alarm in said] == ["slow_path"]
 
 
 @needs_varlen

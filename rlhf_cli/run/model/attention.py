@@ -13,6 +13,7 @@ from rlhf_cli.models.layout.documents import use_documents
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.models.layout.row_layout import sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
+from rlhf_cli.run.advice import SLOW_PATH, Alarm
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, require_splitting
@@ -39,7 +40,7 @@ def report_failed_kernels(run: Run) -> None:
     failures = [failure for of_rank in gather_objects(fast_kernels.failures.copy()) for failure in of_rank]
     fast_kernels.failures.clear()
     for failure in dict.fromkeys(failures):
-        run.say(f"warning: {failure}, so a slower kernel is used")
+        run.warn(Alarm(SLOW_PATH, 0, f"{failure}, so a slower kernel is used"))
 
 
 def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, is_packed: bool) -> None:
@@ -53,8 +54,10 @@ def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, i
         return
     if (reason := documents_obstacle(model, call, run.ranks)) is None:
         use_documents(model, min_length)
-    elif min_length != long_rows.MIN_TOKENS:
-        run.say(f"warning: the {name} {reason}, so it keeps transformers' attention with a dense mask")
+    elif min_length == long_rows.MIN_TOKENS:  # it has no mask either way
+        log.info("the %s keeps transformers' attention, because it %s", name, reason)
+    else:
+        run.warn(Alarm(SLOW_PATH, 0, f"the {name} {reason}, so it keeps transformers' attention with a dense mask"))
 
 
 def _shortest_slow_row(model: nn.Module, device: torch.device) -> int | None:
