@@ -354,7 +354,14 @@ def capture(graph: Graph, pool: Any = None, capture_error_mode: str = "global") 
 def fake_cuda() -> None:
     """torch.cuda as it answers where there is one device of 80 GiB."""
     properties = types.SimpleNamespace(
-        name="simulated", major=9, minor=0, total_memory=80 * GIB, multi_processor_count=132, warp_size=32
+        name="simulated",
+        major=9,
+        minor=0,
+        total_memory=80 * GIB,
+        multi_processor_count=132,
+        warp_size=32,
+        memory_clock_rate=2_619_000,
+        memory_bus_width=5120,
     )
     answers: dict[str, Any] = {
         "is_available": True, "device_count": 1, "current_device": 0, "get_device_properties": properties,
