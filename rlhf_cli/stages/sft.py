@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import numpy as np
+from torch import nn
 
 from rlhf_cli.data import batches
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import planned_budget
+from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run, as_rank
@@ -26,10 +28,10 @@ class LanguageModelObjective(TextObjective):
 
     evaluates_first = True
 
-    def __init__(self, config: SftConfig, data: PreparedText, bundle: TokenizerBundle, run: Run):
+    def __init__(self, config: SftConfig, data: PreparedText, bundle: TokenizerBundle, run: Run, model: nn.Module):
         lengths = [split.lengths for split in (data.train, data.eval) if split is not None]
         pack_length = batches.pack_length(config.data, np.concatenate(lengths))
-        flatten = config.data.packing and config.model.attn_implementation.startswith("flash")
+        flatten = config.data.packing and takes_joined_rows(model)
         pad_id = bundle.tokenizer.pad_token_id
         budget = planned_budget(config.train.micro_batch_tokens)
         reader = TextReader(data.train, pad_id, config.train.micro_batch_size, pack_length, flatten, budget=budget)
@@ -52,7 +54,7 @@ def train(config: SftConfig, run: Run[SftConfig]) -> dict[str, float]:
     tax_text = prepare_tax_text(config, bundle, data, run)
 
     def make_objective(engine: Engine) -> LanguageModelObjective:
-        return LanguageModelObjective(config, data, bundle, run)
+        return LanguageModelObjective(config, data, bundle, run, engine.module)
 
     return train_model(config, run, bundle, None, make_objective, data, tax_text)
 

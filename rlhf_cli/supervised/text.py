@@ -12,7 +12,6 @@ from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import MicroBatch, collate
 from rlhf_cli.data.token_budget import TokenBudget, split_text
-from rlhf_cli.models.layout.documents import documents_min_length
 from rlhf_cli.run.movement import PROBE_TOKENS, Movement, probe_rows, text_movement
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, gather_objects, sum_over_batches
@@ -56,8 +55,7 @@ class TextReader:
         """Return the summed loss of all trained tokens, a scalar with a graph."""
         packed = self.pack_length is not None
         device = engine.ranks.device
-        flatten = self.flatten or (packed and documents_min_length(engine.module) == 0)
-        batch = collate(self.rows, micro_batch, self.pad_id, packed=packed, flatten=flatten)
+        batch = collate(self.rows, micro_batch, self.pad_id, packed=packed, flatten=self.flatten)
         loss_sum: torch.Tensor = engine.forward(**batch.to(device).model_inputs)
         return loss_sum
 

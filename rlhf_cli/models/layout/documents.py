@@ -89,6 +89,11 @@ def documents_min_length(model: nn.Module) -> int | None:
     return getattr(architecture.plain_model(model), MIN_LENGTH, None)
 
 
+def takes_joined_rows(model: nn.Module) -> bool:
+    """Whether a row of many packed documents costs the model no more attention than the documents one by one."""
+    return documents_min_length(model) == 0 or "flash" in (architecture.text_config(model)._attn_implementation or "")
+
+
 def with_documents(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
     """The inputs of a forward pass, with this layout if the model uses it and they have no other layout or mask."""
     min_length = documents_min_length(model)

@@ -8,6 +8,7 @@ from torch import Tensor
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.models import router
+from rlhf_cli.models.layout.documents import takes_joined_rows
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
@@ -17,16 +18,11 @@ from rlhf_cli.supervised.text import TextReader
 
 
 class PtxTerm:
-    """The loss on pretraining rows, which are a function of the seed and the step.
+    """The loss on pretraining rows, which are a function of the seed and the step."""
 
-    Args:
-        flatten: See `data.batches.collate`.
-    """
-
-    def __init__(self, rows: TokenRows, settings: PtxConfig, seed: int, flatten: bool = False):
+    def __init__(self, rows: TokenRows, settings: PtxConfig, seed: int):
         self.rows = rows
         self.settings = settings
-        self.flatten = flatten
         self.schedule = BatchSchedule(rows.repeats, settings.batch_size, seed)
 
     def backward(self, engine: Engine, step: int, micro_batch_size: int, pad_id: int) -> Tensor:
@@ -38,7 +34,9 @@ class PtxTerm:
         data = self.settings.data
         rows = self.schedule.rows(step)
         pack_length = data.max_length if data.packing else None
-        text = TextReader(self.rows, pad_id, micro_batch_size, pack_length, self.flatten)
+        text = TextReader(
+            self.rows, pad_id, micro_batch_size, pack_length, data.packing and takes_joined_rows(engine.module)
+        )
         denominator = max(1, self.rows.num_trained(rows)) if self.settings.reduction == "token_mean" else len(rows)
         total = torch.zeros((), device=engine.ranks.device, dtype=torch.float64)
         for micro_batch in text.micro_batches(rows, engine.ranks):
@@ -55,5 +53,4 @@ def load_ptx(config: PpoConfig, bundle: TokenizerBundle, run: Run[PpoConfig]) ->
     if ptx is None:
         return None, ""
     text = load_text(DataConfig(**vars(ptx.data)), "ppo.ptx.data.path", bundle, run, "ptx")
-    flatten = ptx.data.packing and config.model.attn_implementation.startswith("flash")
-    return PtxTerm(text.train, ptx, config.train.seed, flatten), text.digest
+    return PtxTerm(text.train, ptx, config.train.seed), text.digest
