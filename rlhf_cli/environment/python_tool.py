@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.files import memory_file
 from rlhf_cli.sandbox import ENVIRONMENT, NAMESPACE_ADVICE, bubblewrap, python_command
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ def python_tool(config: ToolConfig) -> Callable[[str], str]:
             code: The program.
         """
         # The program arrives in a file, so that neither side can block the other on a full pipe.
-        with open(os.memfd_create("code"), "w+b") as source:
+        with open(memory_file("code"), "w+b") as source:
             source.write(code.encode("utf-8", "replace"))
             source.seek(0)
             process = subprocess.Popen(

@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed, tell
-from rlhf_cli.files import write_text
+from rlhf_cli.files import memory_file, write_text
 from rlhf_cli.launch.layout import threads_per_rank, visible_gpus
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
@@ -138,7 +138,7 @@ def single_node_environment() -> dict[str, str]:
     """
     unused = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}  # DeepSpeed wants to see them; nothing connects there
     return unused | {
-        process.STORE_VARIABLE: f"/proc/{os.getpid()}/fd/{os.memfd_create('ranks')}",
+        process.STORE_VARIABLE: f"/proc/{os.getpid()}/fd/{memory_file('ranks')}",
         "GLOO_SOCKET_IFNAME": "lo",
         "NCCL_SOCKET_IFNAME": "lo",
     }

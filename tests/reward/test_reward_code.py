@@ -164,7 +164,8 @@ HOSTILE = {
     "endless output": "while True: print('x' * 10**6)",
     "endless answer": "import itertools\ndef add(a, b): return itertools.count()",
     "huge answer": "def add(a, b): return 'x' * 10**8",
-    "memory in files": "import os\nwhile True: os.write(os.memfd_create('x'), b'x' * 10**7)",
+    "memory in files": "import ctypes, os\n"
+    "while True: os.write(ctypes.CDLL(None).memfd_create(b'x', 0), b'x' * 10**7)",
     "shared memory": "import ctypes\nwhile ctypes.CDLL(None).shmget(0, 10**8, 0o1600) >= 0: pass\nraise MemoryError",
     "crash": "import ctypes\nctypes.string_at(0)",
     "kills its parents": "import os\nos.kill(os.getppid(), 9)\nos.kill(1, 9)\nos.kill(-1, 9)",

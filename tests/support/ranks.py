@@ -23,6 +23,7 @@ from typing import Any
 from unittest import mock
 
 from rlhf_cli.errors import tell
+from rlhf_cli.files import memory_file
 from rlhf_cli.launch.launcher import JobResult, JobStart, job_result
 from rlhf_cli.launch.layout import Layout
 from rlhf_cli.launch.worker import main
@@ -154,5 +155,5 @@ def _be_only_rank(run_dir: Path, folder: str, environment: dict[str, str]) -> No
     os.fsync = os.fstat  # as in _join
     os.environ |= environment | {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
-    os.environ[STORE_VARIABLE] = f"/proc/self/fd/{os.memfd_create('ranks')}"
+    os.environ[STORE_VARIABLE] = f"/proc/self/fd/{memory_file('ranks')}"
     main([f"{run_dir}/config.yaml"])

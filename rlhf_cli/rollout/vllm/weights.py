@@ -23,6 +23,7 @@ from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 from transformers.core_model_loading import revert_weight_conversion
 
 from rlhf_cli.errors import ModelError
+from rlhf_cli.files import memory_file
 from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import merged_copies, wrapped_copies
@@ -162,7 +163,7 @@ def _merged_weights(name: str, layer: nn.Module) -> dict[str, Tensor]:
 
 
 def _write_file(weights: dict[str, Tensor]) -> BinaryIO:
-    file = open(os.memfd_create("weights"), "wb")  # noqa: SIM115 - the caller closes it
+    file = open(memory_file("weights"), "wb")  # noqa: SIM115 - the caller closes it
     file.write(save(weights))
     file.flush()
     return file

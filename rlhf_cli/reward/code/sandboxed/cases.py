@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import sys
 import types
@@ -11,6 +12,7 @@ from rlhf_cli.reward.code.sandboxed.host import FINISHED, Host, wait_for
 from rlhf_cli.reward.code.sandboxed.limits import limit_process
 from rlhf_cli.reward.code.sandboxed.loading import load
 
+MFD_CLOEXEC = 1  # linux/memfd.h
 # LeetCode and the graders of APPS and LiveCodeBench import these for a function, so starter code does not.
 PRELUDE = """
 from bisect import *
@@ -47,7 +49,7 @@ def supervise(host: Host, seconds: int, megabytes: int) -> None:
     while True:
         given = host.receive()
         # Files rather than pipes: fast readers ask for the size of standard input.
-        with open(os.memfd_create("input"), "w+b") as stdin, open(os.memfd_create("output"), "w+b") as output:
+        with open(_memory_file("input"), "w+b") as stdin, open(_memory_file("output"), "w+b") as output:
             stdin.write(b"" if function else given)
             stdin.seek(0)
             pid = os.fork()
@@ -84,3 +86,11 @@ def _call(module: types.ModuleType, name: str, arguments: list[Any], descriptor:
     with open(descriptor, "w") as file:
         file.write(json.dumps(function(*arguments), default=lambda value: value.tolist()))  # tolist: NumPy
     os._exit(0)
+
+
+def _memory_file(name: str) -> int:
+    """As `rlhf_cli.files.memory_file`, which is not mounted in the sandbox."""
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), MFD_CLOEXEC)
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
