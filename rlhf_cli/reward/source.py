@@ -330,7 +330,7 @@ def scored_response(sample: Sample, format: ResponseFormat) -> ScoredText:
     text = ScoredText(
         prompt=prompt.text if prompt.messages is None else prompt.messages,
         response=sample.text if prompt.messages is None else sample.text.removeprefix(format.lead),
-        columns=prompt.columns,
+        columns=sample.columns,
         source=prompt.source,
         format=format,
         prompt_ids=sample.prompt_ids,

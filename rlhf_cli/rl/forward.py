@@ -30,7 +30,7 @@ class ResponseBatch(NamedTuple):
     targets: the response token that a position predicts, IGNORED where it predicts none that counts. response_rows,
     response_columns (N,) int64: where in (R, T) each target belongs, in the order of the targets, row by row; they stay
     on the CPU, where the (R, T) tensors are. layout: of a single row that holds each prompt once, None for padded rows.
-    images: in the order of their tokens.
+    images: in the order of their tokens. sequences (N,): tells the sequences of a response apart, if any has several.
     """
 
     input_ids: Tensor
@@ -40,11 +40,13 @@ class ResponseBatch(NamedTuple):
     response_columns: Tensor
     layout: PrefixLayout | None = None
     images: Images = ()
+    sequences: Tensor | None = None
 
     @property
     def counts(self) -> list[int]:
-        """Targets of each response that has some."""
-        return torch.unique_consecutive(self.response_rows, return_counts=True)[1].tolist()
+        """Targets of each response that has some. Its sequences count apart, since micro-batches may divide them."""
+        sequences = self.response_rows if self.sequences is None else self.sequences
+        return torch.unique_consecutive(sequences, return_counts=True)[1].tolist()
 
     def at(self, tokens: Tensor) -> Tensor:
         """tokens (R, T) -> (N,): those of this batch, on the device of its targets."""
@@ -77,7 +79,7 @@ def collate_responses(
         targets[line, len(prompt) - 1 : len(prompt) + len(response) - 1] = _targets(samples, i, keep_mask)
     position_ids = np.tile(np.arange(width), (len(input_ids), 1))
     inputs = _to_device([input_ids, position_ids, targets], device)
-    return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), None, _images(samples, rows)])
+    return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), None, _images(samples, rows), None])
 
 
 def collate_shared(
@@ -107,7 +109,7 @@ def collate_shared(
     inputs = _to_device([np.concatenate(parts)[None] for parts in (input_ids, position_ids, targets)], device)
     places = _places(samples, [i for group in groups for i in group], keep_mask)
     images = _images(samples, [group[0] for group in groups])
-    return ResponseBatch._make([*inputs, *places, PrefixLayout(layout, device), images])
+    return ResponseBatch._make([*inputs, *places, PrefixLayout(layout, device), images, None])
 
 
 def _images(samples: Sequence[Sample], rows: Sequence[int]) -> Images:
@@ -116,6 +118,7 @@ def _images(samples: Sequence[Sample], rows: Sequence[int]) -> Images:
 
 def _targets(samples: Sequence[Sample], row: int, keep_mask: Tensor | None) -> np.ndarray:
     sample = samples[row]
+    assert not sample.restarts, "its sequences would read each other"
     is_kept = sample.loss_mask.copy()
     if keep_mask is not None:
         is_kept[sample.loss_mask] = keep_mask[row, : sample.num_sampled].numpy()
@@ -145,12 +148,41 @@ def response_batches(
 ) -> Iterator[ResponseBatch]:
     """The micro-batches of `rows` (B,) that this rank forwards, on its device; see rl/micro_batches.py."""
     batching = micro_batch_size if isinstance(micro_batch_size, Batching) else Batching(micro_batch_size)
+    if any(sample.restarts for sample in samples):
+        yield from _sequence_batches(samples, rows, pad_id, batching, ranks, keep_mask)
+        return
     plan = plan_micro_batches(samples, rows, batching, ranks.data_size)
     for batch in plan.by_rank[ranks.data_rank]:
         if plan.shared and batch:
             yield collate_shared(samples, batch, keep_mask, ranks.device)
         else:
             yield collate_responses(samples, batch, pad_id, keep_mask, ranks.device, batching.read_last_token)
+
+
+def _sequence_batches(
+    samples: Sequence[Sample],
+    rows: Iterable[int],
+    pad_id: int,
+    batching: Batching,
+    ranks: Ranks,
+    keep_mask: Tensor | None,
+) -> Iterator[ResponseBatch]:
+    """Batch each sequence like a response, and point its targets to their places in its response's row of (R, T)."""
+    sequences = []
+    places = []  # the row and the first column of each sequence
+    for row in sorted(map(int, rows)):
+        column = 0
+        for sequence in samples[row].sequences:
+            sequences.append(sequence)
+            places.append((row, column))
+            column += sequence.num_sampled
+    if keep_mask is not None and places:
+        keep_mask = torch.stack([keep_mask[row].roll(-column) for row, column in places])
+    owners, first_columns = torch.tensor(places, dtype=torch.int64).reshape(-1, 2).unbind(1)
+    for batch in response_batches(sequences, range(len(sequences)), pad_id, batching, ranks, keep_mask):
+        numbers = batch.response_rows
+        columns = first_columns[numbers] + batch.response_columns
+        yield batch._replace(response_rows=owners[numbers], response_columns=columns, sequences=numbers)
 
 
 def _model_inputs(batch: ResponseBatch | Batch) -> dict[str, Any]:

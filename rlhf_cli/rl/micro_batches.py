@@ -53,7 +53,7 @@ class Plan(NamedTuple):
 def plan_micro_batches(samples: Sequence[Sample], rows: Iterable[int], batching: Batching, world_size: int) -> Plan:
     """The micro-batches of the responses `rows`; one empty one per rank if there are none."""
     ordered = sorted(map(int, rows))
-    lengths = np.array([len(sample.prompt_ids) + len(sample.response_ids) - 1 for sample in samples])
+    lengths = np.array([len(sample.prompt_ids) + len(sample.response_ids) - 1 for sample in samples], np.int64)
     lengths += batching.read_last_token
     padded = plan_padded(lengths, ordered, batching, world_size)
     groups = group_by_prompt(samples, ordered) if batching.share_prompts else []
@@ -109,10 +109,16 @@ def group_by_prompt(samples: Sequence[Sample], rows: Sequence[int]) -> list[Rows
 def count_tokens(samples: Sequence[Sample], rows: Iterable[int], share_prompts: bool) -> int:
     """The fewest tokens that a pass over the responses `rows` computes: no padding, and a shared prompt once."""
     total = 0
-    for group in group_by_prompt(samples, list(rows)):
+    samples = [sequence for row in rows for sequence in samples[row].sequences]
+    for group in group_by_prompt(samples, range(len(samples))):
         num_prompts = 1 if share_prompts else len(group)
         total += num_prompts * len(samples[group[0]].prompt_ids) + sum(len(samples[row].response_ids) for row in group)
     return total
+
+
+def count_sequences(samples: Sequence[Sample], rows: Iterable[int]) -> int:
+    """The token sequences of the responses `rows`."""
+    return sum(1 + len(samples[row].restarts) for row in rows)
 
 
 def _padded_tokens(lengths: np.ndarray, batch: Rows) -> int:

@@ -5,13 +5,23 @@ Shapes: P tokens of the prompt; S tokens after it, of which the policy sampled T
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Any, Literal, NamedTuple
 
 import numpy as np
 
 from rlhf_cli.data.prepare.prompts import Prompt
-from rlhf_cli.data.rows import PROMPT_ROW, Message, exact_prompt_columns, plain_prompt, transcript
+from rlhf_cli.data.rows import (
+    PROMPT_ROW,
+    TOOLS,
+    Message,
+    RowColumns,
+    exact_prompt_columns,
+    original_row,
+    plain_prompt,
+    transcript,
+)
 from rlhf_cli.data.shown_images import shown_prompt
 from rlhf_cli.rollout.request import Response, TextEnding
 
@@ -30,6 +40,23 @@ class ToolUse(NamedTuple):
     timed_out: bool
 
 
+class AgentRecord(NamedTuple):
+    """What an agent has asked of the policy.
+
+    Attributes:
+        tools: The definitions in its last request.
+        num_mismatches: Turns whose context differs from what the template renders from the agent's messages.
+        num_rejected: Requests that got an error, other than for `limit`.
+        limit: The limit that the episode has run into, also if the agent then crashed.
+    """
+
+    tools: list[Any]
+    num_turns: int
+    num_mismatches: int
+    num_rejected: int
+    limit: Ending | None
+
+
 class Episode(NamedTuple):
     """The conversation of a sample that was generated with tools.
 
@@ -39,6 +66,7 @@ class Episode(NamedTuple):
         reward: The result of the environment's `get_reward`, if it has one; see `RunningEpisode.finish` for a crash.
         attributes: The environment's attributes at the end; None without an environment.
         has_crashed: The sample's ending is "crash".
+        agent: None unless `environment.agent` made the episode. The last message is then its answer, if it gave one.
     """
 
     prompt: tuple[Message, ...]
@@ -47,6 +75,7 @@ class Episode(NamedTuple):
     reward: float | None = None
     attributes: dict[str, Any] | None = None
     has_crashed: bool = False
+    agent: AgentRecord | None = None
 
 
 @dataclass(frozen=True, eq=False, kw_only=True)
@@ -62,6 +91,8 @@ class Sample:
         prompt_ids: (P,) the tokens before the response, with the environment's first observation.
         response_ids: (S,) all tokens after the prompt, with tool results and the end token or stop string.
         loss_mask: (S,) bool, True for the sampled tokens.
+        restarts: The places in `response_ids` where a new sequence begins, with a prompt of its own, because an agent
+            rewrote its history. A model must read each of `sequences` alone.
         text: The sampled text of all turns, without the end.
         num_text_tokens: How many of the sampled tokens precede the end; None if a stop string began inside a token.
         logprobs: (T,) as the engine reported them; None if it did not.
@@ -73,6 +104,7 @@ class Sample:
     prompt_ids: np.ndarray
     response_ids: np.ndarray
     loss_mask: np.ndarray
+    restarts: tuple[int, ...] = ()
     text: str
     num_text_tokens: int | None
     ending: Ending
@@ -100,6 +132,30 @@ class Sample:
     def from_tokens(cls, prompt_ids: np.ndarray, response_ids: np.ndarray) -> Sample:
         """A sample without text or row, to probe a model."""
         return cls.from_response(Prompt(prompt_ids, None, "", {}, ""), Response(response_ids, "", None, "length"))
+
+    @property
+    def sequences(self) -> list[Sample]:
+        """The tokens and the ending of each sequence. Their sampled tokens, one after the other, are this sample's."""
+        if not self.restarts:
+            return [self]
+        assert self.num_text_tokens is not None
+        parts = zip(np.split(self.response_ids, self.restarts), np.split(self.loss_mask, self.restarts), strict=True)
+        sequences: list[Sample] = []
+        for token_ids, mask in parts:
+            start = int(mask.argmax())
+            prompt_ids = token_ids[:start] if sequences else self.prompt_ids
+            whole = Sample.from_response(self.prompt, Response(token_ids[start:], "", int(mask.sum()) - 1, "eos"))
+            sequences.append(replace(whole, prompt_ids=prompt_ids, loss_mask=mask[start:]))
+        num_text_tokens = self.num_text_tokens - sum(sequence.num_sampled for sequence in sequences[:-1])
+        return [*sequences[:-1], replace(sequences[-1], ending=self.ending, num_text_tokens=num_text_tokens)]
+
+    @property
+    def columns(self) -> Mapping[str, Any]:
+        """The further columns of its row, with the tools that an agent has offered."""
+        columns = self.prompt.columns
+        if self.episode is None or self.episode.agent is None:
+            return columns
+        return RowColumns({**columns, TOOLS: self.episode.agent.tools}, original_row(columns))
 
     @property
     def prompt_key(self) -> bytes:
@@ -152,5 +208,5 @@ class Sample:
         return {
             "prompt": text,
             PROMPT_ROW: self.prompt.row_number,
-            **exact_prompt_columns(messages, self.prompt.columns),
+            **exact_prompt_columns(messages, self.columns),
         }

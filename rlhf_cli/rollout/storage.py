@@ -15,7 +15,7 @@ from rlhf_cli.data.rows import Message
 from rlhf_cli.files import whole_rows
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import Response, Sampled
-from rlhf_cli.rollout.sample import Episode, Sample, ToolUse
+from rlhf_cli.rollout.sample import AgentRecord, Episode, Sample, ToolUse
 
 Row = dict[str, Any]
 
@@ -59,6 +59,8 @@ def response_row(sample: Sample, shown: Row | None = None) -> Row:
             "reward": episode.reward,
             "attributes": episode.attributes,
         }
+        if episode.agent is not None:
+            row["episode"] |= {"agent": episode.agent._asdict(), "restarts": list(sample.restarts)}
     return row
 
 
@@ -76,6 +78,7 @@ def sample_of(prompt: Prompt, row: Row) -> Sample:
         reward=stored["reward"],
         attributes=stored["attributes"],
         has_crashed=row["ending"] == "crash",
+        agent=AgentRecord(**stored["agent"]) if "agent" in stored else None,
     )
     return Sample(
         prompt=prompt,
@@ -83,6 +86,7 @@ def sample_of(prompt: Prompt, row: Row) -> Sample:
         prompt_ids=np.array(stored["prompt_ids"], np.int32),
         response_ids=np.array(stored["token_ids"], np.int32),
         loss_mask=np.array(stored["is_sampled"], np.bool_),
+        restarts=tuple(stored.get("restarts", ())),
         text=stored["text"],
         num_text_tokens=row["num_text_tokens"],
         ending=row["ending"],

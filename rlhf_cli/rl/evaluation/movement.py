@@ -19,6 +19,7 @@ from rlhf_cli.run.movement import PROBE_TOKENS, probe_rows
 
 def make_probe(samples: Sequence[Sample]) -> list[dict[str, Any]]:
     """The beginnings of a few responses, as JSON values for the checkpoint."""
+    samples = [sample.sequences[0] for sample in samples]
     return [
         {
             "prompt_ids": samples[i].prompt_ids.tolist(),

@@ -21,6 +21,7 @@ from rlhf_cli.models.heads.divergence_head import TeacherHead
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
+from rlhf_cli.rl.micro_batches import count_sequences
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import sum_over_ranks
@@ -36,12 +37,12 @@ class TeacherStates(NamedTuple):
 
     Attributes:
         batches: This rank's micro-batches, each with the hidden states (N, H) of its targets in CPU memory.
-        num_responses, num_tokens: Over all ranks.
+        num_sequences, num_tokens: Over all ranks.
     """
 
     head: TeacherHead
     batches: list[tuple[ResponseBatch, Tensor]]
-    num_responses: int
+    num_sequences: int
     num_tokens: int
 
 
@@ -77,7 +78,8 @@ class Distiller:
                     input_ids = batch.input_ids.where(batch.input_ids < self.num_tokens, self.pad_id)
                     output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
                     batches.append((batch, output.last_hidden_state[batch.targets != IGNORED].cpu()))
-                states.append(TeacherStates(head, batches, len(rows), sum(samples[row].num_sampled for row in rows)))
+                num_tokens = sum(samples[row].num_sampled for row in rows)
+                states.append(TeacherStates(head, batches, count_sequences(samples, rows), num_tokens))
         self.run.raise_if_stop_requested()
         return states
 
@@ -96,7 +98,7 @@ class Distiller:
             loss = divergence.total / max(1, states.num_tokens)
             per_token = torch.stack([divergence.per_token, divergence.reverse_kl, divergence.entropy])
             sums[:3] += per_token.double().sum(1) / max(1, states.num_tokens)
-            if router_term := router.take_router_term(self.student.module, bool(len(hidden)), states.num_responses):
+            if router_term := router.take_router_term(self.student.module, bool(len(hidden)), states.num_sequences):
                 loss = loss + router_term.coef * router_term.total
                 sums[3] += router_term.total.detach()
             self.student.backward(loss)

@@ -23,7 +23,7 @@ from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
-from rlhf_cli.rl.micro_batches import Batching
+from rlhf_cli.rl.micro_batches import Batching, count_sequences
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.finite import check_finite
@@ -142,6 +142,7 @@ class Updater:
         weights = torch.zeros(batch.keep_mask.shape)
         weights[rows] = loss_weights(batch.trained_mask[rows], ppo.loss_average, generation.max_new_tokens).float()
         num_computed = max(1, int(batch.trained_mask[policy_rows].sum()))
+        num_sequences = count_sequences(batch.samples, policy_rows)
         is_builtin = self.policy_loss.function.is_builtin
 
         metrics: Metrics = {}
@@ -164,7 +165,7 @@ class Updater:
                 # A skipped token is never clipped. The other metrics describe the tokens that were computed.
                 scale = 1.0 if name == f"policy/{CLIP_FRACTION}_avg" else num_tokens / num_computed
                 _add(metrics, name, (values.sum() / num_tokens).double() * scale)
-            if router_term := router.take_router_term(self.policy.module, bool(inputs.lengths), len(policy_rows)):
+            if router_term := router.take_router_term(self.policy.module, bool(inputs.lengths), num_sequences):
                 loss = loss + router_term.coef * router_term.total
                 _add(metrics, router.METRIC, router_term.total)
             if not is_builtin:

@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.data.batches import IGNORED, MicroBatch, collate
+from rlhf_cli.data.batches import IGNORED, BatchSchedule, MicroBatch, collate, num_steps
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.models import router
 from rlhf_cli.ops.defaults import SFT_RATE
@@ -134,7 +134,8 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
         chosen = [selection.samples[i] for i in selection.chosen.tolist()]
         always_eos = settings.train_eos == "always"
         rows = training_rows(chosen, models.bundle, always_eos, models.positions)
-        steps, tuning_metrics = tune_on_selected(models, config, rows, selection.weights, state, run)
+        counts = np.array([len(sample.sequences) for sample in chosen])
+        steps, tuning_metrics = tune_on_selected(models, config, rows, selection.weights, state, run, counts)
         num_trained = int(rows.lengths.sum()) * settings.epochs
     else:
         run.say(
@@ -193,11 +194,19 @@ class SelectedObjective(TextObjective):
     weights, so that a step with only low weights moves the policy little.
 
     Args:
+        counts: The consecutive rows of each response, (S,). A step takes whole responses.
         weights: Multiply the losses of each response's tokens, (S,); None for equal weights.
     """
 
-    def __init__(self, text: TextReader, weights: Tensor | None, train: TrainConfig, run: Run[RlConfig]):
+    def __init__(
+        self, text: TextReader, counts: np.ndarray, weights: Tensor | None, train: TrainConfig, run: Run[RlConfig]
+    ):
         super().__init__(text, train, run)
+        self.rows_of = np.split(np.arange(len(text.rows)), np.cumsum(counts)[:-1])
+        self.schedule = BatchSchedule(np.ones_like(counts), train.global_batch_size, train.seed)
+        self.total_steps = num_steps(len(counts), train.global_batch_size, train.epochs, train.max_steps)
+        if weights is not None:
+            weights = weights.repeat_interleave(torch.from_numpy(counts))
         self.weights = weights
         self.mean_weight = 1.0
         if weights is not None:
@@ -205,8 +214,12 @@ class SelectedObjective(TextObjective):
             self.mean_weight = sum(n * float(weights[row]) for row, n in enumerate(tokens)) / sum(tokens)
 
     def step_data(self, step: int) -> StepData:
-        data = super().step_data(step)
-        return data._replace(normaliser=data.normaliser * self.mean_weight)
+        responses = self.schedule.rows(step)
+        rows = np.concatenate([self.rows_of[response] for response in responses])
+        source = self.text.rows
+        normaliser = source.num_trained(rows) * self.mean_weight
+        micro_batches = self.text.micro_batches(rows, self.run.ranks)
+        return StepData(micro_batches, normaliser, int(source.lengths[rows].sum()), len(responses), sequences=len(rows))
 
     def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, Tensor]:
         if self.weights is None:
@@ -219,12 +232,19 @@ class SelectedObjective(TextObjective):
 
 
 def tune_on_selected(
-    models: Models, config: RaftConfig, rows: TokenRows, weights: Tensor | None, state: RaftState, run: Run[RlConfig]
+    models: Models,
+    config: RaftConfig,
+    rows: TokenRows,
+    weights: Tensor | None,
+    state: RaftState,
+    run: Run[RlConfig],
+    counts: np.ndarray | None = None,
 ) -> tuple[int, dict[str, float]]:
     """Train the policy on the selected responses of the current iteration.
 
     Args:
         weights: As in `Selection`.
+        counts: As in `SelectedObjective`; None for one row each.
 
     Returns:
         The number of optimizer steps, and the iteration's loss, grad_norm and learning_rate.
@@ -236,7 +256,9 @@ def tune_on_selected(
     seed = config.train.seed * ITERATION_SEED + state.iteration
     settings = TrainConfig(epochs=config.raft.epochs, global_batch_size=size, seed=seed)
     text = SelectedText(rows, models.pad_id, config.train.micro_batch_size, max_tokens=config.train.micro_batch_tokens)
-    objective = SelectedObjective(text, weights, settings, run)
+    objective = SelectedObjective(
+        text, np.ones(len(rows), np.int64) if counts is None else counts, weights, settings, run
+    )
     if state.tuning is None and config.raft.optimizer == "fresh":
         zero_state.forget_moments(models.policy)
     progress = state.tuning or {"loop": {}, "losses": [], "grad_norms": []}
@@ -282,7 +304,7 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
     """Join prompts and responses into SFT rows, in which the response is trained and ends as it does in SFT.
 
     A response keeps its sampled tokens, without a stop string. If that begins inside a token, the text is
-    tokenized again.
+    tokenized again. A response with several sequences gives a row for each.
 
     Args:
         always_eos: Also end a truncated response.
@@ -292,6 +314,7 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
     added = bundle.tokenizer.get_added_vocab()
     # A tool call may end with another token than a response does.
     call_ends = {added[mark] for mark in bundle.template.stop if mark in added} - set(end.tolist())
+    samples = [sequence for sample in samples for sequence in sample.sequences]
     sequences = []
     trained = []
     for sample in samples:
