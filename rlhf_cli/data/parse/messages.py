@@ -318,6 +318,8 @@ def _parts(
         if not isinstance(part, dict):
             part = {"text": part}
         kind = part.get("type")
+        if isinstance(kind, list | dict):
+            raise BadMessage("a content part that is not text", f"its type is {kind!r:.60}")
         value = next((part[key] for key in ("text", "value", "content", kind) if part.get(key) is not None), None)
         if kind in ("thinking", "reasoning") and isinstance(value, list):
             value = _parts(value)[0]
