@@ -58,6 +58,7 @@ DECODING_ERRORS = (
 )
 # The optional dependencies of pyproject.toml, except those for development.
 EXTRAS = {
+    "agent": ("starlette>=0.41", "uvicorn>=0.30"),
     "annotate": ("starlette>=0.41", "uvicorn>=0.30", "krippendorff>=0.8"),
     "qlora": ("bitsandbytes>=0.48",),
     "wandb": ("wandb>=0.20",),

@@ -61,6 +61,29 @@ def import_name(file: str | None, dotted_name: str, key: str, name_option: str, 
     raise ConfigError(Problem(f"{key}.{name_option}", about))
 
 
+def import_afresh(path: Path, name: str, key: str) -> Callable[..., Any]:
+    """Run a file again, with the modules that it imports from its folder and from the working directory.
+
+    Installed packages stay imported, also those of a virtual environment in either place.
+
+    Raises:
+        ConfigError: As `import_name`.
+    """
+    folders = [path.expanduser().resolve().parent, Path.cwd()]
+    own_names = {entry.name.removesuffix(".py") for folder in folders for entry in folder.iterdir()} - {__package__}
+    for module_name, module in list(sys.modules.items()):
+        top = module_name.partition(".")[0]
+        if top in own_names:
+            file = str(getattr(module, "__file__", ""))
+            if any(file.startswith(str(folder / top)) for folder in folders):
+                del sys.modules[module_name]
+    _run_file.cache_clear()
+    try:
+        return import_name(str(path), name, key, "function")
+    except ConfigError as error:
+        raise ConfigError([Problem(key, problem.message) for problem in error.problems]) from error
+
+
 @cache
 def _run_file(path: Path, code: bytes) -> ModuleType:
     """Run a file once per content, since it may load a model.

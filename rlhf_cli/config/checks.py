@@ -254,10 +254,10 @@ def _check_rewards(problems: Problems, reward: schema.RewardConfig) -> RewardMod
 
 
 def _check_environment(problems: Problems, environment: schema.EnvironmentConfig) -> None:
-    paths = {f"environment.tools[{number}].path": tool.path for number, tool in enumerate(environment.tools)}
-    for key, path in (paths | {"environment.path": environment.path}).items():
-        if path:
-            _check_python_file(problems, key, path)
+    for option, path in environment.files.items():
+        _check_python_file(problems, f"environment.{option}", path)
+    if environment.agent and not all(map(find_spec, ("starlette", "uvicorn"))):
+        problems.add("environment.agent", f"needs packages that are not installed: {install_hint('agent')}")
 
 
 def _check_environment_reward(
@@ -267,8 +267,10 @@ def _check_environment_reward(
         return
     if environment is None:
         problems.add("reward.sources", "type environment needs running episodes; use `rlhf evaluate`")
-    elif not environment.factory:
-        problems.add("reward.sources", "type environment needs environment.factory with get_reward()")
+    elif not environment.may_have_reward:
+        problems.add(
+            "reward.sources", "type environment needs environment.factory with get_reward(), or environment.agent"
+        )
 
 
 def _check_python_file(problems: Problems, key: str, path: str) -> None:

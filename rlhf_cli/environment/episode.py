@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cached_property
 from hashlib import blake2b
 from typing import Any
 
@@ -29,13 +30,18 @@ class ToolProtocol:
     """How one policy calls tools and reads their results."""
 
     def __init__(self, tokenizer: Any, template: Template):
-        """Raises ModelError if the template has no tool calls, or renders them in an unsupported format."""
         self.tokenizer = tokenizer
         self.template = template
         self.encoder = make_encoder(tokenizer)
-        renderer = renderer_for(template, tokenizer.special_tokens_map)
-        self.format: CallFormat = find_format(renderer, tokenizer)
         self._results: dict[Renderer, ResultEncoder] = {}
+
+    @cached_property
+    def format(self) -> CallFormat:
+        return find_format(renderer_for(self.template, self.tokenizer.special_tokens_map), self.tokenizer)
+
+    def check_calls(self) -> None:
+        """Raise ModelError if the template has no tool calls, or renders them in an unsupported format."""
+        _ = self.format
 
     def results_for(self, prompt: Prompt) -> ResultEncoder:
         """The encoder for a row, whose template arguments may change the generation prompt."""
@@ -45,12 +51,24 @@ class ToolProtocol:
             self._results[renderer] = ResultEncoder(self.encoder, renderer)
         return self._results[renderer]
 
+    def end_mark(self, turn: Response) -> str:
+        """The text of the end token or the stop string, with whatever follows it in the last token."""
+        decode = self.tokenizer.decode
+        if turn.num_text_tokens is not None:
+            return str(decode(turn.token_ids[turn.num_text_tokens :].tolist(), clean_up_tokenization_spaces=False))
+        whole = str(decode(turn.token_ids.tolist(), clean_up_tokenization_spaces=False))
+        return whole.lstrip().removeprefix(turn.text.lstrip())
+
 
 class RunningEpisode:
     """An episode alternates between steps that wait for its tool process and steps that use the tokenizer.
 
     `reset`, `call_tools` and `finish` wait, and run in a thread. The other methods run in the main thread.
     """
+
+    # These concern only an `AgentEpisode`.
+    is_rejecting = False
+    must_restart = False
 
     def __init__(
         self, prompt: Prompt, request: Request, toolbox: Toolbox, protocol: ToolProtocol, server: ToolServer, seed: int
@@ -62,8 +80,8 @@ class RunningEpisode:
         self.environment = toolbox.environment_of(prompt.columns, prompt.source)
         self.protocol = protocol
         self.results = protocol.results_for(prompt)
-        self.session = Session(server, _hash(seed, request.sample))
-        self.task_seed = _hash(seed, prompt.row_number, prompt.draw)
+        self.session = Session(server, number_hash(seed, request.sample))
+        self.task_seed = number_hash(seed, prompt.row_number, prompt.draw)
         self.prompt_messages = prompt.messages
         self.prompt_ids = request.prompt
         self.turns: list[Response] = []
@@ -92,10 +110,7 @@ class RunningEpisode:
         self.attributes = reply["attributes"]
 
     def _request_reset(self) -> dict[str, Any]:
-        row = {**self.prompt.columns, **original_row(self.prompt.columns)}
-        row.setdefault("prompt", [message.as_dict() for message in self.prompt.messages or ()])
-        if "tools" not in original_row(self.prompt.columns):
-            row.pop("tools", None)
+        row = row_of(self.prompt)
         if self.environment.name != UNNAMED:
             row.pop(SELECTOR)
         seeds = {"task_seed": self.task_seed, "seed": self.session.seed}
@@ -185,7 +200,7 @@ class RunningEpisode:
     def next_request(self) -> Request:
         sample = self.first_request.sample
         if self.turns:
-            sample = _hash(sample, len(self.turns))
+            sample = number_hash(sample, len(self.turns))
         context = self._context()
         num_read = len(context) - len(self.result_ids[-1]) - 1 if self.turns else 0
         return Request(context, sample, self.tokens_left, self.begun, num_read=num_read)
@@ -193,7 +208,7 @@ class RunningEpisode:
     @property
     def context_hash(self) -> int:
         """Of the tokens before the next turn."""
-        return _hash(*self._context().tolist())
+        return number_hash(*self._context().tolist())
 
     def progress(self) -> Progress:
         begun_context = [self.context_hash] if len(self.begun.token_ids) else []
@@ -210,11 +225,11 @@ class RunningEpisode:
             self.messages.append(raw_message(renderer, turn.text, follows_result))
             self.ending = "length"
             return
-        self._end = self._end_mark(turn)
+        self._end = self.protocol.end_mark(turn)
         parsed = parse_turn(
             self.protocol.format, renderer, turn.text, self._end, self.environment.tools, follows_result
         )
-        calls = [{"id": _call_id(len(self.uses) + i)} | call for i, call in enumerate(parsed.message.tool_calls)]
+        calls = [{"id": call_id(len(self.uses) + i)} | call for i, call in enumerate(parsed.message.tool_calls)]
         self.messages.append(parsed.message._replace(tool_calls=tuple(calls)))
         self._error = parsed.error
         if not calls and parsed.error is None:
@@ -226,7 +241,7 @@ class RunningEpisode:
         """Append the results of `call_tools`. Sets `ending` if they do not fit, or the environment is gone."""
         first = len(self.uses) - len(self._outputs)
         results = [
-            Message("tool", self.results.as_text(text), extra={"name": name, "tool_call_id": _call_id(first + i)})
+            Message("tool", self.results.as_text(text), extra={"name": name, "tool_call_id": call_id(first + i)})
             for i, (name, text) in enumerate(self._outputs)
         ]
         ids = self.results.encode(results, self._end, self.environment.tools)
@@ -277,18 +292,19 @@ class RunningEpisode:
             parts += [turn.token_ids, *self.result_ids[number : number + 1]]
         return parts
 
-    def _end_mark(self, turn: Response) -> str:
-        """The text of the end token or the stop string, with whatever follows it in the last token."""
-        decode = self.protocol.tokenizer.decode
-        if turn.num_text_tokens is not None:
-            return str(decode(turn.token_ids[turn.num_text_tokens :].tolist(), clean_up_tokenization_spaces=False))
-        whole = str(decode(turn.token_ids.tolist(), clean_up_tokenization_spaces=False))
-        return whole.lstrip().removeprefix(turn.text.lstrip())
+
+def row_of(prompt: Prompt) -> dict[str, Any]:
+    """The row as the user's code gets it."""
+    row = {**prompt.columns, **original_row(prompt.columns)}
+    row.setdefault("prompt", [message.as_dict() for message in prompt.messages or ()])
+    if "tools" not in original_row(prompt.columns):
+        row.pop("tools", None)
+    return row
 
 
-def _call_id(number: int) -> str:
+def call_id(number: int) -> str:
     return f"call{number:05d}"  # Mistral's templates require nine letters and digits
 
 
-def _hash(*numbers: int) -> int:
+def number_hash(*numbers: int) -> int:
     return int.from_bytes(blake2b(repr(numbers).encode(), digest_size=8).digest(), "little") >> 1

@@ -50,19 +50,26 @@ class ResultEncoder:
         return text if self.control_ids.isdisjoint(ids.tolist()) else WITHHELD  # a normalizer can produce one
 
     def encode(self, results: Sequence[Message], end: str, tools: Sequence[Any]) -> np.ndarray:
-        """The tokens (T,) from the end of a turn to the start of the next one.
+        """The tokens (T,) of `render`."""
+        return self.tokens(self.render(results, end, tools))
+
+    def tokens(self, text: str) -> np.ndarray:
+        (ids,) = encode_pieces(self.encoder, [text], first=False)
+        return ids
+
+    def render(self, results: Sequence[Message], end: str, tools: Sequence[Any]) -> str:
+        """The text from the end of a turn to the start of the next one.
 
         Args:
-            results: The tool messages, whose content has been through `as_text`.
+            results: The messages of tools or the user, whose content has been through `as_text`.
             end: The text with which the sampled turn ended, such as its end-of-turn token.
         """
-        calling = Message("assistant", "", tool_calls=tuple(map(_stand_in_call, results)))
+        calls = tuple(_stand_in_call(result) for result in results if result.role == "tool")
+        calling = Message("assistant", "" if calls else VALUE, tool_calls=calls)
         blank = [result._replace(content=ANSWER) for result in results]
         before, _, tail = self.renderer.prompt([ASKED, calling, *blank], tools).rpartition(VALUE)
         start = len(before) + len(VALUE) + self._end_of_turn(tail.partition(ANSWER)[0], end, calling, tools)
-        text = self.renderer.prompt([ASKED, calling, *results], tools)[start:]
-        (ids,) = encode_pieces(self.encoder, [text], first=False)
-        return ids
+        return self.renderer.prompt([ASKED, calling, *results], tools)[start:]
 
     def _end_of_turn(self, between: str, end: str, calling: Message, tools: Sequence[Any]) -> int:
         """How much of the text between the last call's arguments and the first result the policy has sampled."""

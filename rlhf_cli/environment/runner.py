@@ -9,6 +9,8 @@ from __future__ import annotations
 import logging
 import math
 import time
+import weakref
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import closing
@@ -17,10 +19,12 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
+from rlhf_cli.environment.agent.episode import AgentEpisode, AgentSetup
+from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.episode import RunningEpisode, ToolProtocol
 from rlhf_cli.environment.sessions import ToolServer
 from rlhf_cli.environment.toolbox import Toolbox
-from rlhf_cli.errors import RlhfError
+from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Generation
@@ -36,7 +40,9 @@ log = logging.getLogger(__name__)
 # faster tools nothing depends on timing. After a slower call it stops waiting, and takes results as they arrive.
 JOIN_STEPS = 32
 PATIENCE_SECONDS = 2.0
+AGENT_PATIENCE_SECONDS = 20.0  # an agent's libraries need CPU time, and all episodes of a batch start at once
 POLL_SECONDS = 0.1
+MAX_RESTARTS = 3  # of an agent's episode, within one generation
 
 
 class Waiting(NamedTuple):
@@ -51,11 +57,36 @@ class Waiting(NamedTuple):
 class EpisodeRunner:
     """Generates responses that may call tools."""
 
-    def __init__(self, toolbox: Toolbox, tokenizer: Any, template: Template, seed: int):
-        """Raises ModelError if the template does not support tools."""
+    def __init__(self, toolbox: Toolbox, tokenizer: Any, template: Template, seed: int, terms: Terms | None = None):
+        """Raises ModelError if the template does not support tools. An agent needs `terms`."""
         self.toolbox = toolbox
         self.protocol = ToolProtocol(tokenizer, template)
         self.seed = seed
+        self.agent: AgentSetup | None = None
+        if toolbox.config.agent:
+            assert terms is not None
+            self.agent = AgentSetup(toolbox.config, terms, self.protocol, seed, set())
+        else:
+            self.protocol.check_calls()
+        self._idle_servers: list[ToolServer] = []
+        weakref.finalize(self, _close_all, self._idle_servers)
+
+    def take_server(self) -> ToolServer:
+        return self._idle_servers.pop() if self._idle_servers else ToolServer(self.toolbox.config)
+
+    def release_server(self, server: ToolServer) -> None:
+        """Keep an agent's server for the next batch, since importing its libraries takes seconds."""
+        if self.agent is None:
+            server.close()
+        else:
+            self._idle_servers.append(server)
+
+    def new_episode(
+        self, prompt: Prompt, request: Request, server: ToolServer, generation: Generation
+    ) -> RunningEpisode | AgentEpisode:
+        if self.agent is None:
+            return RunningEpisode(prompt, request, self.toolbox, self.protocol, server, self.seed)
+        return AgentEpisode(prompt, request, self.agent, server, generation.context_length)
 
     def generate(
         self,
@@ -75,9 +106,16 @@ class EpisodeRunner:
         return [outcome.samples[key] for key in jobs]
 
 
-def open_episodes(config: EnvironmentConfig, tokenizer: Any, template: Template, seed: int) -> EpisodeRunner | None:
-    """None if the config has no tools."""
-    return EpisodeRunner(Toolbox(config), tokenizer, template, seed) if config.is_enabled else None
+def _close_all(servers: Sequence[ToolServer]) -> None:
+    for server in servers:
+        server.close()
+
+
+def open_episodes(
+    config: EnvironmentConfig, tokenizer: Any, template: Template, seed: int, terms: Terms | None = None
+) -> EpisodeRunner | None:
+    """None if the config has neither tools nor an agent."""
+    return EpisodeRunner(Toolbox(config), tokenizer, template, seed, terms) if config.is_enabled else None
 
 
 class Episodes:
@@ -93,10 +131,12 @@ class Episodes:
     def __init__(self, runner: EpisodeRunner):
         self.runner = runner
         self.max_episodes = runner.toolbox.config.max_concurrent
+        self.num_extra_tokens = runner.toolbox.config.num_extra_tokens
         self.pool = ThreadPoolExecutor(self.max_episodes)
         self.server: ToolServer | None = None
         self.queued: list[int] = []
-        self.active: dict[int, RunningEpisode] = {}
+        self.active: dict[int, RunningEpisode | AgentEpisode] = {}
+        self.num_restarts: Counter[int] = Counter()
         self.replays: dict[int, Progress] = {}
         self.waiting: dict[int, Waiting] = {}
         self.ready: list[int] = []
@@ -109,6 +149,7 @@ class Episodes:
     def begin(self, generation: Generation, jobs: Mapping[int, Job]) -> dict[int, Sample]:
         self.generation = generation
         self.jobs = jobs
+        self.num_restarts.clear()
         self.is_patient = True
 
         def urgency(key: int) -> tuple[bool, int, int]:
@@ -137,8 +178,11 @@ class Episodes:
         return {key: self.replays.get(key) or episode.progress() for key, episode in self.active.items()}
 
     def close(self) -> None:
-        if self.server is not None:
+        if self.server is not None and self.active:
             self.server.close()  # which ends every call that a thread waits for
+        elif self.server is not None:
+            self.runner.release_server(self.server)
+        self.server = None
         self.pool.shutdown(cancel_futures=True)
         for episode in self.active.values():
             episode.session.close()
@@ -181,8 +225,8 @@ class Episodes:
     def _reset(self, key: int) -> None:
         runner = self.runner
         job = self.jobs[key]
-        self.server = self.server or ToolServer(runner.toolbox.config)
-        episode = RunningEpisode(job.prompt, job.request, runner.toolbox, runner.protocol, self.server, runner.seed)
+        self.server = self.server or runner.take_server()
+        episode = runner.new_episode(job.prompt, job.request, self.server, self.generation)
         self.active[key] = episode
         self._start(key, episode.reset, episode.add_observation)
 
@@ -194,6 +238,12 @@ class Episodes:
         if step.then is None:
             return {key: self.active.pop(key).sample()}
         step.then()
+        if episode.must_restart:
+            self._restart(key)
+            return {}
+        if episode.is_rejecting:
+            self._start(key, episode.call_tools, episode.add_results)
+            return {}
         if key in self.replays and self._replay(key):
             return {}
         if episode.ending is None:
@@ -202,13 +252,28 @@ class Episodes:
             self._finish(key)
         return {}
 
+    def _restart(self, key: int) -> None:
+        """Start an agent's episode from its first turn. Raises RunFailed if that keeps happening."""
+        episode = self.active[key]
+        self.num_restarts[key] += 1
+        if self.num_restarts[key] > MAX_RESTARTS:
+            raise RunFailed(
+                f"environment.agent: the episode of {episode.prompt.source} started {MAX_RESTARTS + 1} times, and each"
+                " time its client stopped waiting for the policy; raise the client's timeout"
+            )
+        self.replays.pop(key, None)
+        episode.session.close()
+        self._reset(key)
+
     def _replay(self, key: int) -> bool:
         """Take the next step toward the stored progress. Returns False if the episode has reached it."""
         episode = self.active[key]
         stored = self.replays[key]
         number = len(episode.turns)
         if number < len(stored.contexts) and (episode.ending or episode.context_hash != stored.contexts[number]):
-            log.warning("an episode of %s starts again: its tools now give other results", episode.prompt.source)
+            log.warning(
+                "an episode of %s starts again: its tools or its agent now give other results", episode.prompt.source
+            )
             del self.replays[key]
             episode.session.close()
             self._reset(key)
@@ -234,4 +299,5 @@ class Episodes:
 
     def _start(self, key: int, work: Callable[[], None], then: Callable[[], None] | None) -> None:
         due_step = math.ceil(self.generation.counts.decode_steps / JOIN_STEPS + 1) * JOIN_STEPS
-        self.waiting[key] = Waiting(self.pool.submit(work), then, time.monotonic() + PATIENCE_SECONDS, due_step)
+        patience = PATIENCE_SECONDS if self.runner.agent is None else AGENT_PATIENCE_SECONDS
+        self.waiting[key] = Waiting(self.pool.submit(work), then, time.monotonic() + patience, due_step)

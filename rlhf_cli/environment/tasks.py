@@ -9,16 +9,27 @@ from rlhf_cli.rollout.sample import Sample
 
 log = logging.getLogger(__name__)
 
+RESET_DIFFERS = (
+    "environment: reset returned different observations for the responses to %s, so their rewards may not"
+    " be comparable. Give reset a parameter `seed`, and derive everything random from it"
+)
+AGENT_DIFFERS = (
+    "environment.agent: the episodes of %s began with different prompts, so their rewards may not be comparable."
+    " Derive the task from the row, or from the module `random`"
+)
+
 
 def warn_of_unshared_tasks(samples: Iterable[Sample]) -> None:
-    """Warn if `reset` returned different observations although it had the same seed."""
-    seen: dict[tuple[int, int], bytes] = {}
+    """Warn if `reset` returned different observations, or an agent different prompts, with the same seed."""
+    seen: dict[tuple[int, int], object] = {}
     for sample in samples:
         prompt = sample.prompt
-        if seen.setdefault((prompt.row_number, prompt.draw), sample.prompt_key) != sample.prompt_key:
-            log.warning(
-                "environment: reset returned different observations for the responses to %s, so their rewards may not"
-                " be comparable. Give reset a parameter `seed`, and derive everything random from it",
-                prompt.source,
-            )
+        episode = sample.episode
+        task: object = sample.prompt_key
+        problem = RESET_DIFFERS
+        if episode is not None and episode.agent is not None:
+            task = episode.prompt
+            problem = AGENT_DIFFERS
+        if seen.setdefault((prompt.row_number, prompt.draw), task) != task:
+            log.warning(problem, prompt.source)
             return

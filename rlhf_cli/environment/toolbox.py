@@ -10,10 +10,11 @@ from typing import Any, NamedTuple, TypeVar
 
 from transformers.utils.chat_template_utils import get_json_schema
 
+from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
-from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import DistillConfig, EnvironmentConfig, EvaluateConfig, PpoConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.user_code import code_of, describe_error
 
 SELECTOR = "environment"  # the column that selects from a dict of factories
@@ -75,6 +76,10 @@ class Toolbox:
         return self.environments[name]
 
     def tools_of(self, columns: Mapping[str, Any], source: str) -> list[Schema]:
+        """The definitions in a row's prompt. An agent sends its own, so the row keeps those that it has."""
+        if self.config.agent:
+            own = template_inputs(columns, source)[0] or []
+            return [tool if "function" in tool else {"type": "function", "function": tool} for tool in own]
         return self.environment_of(columns, source).tools
 
     def describe(self, call_format: str) -> str:
@@ -91,6 +96,8 @@ def open_toolbox(config: EnvironmentConfig) -> Toolbox | None:
 def with_environment_reward(config: ConfigT) -> ConfigT:
     """Add a source for the environments' own `get_reward`, as TRL does, unless `reward.sources` lists one.
 
+    An agent's result is not known before it runs, so it is added only if nothing else scores the responses.
+
     Raises:
         ConfigError: The source is listed but no environment has a reward, or PPO is left without any reward.
     """
@@ -98,6 +105,8 @@ def with_environment_reward(config: ConfigT) -> ConfigT:
     environments = Toolbox(config.environment).environments.values() if config.environment.factory else ()
     has_reward = any(environment.has_reward for environment in environments)
     is_listed = any(source.type == "environment" for source in sources)
+    if config.environment.agent:
+        has_reward = is_listed or not (sources or _is_scored_without_sources(config))
     if is_listed and not has_reward:
         raise ConfigError(Problem("reward.sources", "type environment needs environment.factory with get_reward()"))
     if has_reward and not is_listed:
@@ -106,6 +115,12 @@ def with_environment_reward(config: ConfigT) -> ConfigT:
     if not sources and isinstance(config, RlConfig) and config.requires_reward:
         raise ConfigError(Problem("reward.sources", f"is required: {config.environment.factory} has no get_reward()"))
     return config
+
+
+def _is_scored_without_sources(config: RlConfig | EvaluateConfig) -> bool:
+    if isinstance(config, EvaluateConfig):
+        return bool(config.evaluate.judge.url)
+    return isinstance(config, DistillConfig) or (isinstance(config, PpoConfig) and not config.requires_reward)
 
 
 def _describe(name: str, factory: Callable[[], Any], functions: Sequence[Schema]) -> Environment:

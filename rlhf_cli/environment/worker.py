@@ -4,7 +4,7 @@ A separate process can be killed when a tool hangs, cannot take the rank down wi
 before it reaches the rank. Each starts from the freshly imported code with its own random seed, so an episode does not
 depend on the episodes before it. See sessions.py for the rank's side. Messages are JSON.
 
-A server starts for every batch of episodes, so it does not import the schema, which would double that time.
+A server for tools starts for every batch of episodes, so it does not import the schema, which would double that time.
 """
 
 from __future__ import annotations
@@ -185,6 +185,10 @@ def main() -> None:
         _seed(0)
         functions = load_functions(config)
         factories = load_factories(config)
+        if config.agent:
+            from rlhf_cli.environment.agent import process as agent_process  # needs an extra
+
+            agent_process.prepare(config.agent)
         started_on_import = set(_children())
         episodes: dict[int, int] = {}
         control.send(b"ready")
@@ -205,7 +209,11 @@ def main() -> None:
                     control.close()
                     _adopt_orphans()
                     _seed(seed)
-                    EpisodeProcess(config, functions, factories).serve(Connection(descriptors[0]))
+                    channel = Connection(descriptors[0])
+                    if config.agent:
+                        agent_process.AgentProcess(config.agent, channel, _seed).run()
+                    else:
+                        EpisodeProcess(config, functions, factories).serve(channel)
                 finally:
                     os._exit(0)
             os.close(descriptors[0])

@@ -51,7 +51,8 @@ def describe_plan(
         sampling = replace(sampling, engine=engine)
         rows.append(("generation.engine=auto", f"{engine}, since {why}"))
     for model in models:
-        plan = PolicyPlan(model, sampling, longest + sampling.max_new_tokens, ranks, for_gpu, has_images)
+        length = longest + config.environment.num_extra_tokens + sampling.max_new_tokens
+        plan = PolicyPlan(model, sampling, length, ranks, for_gpu, has_images)
         rows.append((f"policy {model.path}", plan.description))
         if plan.vllm is not None and for_gpu:
             rows += plan.vllm.describe(fit.PLANNED_GPUS if gpu_bytes is None else [gpu_bytes], CUDA_CONTEXT)

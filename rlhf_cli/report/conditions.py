@@ -64,6 +64,9 @@ def sampling_options(run: RunRecord) -> str:
     others = [settings.get(key) or None for key in SAMPLING]
     if settings.get("environment.factory") or settings.get("environment.tools"):
         others += [settings.get("environment.max_turns"), content_of(run, "environment.path", None)]
+    if agent := settings.get("environment.agent"):
+        function = agent.rpartition(":")[2]
+        others += [settings.get("environment.max_turns"), function, content_of(run, "environment.agent", agent)]
     return _as_key([temperature, settings.get("generation.max_new_tokens"), others, template_options])
 
 

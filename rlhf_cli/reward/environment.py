@@ -15,7 +15,7 @@ EPISODE_ARGUMENTS = ("messages", "environments")
 class EnvironmentSource:
     """The result of `get_reward`, which ran in the episode's process."""
 
-    description = "get_reward() of the environment"
+    description = "the reward of the environment or the agent"
 
     def __init__(self, name: str):
         self.name = name

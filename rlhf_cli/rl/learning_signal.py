@@ -90,7 +90,7 @@ def _describe_unfinished(config: RewardMaximizingConfig, samples: Sequence[Sampl
             " generation.stop"
         ),
         "turns": f"reach environment.max_turns={config.environment.max_turns} without a final response. Raise it",
-        "crash": "end because their environment crashed or did not respond. Fix it, or raise environment.timeout",
+        "crash": "end because their environment or agent crashed or hung. Fix it, or raise environment.timeout",
     }
     counts = Counter(sample.ending for sample in samples if not sample.is_finished)
     return ". ".join(

@@ -19,6 +19,7 @@ from rlhf_cli.analysis.findings import analyze_run
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.summary import record_findings
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.runner import open_episodes
@@ -81,7 +82,9 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
     bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
     toolbox = open_toolbox(config.environment)
     if toolbox is not None:
-        run.say(toolbox.describe(ToolProtocol(bundle.tokenizer, bundle.template).format.name))
+        agent = config.environment.agent
+        protocol = ToolProtocol(bundle.tokenizer, bundle.template)
+        run.say(f"agent: {agent}" if agent else toolbox.describe(protocol.format.name))
     prompts = load_prompts(config.data, bundle, run, toolbox.tools_of if toolbox else None)
     run.update_manifest(**bundle.template.manifest_entries, data=prompts.info)
     for option in config.kl_biases:
@@ -132,7 +135,8 @@ class IterationLoop(Generic[StateT]):
             models.rewards.expect_images()
         models.rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
         models.rewards.bind(run.run_dir, run.ranks.rank, self._trainer_state)
-        episodes = open_episodes(config.environment, bundle.tokenizer, bundle.template, config.train.seed)
+        terms = Terms.of(config)._replace(context_length=models.positions)
+        episodes = open_episodes(config.environment, bundle.tokenizer, bundle.template, config.train.seed, terms)
         self.generator = SampleGenerator(models, prompts.train, episodes)
         self.scorer = SampleScorer(models)
         self.passes = ForwardPasses(models)

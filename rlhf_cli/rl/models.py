@@ -130,7 +130,7 @@ class Models:
         self.run.say("starting vLLM; runs with it are not bitwise reproducible")
         for engine in self._trained:
             zero_state.allocate_moments(engine)
-        length = config.data.max_prompt_length + config.generation.max_new_tokens
+        length = config.data.max_prompt_length + config.environment.num_extra_tokens + config.generation.max_new_tokens
         # A resumed run must not replay the sampling noise of the first iterations.
         seed = [config.train.seed, *(self._checkpoint.name.encode() if self._checkpoint else ())]
         return LearnerClient(

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 from rlhf_cli import schema
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, with_columns
+from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
@@ -86,9 +87,11 @@ def responses_folder(
         options.append(sampling.vllm.arguments)
     environment = run.config.environment
     if environment.is_enabled:
-        files = [path for path in (environment.path, *(tool.path for tool in environment.tools)) if path]
-        code = [Path(file).expanduser().read_bytes().hex() for file in files]
-        options.append(schema.to_dict(environment) | {"timeout": None, "max_concurrent": None, "code": code})
+        code = [Path(file).expanduser().read_bytes().hex() for file in environment.files.values()]
+        described = schema.to_dict(environment) | {"timeout": None, "max_concurrent": None, "code": code}
+        if not environment.agent:  # releases without these options made the same folder
+            del described["agent"], described["extra_prompt_tokens"]
+        options.append(described)
     numbers = [settings.samples_per_prompt, settings.seed]
     sources = [prompt.source for prompt in questions.prompts]
     return open_unfinished(run, [questions.digest, sources, options, numbers], alone=alone)
@@ -131,13 +134,15 @@ def generate_responses(
         jobs[i] = Job(prompt, request_for(prompt, (i // count) << 32 | i % count, sampling.max_new_tokens))
     rollout = schema.RolloutConfig(**vars(sampling))
     length = max(len(prompt.token_ids) for prompt in prompts) + sampling.max_new_tokens
+    length += run.config.environment.num_extra_tokens
 
     def check_fit(gpu_bytes: int) -> None:
         plan = PolicyPlan(policy.settings, sampling, length, ranks.world_size, True, questions.has_images)
         plan.check_fit(gpu_bytes)
 
     fit.check_on_all_ranks(check_fit, ranks)
-    episodes = open_episodes(run.config.environment, policy.tokenizer, questions.format.template, settings.seed)
+    terms = Terms.of(run.config)
+    episodes = open_episodes(run.config.environment, policy.tokenizer, questions.format.template, settings.seed, terms)
     engine: RolloutEngine
     with ExitStack() as stack:
         if sampling.engine == "vllm":

@@ -7,6 +7,7 @@ built-in engine it makes exactly as many rounds as the slowest rank needs, so th
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch.distributed as dist
@@ -56,7 +57,10 @@ def run_jobs(
         JobFailed: On all ranks.
         RunFailed: The engine died, hangs or ran out of memory.
     """
-    requests = [job.continued() for job in jobs.values()]
+    requests = [
+        replace(job.continued(), max_new_tokens=job.request.max_new_tokens + workload.num_extra_tokens)
+        for job in jobs.values()
+    ]
     missing = set(jobs if needed is None else needed)
     board = Board()
     failure: Exception | None = None

@@ -13,7 +13,8 @@ class Demand(NamedTuple):
     """What one rank is about to ask of an engine.
 
     Attributes:
-        requests: The first request of everything that will be generated. Later turns stay within their limits.
+        requests: The first request of everything that will be generated. Later turns stay within their limits,
+            which include the room for an agent's own prompts.
         max_episodes: With tools, how many episodes are in progress at most; otherwise 0. In an episode, a response may
             be followed by a request with the same key, whose prompt continues it.
         version: Of the policy's weights. If it is given, responses carry it and a log-probability for each token.
@@ -69,10 +70,12 @@ class Generation(Protocol):
     Attributes:
         is_repeatable: The same calls give the same results, however long anything takes.
         num_rounds: Calls of `collect` that generated tokens.
+        context_length: Of the policy.
     """
 
     is_repeatable: bool
     num_rounds: int
+    context_length: int
     counts: Counts
 
     @property

@@ -51,6 +51,7 @@ class Workload(Protocol):
     """One rank's jobs, by key. `begin`, `advance` and `pause` may be repeated with one generation after the other."""
 
     max_episodes: int  # see `Demand`
+    num_extra_tokens: int  # by which a sequence may exceed its job's prompt and maximum length
 
     @property
     def has_work(self) -> bool:
@@ -73,6 +74,7 @@ class Responses:
     """The workload without tools: a job is one request."""
 
     max_episodes = 0
+    num_extra_tokens = 0
     generation: Generation
     jobs: Mapping[int, Job]
 

@@ -121,6 +121,8 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
     for key, value in stage.custom_functions(settings).items():
         if function := split_function(value):
             yield Input(key, "code", function.file)
+    if agent := split_function(settings.get("environment.agent")):
+        yield Input("environment.agent", "code", agent.file)
     yield _code("environment", settings.get("environment.path"), settings.get("environment.factory"))
     for number, tool in enumerate(settings.get("environment.tools") or []):
         yield _code(f"environment.tools[{number}]", tool.get("path"), tool.get("function"))

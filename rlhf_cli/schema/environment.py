@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import Options, opt, unread
+from rlhf_cli.schema.options import Options, opt, split_function, unread
 
 
 @dataclass
@@ -40,20 +40,60 @@ class EnvironmentConfig(Options):
         "an environment class with reset(**row), methods that are its tools and optionally get_reward(); or a function"
         " that returns an instance; or a dict of these, from which the column `environment` selects",
     )
+    agent: str | None = opt(
+        None,
+        "FILE.py:FUNCTION: a function of the row that runs your own agent, whose OpenAI client reaches the policy;"
+        " it returns a number (the reward) or a string (the answer)",
+    )
+    extra_prompt_tokens: int = opt(
+        1024, "agent: tokens that its instructions, tool definitions and rewritten history may add to a prompt", ge=0
+    )
     max_turns: int = opt(8, "maximum number of the policy's messages in an episode", ge=1)
-    timeout: float = opt(30.0, "seconds that one call of a tool, reset or get_reward may take", gt=0)
+    timeout: float = opt(
+        30.0, "seconds that one call of a tool, reset or get_reward may take, or an agent between two requests", gt=0
+    )
     max_output_chars: int = opt(4000, "a tool's result is truncated to this many characters", ge=1)
     max_concurrent: int = opt(128, "episodes in progress on each rank; each has its own process for tools", ge=1)
 
     @property
     def is_enabled(self) -> bool:
-        return bool(self.tools or self.factory)
+        return bool(self.tools or self.factory or self.agent)
+
+    @property
+    def may_have_reward(self) -> bool:
+        """Whether the user's code can return a reward, which shows only when it is imported or run."""
+        return bool(self.factory or self.agent)
+
+    @property
+    def num_extra_tokens(self) -> int:
+        """By how many tokens a sequence may exceed its row's prompt and generation.max_new_tokens."""
+        return self.extra_prompt_tokens if self.agent else 0
+
+    @property
+    def files(self) -> dict[str, str]:
+        """The files of the user's code, by option."""
+        agent = split_function(self.agent)
+        paths = {"path": self.path, "agent": agent.file if agent else None}
+        paths |= {f"tools[{number}].path": tool.path for number, tool in enumerate(self.tools)}
+        return {option: path for option, path in paths.items() if path}
 
     def check(self) -> Iterator[Problem]:
+        if self.agent:
+            if split_function(self.agent) is None:
+                yield Problem("agent", f"got {self.agent!r}; expected FILE.py:FUNCTION, such as agent.py:run")
+            for name in ("tools", "path", "factory"):
+                if getattr(self, name):
+                    yield Problem(
+                        name, "cannot be combined with environment.agent, which has its own tools; remove one"
+                    )
+            yield from unread(self, ("max_output_chars",), "environment.tools or environment.factory")
+            return
+        if self.is_enabled or self.path:
+            yield from unread(self, ("extra_prompt_tokens",), "environment.agent")
         if self.factory or self.path:
             yield from _check_name("factory", self.factory, self.path)
         elif not self.tools:
-            yield from unread(self, (), "environment.tools or environment.factory")
+            yield from unread(self, (), "environment.tools, environment.factory or environment.agent")
 
 
 def _check_name(key: str, name: str | None, path: str | None) -> Iterator[Problem]:

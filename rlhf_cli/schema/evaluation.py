@@ -176,6 +176,8 @@ class ChatConfig(Options):
 
     def check(self) -> Iterator[Problem]:
         yield from template_problems(self.template)
+        if self.environment.agent:
+            yield Problem("environment.agent", "an agent takes rows, not a chat; use `rlhf generate`")
         if self.image and self.environment.is_enabled:
             yield Problem("image", "images are not supported with tools or an environment; remove one of the two")
         if self.reward is None:

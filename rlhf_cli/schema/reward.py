@@ -18,7 +18,8 @@ class RewardSourceConfig(Options):
         "model: a reward model; classifier: one label of a classifier; function: a Python function; math: 1 for the"
         " reference answer; code: 1 for passing the row's tests; judge: an LLM behind an OpenAI-compatible endpoint;"
         " rouge: overlap with a reference; http: a scoring server; environment: get_reward() of"
-        " environment.factory, which is added with weight 1 unless it is listed",
+        " environment.factory, which is added with weight 1 unless it is listed, or the number that"
+        " environment.agent returns",
     )
     path: str | None = opt(
         None, "model, classifier: run directory, model directory or Hub id; function: the .py file (null = import it)"

@@ -87,7 +87,5 @@ def dry_run(config: GenerateConfig, world_size: int) -> None:
     questions = read_questions(config.model, config.data, print, toolbox)
     rows = describe_plan(questions.prompts, config, [config.model], world_size)
     format = questions.format
-    rows += try_episode(
-        toolbox, questions.prompts, format.tokenizer, format.template, config.generation.max_new_tokens
-    )[0]
+    rows += try_episode(toolbox, questions.prompts, format.tokenizer, format.template, config)[0]
     Display(sys.stdout, "none", "generate").table("rlhf generate --dry-run: nothing was started", rows)

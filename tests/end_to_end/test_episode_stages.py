@@ -16,7 +16,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import DialogueRow, Message, split_episode
-from rlhf_cli.errors import ConfigError
+from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.storage import sample_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -24,6 +24,7 @@ from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages import annotate
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.raft import algorithm as raft
+from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows, weights
 from tests.support.stage_cases import run_stage, write_rows
@@ -37,6 +38,7 @@ pytestmark = pytest.mark.distributed
 def root(tmp_path_factory):
     root = tmp_path_factory.mktemp("episodes")
     write_tools(root)
+    write_agents(root)
     write_calling_policy(root / "caller")
     write_rows(root / "tasks.jsonl", [{"prompt": f"Task {n}.", "start": n % 3} for n in range(10)])
     return root
@@ -206,3 +208,39 @@ def test_a_conversation_splits_before_the_calls_that_led_to_its_last_response():
     assert split_episode(DialogueRow(messages)) == (messages[:3], messages[3:])
     assert split_episode(DialogueRow(messages, num_context=8)) == (messages[:8], messages[8:])
     assert split_episode(DialogueRow(messages[:3])) == (messages[:1], messages[1:2])
+
+
+def agent_words(root, function):
+    agent = [f"environment.agent={root}/own_agents.py:{function}", "environment.extra_prompt_tokens=64"]
+    return [*words(root)[:-1], *agent]
+
+
+def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, tmp_path):
+    engine = ["generation.engine=vllm", f"generation.vllm.python={write_python(tmp_path / 'python')}"]
+    options = ["reward.sources=[]", "ppo.num_iterations=2", "ppo.lag=1", "ppo.rollout_batch_size=8"]
+    ppo.run(tmp_path / "run", *agent_words(root, "reward"), *engine, *options)
+    first, second = lines(tmp_path / "run")
+    assert first["agent/sequences"] > 1
+    assert first["rollout/logprob_gap"] < 1e-4
+    assert second["episode"] == 16
+
+
+def test_generate_and_evaluate_run_an_agent(root, run):
+    options = [f"model.path={root}/caller", "generate.samples_per_prompt=3", "data.limit=4"]
+    generated = run("generate", "agent_generated", *options, *agent_words(root, "answer"))
+    episodes = rows(generated / "responses.jsonl")
+    assert all(row["tools"] == [{"type": "function", "function": {"name": "add"}}] for row in episodes)
+    assert any(message["role"] == "tool" for row in episodes for message in row["response"])
+    evaluated = run("evaluate", "agent_evaluated", f"evaluate.policies=[{root}/caller]", *agent_words(root, "reward"))
+    scored = rows(evaluated / "responses.jsonl")
+    assert {row["score"] > 0 for row in scored if row["ending"] != "crash"} == {True}
+    write_report([generated, evaluated], root / "agent.html")
+
+
+def test_the_dry_run_tries_the_agent(root, capsys):
+    options = [f"model.path={root}/caller", *agent_words(root, "reward")]
+    dry_run(compose_stage("grpo", options).config, 1)
+    assert "trial of environment" in capsys.readouterr().out
+    (root / "idle.py").write_text("def run(row):\n    return 1.0\n")
+    with pytest.raises(DataError, match=r"environment\.agent: .*idle\.py:run .*OPENAI_BASE_URL"):
+        dry_run(compose_stage("grpo", [*options, f"environment.agent={root}/idle.py:run"]).config, 1)

@@ -91,6 +91,7 @@ REWARD_MODEL = "{type: model, path: $root/reward_model, images: ignore}"
 JUDGE = "{type: judge, url: '$judge', model: mock}"
 TOOLS = ("environment.tools=[{path: $root/code.py, function: add}]", *EPISODES)
 ENVIRONMENT = ("environment.path=$root/code.py", "environment.factory=$environment", *EPISODES)
+AGENT = ("environment.agent=$root/own_agents.py:$agent", "environment.extra_prompt_tokens=32", *EPISODES)
 SOURCES = ("model_judge", "math", "code", "environment")
 WITH_IMAGES = {"stage": (*SUPERVISED, *REWARDED), "tools": ("no_tools",), "reward": ("no_reward", *SOURCES[:-1])}
 SEEING = ("images", "trained_tower")  # the models whose data has images
@@ -150,6 +151,7 @@ FACTORS = {
         "no_tools": Choice(),
         "tools": Choice(in_stages={RL: TOOLS}),  # supervised stages read the calls from their data
         "environment": Choice(ENVIRONMENT, only={"stage": RL}, rejected_as="environment.factory"),
+        "agent": Choice(AGENT, only={"stage": RL}, rejected_as="environment.agent"),
     },
     "template": {
         "plain": Choice(value=inputs.PLAIN),
@@ -163,7 +165,7 @@ FACTORS = {
         "model_judge": reward(f"{REWARD_MODEL}, {JUDGE}", "reward/model", "reward/judge"),
         "math": reward("{type: math}, " + FUNCTION, "reward/math", "reward/function"),  # alone, math may tie a batch
         "code": reward("{type: code, partial_credit: true}, " + FUNCTION, "reward/code"),
-        "environment": reward("{type: environment}", "reward/environment", tools=("environment",)),
+        "environment": reward("{type: environment}", "reward/environment", tools=("environment", "agent")),
     },
     "model": {
         "untied": Choice(value="llama"),
@@ -200,6 +202,7 @@ SLOW = {
     ("zero", "zero3"): 2.1,
     ("tools", "tools"): 1.4,
     ("tools", "environment"): 1.8,
+    ("tools", "agent"): 1.8,
     ("signal", "stop"): 1.25,
     ("mlp", "tiled"): 1.4,
     ("weights", "lora"): 1.3,
@@ -271,6 +274,7 @@ def options_of(case, root, judge, folder):
         "cache": folder / "cache",
         "judge": judge.url,
         "environment": "Scored" if case["reward"] == "environment" else "Unscored",
+        "agent": "reward" if case["reward"] == "environment" else "answer",
     }
     options = list(COMMON)
     for factor, name in case.items():
@@ -396,6 +400,8 @@ def assert_features_were_used(case, run_dir, policy):
     if case["stage"] in RL and case["tools"] != "no_tools":
         assert last["tools/add/calls"] > 0
         assert last["tools/add/failure_rate"] == 0
+    if case["tools"] == "agent":
+        assert any(line.get("agent/sequences", 0) > 1 for line in read_metrics(run_dir))
 
 
 def repeatable(metrics):

@@ -10,6 +10,7 @@ import torch
 from transformers import AutoModelForImageTextToText
 
 from rlhf_cli.data.render.builtin_templates import CHATML
+from tests.support.agent_cases import write_agents
 from tests.support.chat_templates import ASK, BLOCK, END, HEADER, SPLIT
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.families import family_model
@@ -114,6 +115,7 @@ def write_policy(
 
 def write_shared_inputs(root: Path) -> None:
     (root / "code.py").write_text(CODE)
+    write_agents(root)
     write_rows(root / "tax.jsonl", [{"text": "The king sees the rose. " * count} for count in (1, 2, 3)])
     write_decoder(root / "reward_model/model", jinja=CHATML)
     write_run(root / "reward_model", template="chatml_tools")

@@ -14,6 +14,7 @@ from rlhf_cli.data.render.builtin_templates import CHATML_TOOLS
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
+from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.rollout.generation import Counts
@@ -196,6 +197,7 @@ class ScriptedEngine:
         self.is_repeatable = True
         self.num_rounds = 0
         self.counts = Counts()
+        self.context_length = 100_000
 
     def open(self, sampling, stop, demand):
         return nullcontext(self)
@@ -246,21 +248,26 @@ def play(
     on_sample=None,
     seed=0,
     problems=None,
+    terms=None,
+    engine_class=ScriptedEngine,
 ):
     """The responses to one prompt per script, and the engine."""
     template = resolve_template("tokenizer" if tokenizer else "chatml_tools", None, tokenizer or byte_bpe())
     tokenizer = tokenizer or byte_bpe()
-    runner = open_episodes(build(EnvironmentConfig, environment), tokenizer, template, seed)
+    terms = terms or Terms({"temperature": 1.0})
+    runner = open_episodes(build(EnvironmentConfig, environment), tokenizer, template, seed, terms)
     prompts = []
     for number in range(len(scripts)):
         row = dict(columns[number]) if columns else {}
+        if runner.agent is not None:
+            row["prompt"] = f"Task {number}."
         row["tools"] = runner.toolbox.tools_of(row, f"row {number}")
         messages = (Message("user", f"Task {number}."),)
         ids = encode_prompt(make_encoder(tokenizer), template, messages, row)
         prompts.append(
             Prompt(ids, messages, messages[0].content, row, f"row {number}", problems[number] if problems else number)
         )
-    engine = ScriptedEngine(tokenizer, scripts, end)
+    engine = engine_class(tokenizer, scripts, end)
     requests = [Request(prompt.token_ids, number, limit) for number, prompt in enumerate(prompts)]
     responses = runner.generate(
         engine, prompts, requests, RolloutConfig(), on_sample=on_sample or (lambda *_: None), should_stop=bool

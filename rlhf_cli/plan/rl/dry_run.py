@@ -70,8 +70,8 @@ def show_plan(
         config.data, bundle.tokenizer, bundle.template, print, tools=tools_of, processor=bundle.processor
     )
     bundle = for_data(bundle, prompts, config)
-    tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config.generation.max_new_tokens)
-    longest = prompts.longest(config.generation.max_new_tokens)
+    tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
+    longest = prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
     models = find_models(config, bundle, planned_dtype(config.model, for_gpu))
@@ -146,7 +146,7 @@ def check_memory(config: ConfigT, bundle: TokenizerBundle, prompts: PreparedProm
         ConfigError: On all ranks; see `Estimate.check_fit`.
     """
     planned = with_engine(config, agree_on_training_engine(config, bundle, run.ranks, lambda choice: None))
-    longest = prompts.longest(config.generation.max_new_tokens)
+    longest = prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
 
     def check(gpu_bytes: int) -> Overrides:
         world_size = run.ranks.world_size

@@ -113,6 +113,7 @@ class Estimate:
         self.vllm: VllmNeeds | None = None
         if config.generation.engine == "vllm":
             length = config.data.max_prompt_length + config.generation.max_new_tokens
+            length += config.environment.num_extra_tokens
             settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
             check_images(settings, bundle.used_processor, for_gpu)
             self.vllm = self.found.memo.call(

@@ -88,7 +88,7 @@ class VllmClient:
             "model": str(folder),
             "load_format": "dummy",
             "dtype": str(dtype).removeprefix("torch."),
-            "max_model_len": length,
+            "max_model_len": min(length, num_positions(self.base.config)),
             "max_num_seqs": rows * group_size,
             "tensor_parallel_size": group_size,
             "logprobs_mode": "processed_logprobs",  # of the distribution that tokens are sampled from

@@ -328,6 +328,8 @@ def _rewards_cell(stage: Stage) -> list[str]:
     entries = [_describe_reward(source) + (" (weight 0)" if source.get("weight") == 0 else "") for source in sources]
     if settings.get("environment.factory") and not any(source["type"] == "environment" for source in sources):
         entries.append("environment (if it defines a reward)")
+    if settings.get("environment.agent") and not (sources or settings.get("ppo.ref")):
+        entries.append("the agent's own reward")
     if reference := models.get("reference"):
         entries.append(f"{'KL reference' if entries else 'teacher'} {_name(reference)}")
     return entries

@@ -123,7 +123,7 @@ class EvaluateConfig(StageConfig, Options):
 
     def check(self) -> Iterator[Problem]:
         yield from check_engine(self)
-        if self.evaluate.pass_at_k and not (self.reward.sources or self.environment.factory):
+        if self.evaluate.pass_at_k and not (self.reward.sources or self.environment.may_have_reward):
             yield Problem("evaluate.pass_at_k", "needs reward.sources to decide which responses are correct")
 
 

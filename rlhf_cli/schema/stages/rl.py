@@ -346,7 +346,7 @@ class RlConfig(TrainingStageConfig, Options):
     @property
     def may_have_reward(self) -> bool:
         """An environment can bring its own reward, which shows only when its class is imported."""
-        return bool(self.reward.sources or self.environment.factory)
+        return bool(self.reward.sources or self.environment.may_have_reward)
 
     @property
     def context_models(self) -> list[ContextModel]:

@@ -125,10 +125,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     rows = describe_plan(questions[0].prompts, config, models, world_size)
     toolbox = open_toolbox(config.environment)
     trials = [
-        try_episode(
-            toolbox, each.prompts, each.format.tokenizer, each.format.template, config.generation.max_new_tokens
-        )
-        for each in questions
+        try_episode(toolbox, each.prompts, each.format.tokenizer, each.format.template, config) for each in questions
     ]
     tools, episode = trials[0]
     rows += tools

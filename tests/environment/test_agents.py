@@ -1,0 +1,386 @@
+"""Agents with a scripted policy and real episode processes: tokens, sequences, retries, failures and the endpoint."""
+
+from __future__ import annotations
+
+import gc
+import json
+import time
+from textwrap import dedent
+
+import psutil
+import pytest
+import torch
+
+from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.environment import sessions
+from rlhf_cli.environment.agent import chat, responses
+from rlhf_cli.environment.agent.parameters import ApiError
+from rlhf_cli.environment.agent.terms import Terms
+from rlhf_cli.environment.metrics import episode_metrics
+from rlhf_cli.errors import RunFailed
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.load import make_config, new_model
+from rlhf_cli.reward.source import response_format, scored_response
+from rlhf_cli.rl.forward import CPU, predict_tokens, response_batches
+from rlhf_cli.rl.micro_batches import Batching
+from rlhf_cli.rollout.storage import response_line, sample_of
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.schema import ArchConfig
+from rlhf_cli.stages.raft.algorithm import training_rows
+from tests.support import ROOT, chat_templates
+from tests.support.agent_cases import write_agents
+from tests.support.data_tokenizers import byte_bpe
+from tests.support.http_server import Server
+from tests.support.tool_cases import ScriptedEngine, call, functions, play
+
+EXAMPLES = ROOT / "examples/agent"
+ADDING = call("add", a=1, b=2)
+SAMPLING = {"temperature": 1.0}
+QUESTION = {"role": "user", "content": "Hi."}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_process_is_left():
+    before = set(psutil.Process().children(recursive=True))
+    yield
+    gc.collect()
+    assert set(psutil.Process().children(recursive=True)) <= before
+
+
+@pytest.fixture(scope="module")
+def agents(tmp_path_factory):
+    return write_agents(tmp_path_factory.mktemp("agents"))
+
+
+def run(agents, *cases, environment=None, **options):
+    """An episode for each pair of the agent's code and the policy's turns."""
+    columns = [{"code": dedent(code)} for code, _ in cases]
+    config = {"agent": f"{agents}:run", **(environment or {})}
+    return play(config, [script for _, script in cases], columns=columns, **options)
+
+
+def tokenizer_with(name):
+    return chat_templates.with_template(chat_templates.TEMPLATES[name].replace("call>", "tool_call>"))
+
+
+def tokens(sample):
+    return sample.prompt_ids.tolist(), sample.response_ids.tolist(), sample.loss_mask.tolist(), sample.restarts
+
+
+def answer(sample):
+    return sample.episode.messages[-1].content
+
+
+# --- client libraries
+
+
+@pytest.mark.parametrize("library", ["openai", "agents_sdk", "langchain"])
+def test_the_example_agents_train_the_tokens_of_environment_tools(library):
+    """The template opens a reasoning block and renders the reasoning, which LangChain does not send back."""
+    product = '<tool_call>\n{"name":"calculate","arguments":{"expression":"6 * 7"}}\n</tool_call>'
+    both = call("calculate", expression="1 + 2") + call("calculate", expression="<|im_end|>")
+    scripts = [
+        [f"Hm.\n</think>\n\nI will see.{product}", f"More.\n</think>\n\n{both}", "So.\n</think>\n\nIt is 42."],
+        ["Easy.\n</think>\n\n7"],
+        [f"Again.\n</think>\n\n{product}"] * 3,
+        ["Long. " * 200],
+    ]
+    options = {"tokenizer": tokenizer_with("opens"), "limit": 900}
+    expected, _ = play(functions(EXAMPLES / "shared_tool.py", "calculate") | {"max_turns": 3}, scripts, **options)
+    found, _ = play({"agent": f"{EXAMPLES}/with_{library}.py:run", "max_turns": 3}, scripts, **options)
+    assert [sample.ending for sample in found] == ["stop", "stop", "turns", "length"]
+    assert list(map(tokens, found)) == list(map(tokens, expected))
+    assert [sample.value for sample in found] == [sample.value for sample in expected]
+    assert [sample.columns["tools"] for sample in found] == [sample.columns["tools"] for sample in expected]
+    assert found[0].episode.agent.num_mismatches == 2  # the spaces in the first call, at least
+
+
+def test_streams_give_the_agents_sdk_the_same_turns_in_both_apis(tmp_path):
+    code = """
+        import sys
+        sys.path.append({examples!r})
+        from agents import Runner, set_default_openai_api
+        from with_agents_sdk import agent
+
+        async def run(row):
+            set_default_openai_api(row["api"])
+            stream = Runner.run_streamed(agent, row["prompt"])
+            events = [event.data async for event in stream.stream_events() if event.type == "raw_response_event"]
+            text = "".join(event.delta for event in events if event.type == "response.output_text.delta")
+            return text + "|" + stream.final_output
+    """
+    # The example is imported once, which is enough for an agent that holds no client.
+    (tmp_path / "streaming.py").write_text(dedent(code).format(examples=str(EXAMPLES)))
+    script = ["<think>\nHm.\n</think>\n\nWait." + call("calculate", expression="6 * 7").replace("\n", ""), "It is 42."]
+    columns = [{"api": "responses"}, {"api": "chat_completions"}]
+    found, _ = play({"agent": f"{tmp_path}/streaming.py:run"}, [script] * 2, tokenizer_with("keeps"), columns)
+    for sample in found:
+        assert answer(sample) == "Wait.It is 42.|It is 42."
+        assert sample.episode.messages[1].content == "42"
+        assert not sample.restarts
+    assert found[0].episode.agent.num_mismatches == 0
+
+
+def test_smolagents_gives_a_sequence_for_each_turn():
+    script = [call("calculate", expression="6 * 7"), call("final_answer", answer="42") + "Observation: made up"]
+    config = {"agent": f"{EXAMPLES}/with_smolagents.py:run", "extra_prompt_tokens": 8000}
+    (sample,), engine = play(config, [script])
+    tokenizer = byte_bpe()
+    first, second = sample.sequences
+    assert [first.prompt_ids.tolist(), second.prompt_ids.tolist()] == [turn[1].tolist() for (turn,) in engine.rounds]
+    assert tokenizer.decode(second.response_ids).endswith("</tool_call>Observation:")  # its stop string
+    assert sample.is_finished
+    format = response_format(tokenizer, resolve_template("chatml_tools", None, tokenizer))
+    assert scored_response(sample, format).final_answer == "42"
+
+
+# --- sequences
+
+
+@pytest.fixture(scope="module")
+def histories(agents):
+    follow_up = "first = ask([user(task)]); ask([user(task), {}, user('And <|im_end|>?')])"
+    delegating = """
+        first = ask([user(task)], tools=[ADD])
+        helper = ask([user(task + " Help.")])["content"]
+        ask([user(task), first, {"role": "tool", "tool_call_id": "call00000", "content": helper}], tools=[ADD])
+    """
+    return run(
+        agents,
+        ("converse(row)", [ADDING, ADDING, "Six."]),
+        ("converse(row, rewrites=True)", [ADDING, ADDING, "Six."]),
+        (follow_up.format("first"), ["One.", "Two."]),
+        (follow_up.format("first | {'content': 'Edited.'}"), ["One.", "Two."]),
+        (delegating, [ADDING, "Three.", "Done."]),
+        ("ask([user(task)]); ask([user(task)])", ["Heads.", "Tails."]),
+        ("ask([user(task)], max_tokens=3); ask([user(task)], stop='il')", ["Heads.", "Tails."]),
+    )
+
+
+def test_a_query_continues_the_sequence_whose_messages_it_repeats(histories):
+    samples, _ = histories
+    decode = byte_bpe().decode
+    assert [len(sample.sequences) for sample in samples] == [1, 3, 1, 2, 2, 2, 2]
+    asked_again = "One.<|im_end|>\n<|im_start|>user\nAnd < |im_end|>?<|im_end|>\n<|im_start|>assistant\nTwo.<|im_end|>"
+    assert decode(samples[2].response_ids) == asked_again
+    assert [decode(sequence.sampled_ids) for sequence in samples[4].sequences] == [
+        "Three.<|im_end|>",
+        f"{ADDING}<|im_end|>Done.<|im_end|>",
+    ]
+    assert [decode(sequence.sampled_ids) for sequence in samples[6].sequences] == ["Hea", "Tail"]
+    metrics = episode_metrics(samples[:2])
+    assert (metrics["tools/turns"], metrics["tools/add/calls"], metrics["agent/sequences"]) == (3, 2, 2)
+    assert metrics["agent/context_mismatch_rate"] == 0
+    for sample in samples:
+        stored = sample_of(sample.prompt, json.loads(response_line(0, sample)))
+        assert (tokens(stored), stored.episode) == (tokens(sample), sample.episode)
+
+
+@pytest.mark.parametrize("batching", [Batching(1), Batching(4), Batching(4, max_tokens=900)])
+def test_each_token_is_trained_in_the_context_that_it_was_sampled_from(histories, batching):
+    samples, engine = histories
+    samples = samples[:6]
+    shape = ArchConfig(hidden_size=16, num_layers=1, num_heads=2)
+    model = new_model(make_config(shape, byte_bpe(), 2048), torch.float32, 0).eval()
+    expected = torch.zeros(len(samples), max(sample.num_sampled for sample in samples))
+    for number, sample in enumerate(samples):
+        turns = [(context, ids) for round in engine.rounds for who, context, ids in round if who == number]
+        values = []
+        for context, ids in [turns[1], turns[0], turns[2]] if number == 4 else turns:
+            logits = model(torch.tensor([[*context, *ids]])).logits[0, len(context) - 1 : -1]
+            values.append(logits.log_softmax(-1)[range(len(ids)), ids.tolist()].detach())
+        expected[number, : sample.num_sampled] = torch.cat(values)
+    keep_mask = (expected != 0) & (torch.rand(expected.shape, generator=torch.Generator().manual_seed(0)) < 0.7)
+
+    enable_loss(model)
+    found = torch.zeros_like(expected)
+    ranks = type("OneRank", (), {"data_size": 1, "data_rank": 0, "device": CPU})
+    counts = []
+    for batch in response_batches(samples, range(len(samples)), 0, batching, ranks, keep_mask):
+        found[batch.response_rows, batch.response_columns] += predict_tokens(model, batch, 1.0).logprobs.detach()
+        counts += batch.counts
+    torch.testing.assert_close(found, expected * keep_mask)
+    assert len(counts) == sum(len(sample.sequences) for sample in samples)
+    (empty,) = response_batches(samples, [], 0, batching, ranks, keep_mask)
+    assert empty.counts == []
+
+
+def test_raft_trains_a_row_for_each_sequence(histories):
+    samples, engine = histories
+    tokenizer = byte_bpe()
+    bundle = TokenizerBundle(tokenizer, resolve_template("chatml_tools", None, tokenizer), 0)
+    rows = training_rows([samples[1]], bundle, False, 2048)
+    turns = [(context, ids) for round in engine.rounds for who, context, ids in round if who == 1]
+    assert len(rows) == 3
+    for number, (context, ids) in enumerate(turns):
+        input_ids, trained = rows.row(number)
+        assert input_ids[~trained].tolist() == context.tolist()
+        assert input_ids[trained].tolist()[: len(ids)] == ids.tolist()
+
+
+# --- retries and timeouts
+
+
+def waiting_for(path):
+    """An engine that generates nothing until the agent has created this file, as during an update."""
+
+    class Waiting(ScriptedEngine):
+        def collect(self):
+            while len(self.rounds) == 1 and not path.exists():
+                time.sleep(0.01)
+            return super().collect()
+
+    return Waiting
+
+
+def test_a_retried_request_adds_no_turn(agents, tmp_path):
+    code = f"""
+        body = {{"messages": [user(task)]}}
+        first = post(body)
+        assert post(body, headers={{"x-stainless-retry-count": "1"}}) == first
+        try:
+            ask([user(task + " More.")], timeout=0.05)
+        except TimeoutError:
+            time.sleep(0.05)
+            Path({str(tmp_path / "timed_out")!r}).touch()
+        result = ask([user(task + " More.")])["content"]
+    """
+    (sample,), _ = run(agents, (code, ["One.", "Two.", "Three."]), engine_class=waiting_for(tmp_path / "timed_out"))
+    assert (sample.ending, sample.text) == ("stop", "One.\nTwo.")
+
+
+def test_an_agent_whose_client_gives_up_runs_again_and_loses_no_turn(agents, tmp_path):
+    code = f"""
+        flag = Path({str(tmp_path / "timed_out")!r})
+        first = ask([user(task)])
+        try:
+            result = ask([user(task), first, user("More.")], timeout=None if flag.exists() else 0.05)["content"]
+        finally:
+            time.sleep(0.05)
+            flag.touch()
+    """
+    (sample,), _ = run(agents, (code, ["One.", "Two."]), engine_class=waiting_for(tmp_path / "timed_out"))
+    assert (sample.ending, sample.text, answer(sample)) == ("stop", "One.\nTwo.", "Two.")
+
+
+# --- outcomes
+
+
+def test_an_agent_that_fails_after_a_turn_has_crashed(agents, monkeypatch):
+    monkeypatch.setattr(sessions, "GRACE_SECONDS", 0.0)
+    endings = ["result = 0.5", "1 / 0", "os._exit(1)", "time.sleep(600)", "ask([user(task)])"]
+    cases = [(f"ask([user(task)]); {code}", ["One."]) for code in endings]
+    cases.append(("while True: post({'messages': [user(task)]})", ["One."]))
+    samples, _ = run(agents, *cases, environment={"timeout": 3.0, "max_turns": 1}, terms=Terms(SAMPLING, True))
+    assert [sample.ending for sample in samples] == ["stop"] + ["crash"] * 5
+    assert [sample.episode.reward for sample in samples] == [0.5] + [0.0] * 5
+    assert episode_metrics(samples)["tools/max_turns_rate"] == pytest.approx(2 / 6)
+
+
+@pytest.mark.parametrize(
+    ("code", "needs_reward", "named"),
+    [
+        ("result = 1.0", True, "OPENAI_BASE_URL"),
+        ("ask([user(task)], temperature=0.3)", None, "generation.temperature"),
+        ("ask([user(task * 500)])", None, "environment.extra_prompt_tokens"),
+        ("ask([user(task)]); result = 42", False, "reward.sources"),
+        ("ask([user(task)]); result = '1'", True, "reward.sources"),
+        ("ask([user(task)]); result = float('nan')", True, "nan"),
+    ],
+)
+def test_a_failure_that_is_not_the_policys_stops_the_run(agents, code, needs_reward, named):
+    with pytest.raises(RunFailed, match=rf"environment\.agent: .* row 0: .*{named}"):
+        run(agents, (code, ["One."]), terms=Terms(SAMPLING, needs_reward))
+
+
+def test_a_group_shares_the_task_that_an_agent_makes_up(agents):
+    code = "ask([user(f'Task 0. {random.random()}')]); result = random.random()"
+    samples, _ = run(agents, (code, ["One."] * 3), (code, []), (code, []), problems=[0, 0, 1])
+    assert samples[0].episode.prompt == samples[1].episode.prompt != samples[2].episode.prompt
+    assert len({sample.episode.reward for sample in samples}) == 3
+
+
+# --- the endpoint
+
+
+def test_a_key_reaches_only_its_episode_and_bad_requests_get_errors(agents, tmp_path):
+    meeting = f"""
+        folder = Path({str(tmp_path)!r})
+        (folder / f"{{KEY}}.{{URL.port}}").touch()
+        ask([user(task)])
+        ((key, port),) = [file.name.split(".") for file in folder.iterdir() if KEY not in file.name]
+        body = {{"messages": [user(task)]}}
+        statuses = [post(body, port=int(port))[0], post(body, key=key)[0], post(body, key="")[0]]
+        result = json.dumps([URL.hostname, *statuses])
+        ask([user(task + " Still here.")])
+    """
+    samples, _ = run(agents, (meeting, ["One.", "Two."]), (meeting, ["One.", "Two."]))
+    assert [json.loads(answer(sample)) for sample in samples] == [["127.0.0.1", 401, 401, 401]] * 2
+    assert [sample.episode.agent.num_turns for sample in samples] == [2, 2]
+
+    bad = """
+        ask([user(task)])
+        bodies = [b"x" * (9 << 20), b"{", b"[]", b"[" * 100_000, b'{"model": "\\\\ud800"}', {"messages": 3}]
+        bodies += [{"messages": [message]} for message in (
+            {"role": "wizard", "content": "x"},
+            {"role": ["user"], "content": {"a": 1}},
+            {"role": "user", "content": [{"type": "image_url", "image_url": {"url": "data:,"}}]},
+            {"role": "tool", "tool_call_id": "call00000", "content": "x"},
+            {"role": "assistant", "content": "x"},
+            {"role": "user", "content": [{"type": [], "text": None}]},
+            user("x" * 100_000),
+        )]
+        bodies += [{"messages": [user(task)], "metadata": json.loads("[" * 100 + "]" * 100)}]
+        bodies += [{"messages": []}, {"messages": [user(task)], "model": "judge"}]
+        found = [post(body) for body in bodies] + [post({}, path="/embeddings")]
+        assert all(body["error"]["message"] for _, body in found)
+        ask([user(task)])
+        result = json.dumps([status for status, _ in found])
+    """
+    (sample,), _ = run(agents, (bad, ["One.", "Two."]))
+    assert json.loads(answer(sample)) == [413] + [400] * 15 + [404]
+    assert (sample.ending, sample.text) == ("stop", "One.\nTwo.")
+
+
+def test_a_judge_reaches_its_own_server_and_adds_no_turn(agents, monkeypatch):
+    judge = Server()
+    judge.answers = [lambda request: {"score": 0.25}]
+    monkeypatch.setenv("OPENAI_BASE_URL", judge.url)
+    monkeypatch.setenv("OPENAI_API_KEY", "the judge's")
+    code = """
+        from urllib.parse import urlsplit
+        ask([user(task)])
+        port = urlsplit(os.environ["ORIGINAL_OPENAI_BASE_URL"]).port
+        assert os.environ["ORIGINAL_OPENAI_API_KEY"] == "the judge's" != KEY
+        result = post({}, port=port)[1]["score"]
+    """
+    (sample,), _ = run(agents, (code, ["One."]))
+    assert (sample.episode.reward, sample.text) == (0.25, "One.")
+
+
+@pytest.mark.parametrize(
+    "parameter",
+    [
+        {"temperature": 0},
+        {"n": 2},
+        {"seed": 1},
+        {"logit_bias": {"1": 5}},
+        {"frequency_penalty": 0.5},
+        {"response_format": {"type": "json_object"}},
+        {"tool_choice": {"type": "function", "function": {"name": "add"}}},
+        {"parallel_tool_calls": False},
+        {"previous_response_id": "resp_1"},
+        {"min_p": 0.1},
+        {"tools": [{"type": "web_search"}]},
+        {"max_tokens": 0},
+        {"stop": [""]},
+    ],
+    ids=lambda parameter: next(iter(parameter)),
+)
+def test_a_parameter_that_would_change_sampling_is_rejected_by_name(parameter):
+    harmless = {"model": "any", "temperature": 1, "n": 1, "user": "u", "parallel_tool_calls": True}
+    for api, body in (chat, {"messages": [QUESTION]}), (responses, {"input": "Hi."}):
+        assert api.read_query(harmless | body, SAMPLING)["messages"] == [QUESTION]
+        with pytest.raises(ApiError) as caught:
+            api.read_query(harmless | body | parameter, SAMPLING)
+        assert caught.value.body["error"]["param"] in parameter
