@@ -14,7 +14,7 @@ from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
-from rlhf_cli.schema import DistillConfig, EnvironmentConfig, EvaluateConfig, PpoConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.user_code import code_of, describe_error
 
 SELECTOR = "environment"  # the column that selects from a dict of factories
@@ -106,7 +106,7 @@ def with_environment_reward(config: ConfigT) -> ConfigT:
     has_reward = any(environment.has_reward for environment in environments)
     is_listed = any(source.type == "environment" for source in sources)
     if config.environment.agent:
-        has_reward = is_listed or not (sources or _is_scored_without_sources(config))
+        has_reward = is_listed or not (sources or config.has_other_signal)
     if is_listed and not has_reward:
         raise ConfigError(Problem("reward.sources", "type environment needs environment.factory with get_reward()"))
     if has_reward and not is_listed:
@@ -115,12 +115,6 @@ def with_environment_reward(config: ConfigT) -> ConfigT:
     if not sources and isinstance(config, RlConfig) and config.requires_reward:
         raise ConfigError(Problem("reward.sources", f"is required: {config.environment.factory} has no get_reward()"))
     return config
-
-
-def _is_scored_without_sources(config: RlConfig | EvaluateConfig) -> bool:
-    if isinstance(config, EvaluateConfig):
-        return bool(config.evaluate.judge.url)
-    return isinstance(config, DistillConfig) or (isinstance(config, PpoConfig) and not config.requires_reward)
 
 
 def _describe(name: str, factory: Callable[[], Any], functions: Sequence[Schema]) -> Environment:
