@@ -11,7 +11,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from rlhf_cli.ops.fused_softmax import RowWeights, logit_gradient, softmax_statistics
+
 MIB = 1 << 20
+CPU_BLOCK_BYTES = 4 * MIB  # of the weight's gradient: a product of this size is still in the cache when it is added
 
 
 class LogitTransform(NamedTuple):
@@ -28,6 +31,20 @@ class LogitTransform(NamedTuple):
 
 
 IDENTITY = LogitTransform()
+
+
+class HeadKernels(NamedTuple):
+    """The fast paths that runtime/compiled/ has checked on the device.
+
+    compiled: the softmax work runs in ops/fused_softmax.py. wide_products: CUDA's low-precision products return fp32,
+    so that logits are not rounded and the weight's gradient is summed by the product itself.
+    """
+
+    compiled: bool = False
+    wide_products: bool = False
+
+
+PLAIN = HeadKernels()
 
 
 class ReplacedRows(NamedTuple):
@@ -58,6 +75,7 @@ def linear_cross_entropy(
     chunk_size: int | None = None,
     transform: LogitTransform = IDENTITY,
     replaced: ReplacedRows | None = None,
+    kernels: HeadKernels = PLAIN,
 ) -> Tensor:
     """Σ_i −log softmax(hidden_i · Wᵀ + b)[targets_i], a scalar in fp32.
 
@@ -70,7 +88,8 @@ def linear_cross_entropy(
     assert targets.shape == hidden.shape[:1], (hidden.shape, targets.shape)
     rows = chunk_size or chunk_rows(weight.shape[0], hidden.device.type == "cpu")
     ids, values = replaced or (None, None)
-    return _CrossEntropy.apply(hidden, weight, bias, values, ids, targets, rows, transform, torch.is_grad_enabled())
+    grad_enabled = torch.is_grad_enabled()
+    return _CrossEntropy.apply(hidden, weight, bias, values, ids, targets, rows, transform, grad_enabled, kernels)
 
 
 def linear_logprobs(
@@ -82,6 +101,7 @@ def linear_logprobs(
     transform: LogitTransform = IDENTITY,
     replaced: ReplacedRows | None = None,
     entropy_gradient: bool = False,
+    kernels: HeadKernels = PLAIN,
 ) -> tuple[Tensor, Tensor]:
     """(log softmax(logits)[targets], entropy of softmax(logits) in nats), each (N,) fp32.
 
@@ -92,7 +112,7 @@ def linear_logprobs(
     assert targets.shape == hidden.shape[:1], (hidden.shape, targets.shape)
     rows = chunk_size or chunk_rows(weight.shape[0], hidden.device.type == "cpu")
     ids, values = replaced or (None, None)
-    return _Logprobs.apply(hidden, weight, bias, values, ids, targets, rows, transform, entropy_gradient)
+    return _Logprobs.apply(hidden, weight, bias, values, ids, targets, rows, transform, entropy_gradient, kernels)
 
 
 def entropy_of(log_p: Tensor) -> Tensor:
@@ -122,15 +142,26 @@ class _CrossEntropy(torch.autograd.Function):
         rows: int,
         transform: LogitTransform,
         grad_enabled: bool,
+        kernels: HeadKernels,
     ) -> Tensor:
         wide = softmax_dtype(hidden.dtype)
         replaced = replaced_rows(ids, values)
         loss = torch.zeros((), dtype=wide, device=hidden.device)
         needs = ctx.needs_input_grad[:4] if grad_enabled else (False,) * 4  # they are True under no_grad, too
-        ctx.grads = grads = HeadGradients(hidden, weight, bias, replaced, needs)
+        ctx.grads = grads = HeadGradients(hidden, weight, bias, replaced, needs, kernels)
         for start in range(0, len(hidden), rows):
             chunk = slice(start, start + rows)
-            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform, kernels)
+            if kernels.compiled:
+                picked, normaliser, entropy = softmax_statistics(logits, targets[chunk])
+                loss -= picked.sum()
+                if any(needs):
+                    weights = RowWeights(torch.full_like(picked, -1.0), torch.zeros_like(picked))
+                    grad = _fused_gradient(
+                        logits, targets[chunk], normaliser, entropy, weights, transform, weight.dtype
+                    )
+                    grads.add(grad, start, hidden, weight, replaced)
+                continue
             log_p = torch.log_softmax(logits, -1, dtype=wide)
             index = targets[chunk, None]
             loss -= log_p.gather(-1, index).sum()
@@ -145,7 +176,7 @@ class _CrossEntropy(torch.autograd.Function):
         grads, ctx.grads = ctx.grads, None
         assert grads is not None, "linear_cross_entropy keeps its gradients for one backward only"
         # In place: these can be the largest tensors of the step.
-        return *(None if g is None else g.mul_(upstream[0]) for g in grads.sums), *(None,) * 5
+        return *(None if g is None else g.mul_(upstream[0]) for g in grads.sums), *(None,) * 6
 
 
 class _Logprobs(torch.autograd.Function):
@@ -161,13 +192,17 @@ class _Logprobs(torch.autograd.Function):
         rows: int,
         transform: LogitTransform,
         entropy_gradient: bool,
+        kernels: HeadKernels,
     ) -> tuple[Tensor, Tensor]:
         wide = softmax_dtype(hidden.dtype)
         replaced = replaced_rows(ids, values)
         picked, normaliser, entropy = (torch.empty(len(hidden), dtype=wide, device=hidden.device) for _ in range(3))
         for start in range(0, len(hidden), rows):
             chunk = slice(start, start + rows)
-            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform, kernels)
+            if kernels.compiled:
+                picked[chunk], normaliser[chunk], entropy[chunk] = softmax_statistics(logits, targets[chunk])
+                continue
             index = targets[chunk, None]
             # From log_softmax, not from logit − logsumexp: the smaller rounding error of the two.
             log_p = torch.log_softmax(logits, -1, dtype=wide)
@@ -180,6 +215,7 @@ class _Logprobs(torch.autograd.Function):
             hidden, weight, bias, values, ids, targets, normaliser, entropy if entropy_gradient else None
         )
         ctx.rows, ctx.transform = rows, transform
+        ctx.kernels = kernels
         if not entropy_gradient:
             ctx.mark_non_differentiable(entropy)
         return picked, entropy
@@ -189,10 +225,17 @@ class _Logprobs(torch.autograd.Function):
         hidden, weight, bias, values, ids, targets, normaliser, entropy = ctx.saved_tensors
         uses_entropy = entropy is not None and bool(upstream[1].any())
         replaced = replaced_rows(ids, values)
-        grads = HeadGradients(hidden, weight, bias, replaced, ctx.needs_input_grad[:4])
+        grads = HeadGradients(hidden, weight, bias, replaced, ctx.needs_input_grad[:4], ctx.kernels)
         for start in range(0, len(hidden), ctx.rows):
             chunk = slice(start, start + ctx.rows)
-            logits = chunk_logits(hidden[chunk], weight, bias, replaced, ctx.transform)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, ctx.transform, ctx.kernels)
+            if ctx.kernels.compiled:
+                zeros = torch.zeros_like(normaliser[chunk])
+                weights = RowWeights(upstream[0][chunk], upstream[1][chunk] if uses_entropy else zeros)
+                statistics = (normaliser[chunk], entropy[chunk] if uses_entropy else zeros)
+                grad = _fused_gradient(logits, targets[chunk], *statistics, weights, ctx.transform, weight.dtype)
+                grads.add(grad, start, hidden, weight, replaced)
+                continue
             # d log p[target] / d logits = onehot − p
             grad = logits.to(normaliser.dtype, copy=ctx.transform.softcap is not None)  # a softcap reads them again
             grad.sub_(normaliser[chunk, None])
@@ -203,7 +246,23 @@ class _Logprobs(torch.autograd.Function):
             if of_entropy is not None:
                 grad.add_(of_entropy)
             grads.add(transform_backward(grad, logits, ctx.transform), start, hidden, weight, replaced)
-        return *grads.sums, *(None,) * 5
+        return *grads.sums, *(None,) * 6
+
+
+def _fused_gradient(
+    logits: Tensor,
+    targets: Tensor,
+    normaliser: Tensor,
+    entropy: Tensor,
+    weights: RowWeights,
+    transform: LogitTransform,
+    dtype: torch.dtype,
+) -> Tensor:
+    """The gradient (C, V) of the head's raw output, given the transformed logits."""
+    factor = transform.scale / transform.temperature
+    weights = RowWeights(weights.of_picked * factor, weights.of_entropy * factor)
+    inverse_cap = 0.0 if transform.softcap is None else transform.temperature / transform.softcap
+    return logit_gradient(logits, targets, normaliser, entropy, weights, inverse_cap, dtype)
 
 
 class HeadGradients:
@@ -217,7 +276,9 @@ class HeadGradients:
         bias: Tensor | None,
         replaced: ReplacedRows | None,
         needs: tuple[bool, ...],
+        kernels: HeadKernels = PLAIN,
     ):
+        self.kernels = kernels
         self.sums = (
             torch.empty_like(hidden) if needs[0] else None,
             torch.zeros_like(weight, dtype=softmax_dtype(weight.dtype)) if needs[1] else None,
@@ -230,7 +291,7 @@ class HeadGradients:
         chunk = slice(start, start + len(grad))
         of_hidden, of_weight, of_bias, of_values = self.sums
         if of_bias is not None:
-            of_bias += grad.sum(0)
+            of_bias += grad.sum(0, dtype=of_bias.dtype)
         grad = grad.to(weight.dtype)
         if replaced is not None:
             of_replaced = grad[:, replaced.ids]
@@ -241,10 +302,19 @@ class HeadGradients:
             of_hidden[chunk] = grad @ weight
             if replaced is not None:
                 of_hidden[chunk] += of_replaced @ replaced.values
-        if of_weight is not None and of_weight.dtype == weight.dtype:
-            of_weight.addmm_(grad.T, hidden[chunk])
-        elif of_weight is not None:
-            of_weight += grad.T @ hidden[chunk]
+        if of_weight is not None:
+            self._add_product(of_weight, grad.T, hidden[chunk])
+
+    def _add_product(self, total: Tensor, grad: Tensor, hidden: Tensor) -> None:
+        """total (V, H) += grad (V, C) @ hidden (C, H)."""
+        if total.dtype == grad.dtype:
+            total.addmm_(grad, hidden)
+        elif self.kernels.wide_products:
+            torch.addmm(total, grad, hidden, out_dtype=total.dtype, out=total)
+        else:
+            size = max(1, CPU_BLOCK_BYTES // total[0].nbytes) if total.device.type == "cpu" else len(total)
+            for part, of_part in zip(total.split(size), grad.split(size), strict=True):
+                part += of_part @ hidden
 
 
 def replaced_rows(ids: Tensor | None, values: Tensor | None) -> ReplacedRows | None:
@@ -258,12 +328,21 @@ def softmax_dtype(dtype: torch.dtype) -> torch.dtype:
 
 
 def chunk_logits(
-    hidden: Tensor, weight: Tensor, bias: Tensor | None, replaced: ReplacedRows | None, transform: LogitTransform
+    hidden: Tensor,
+    weight: Tensor,
+    bias: Tensor | None,
+    replaced: ReplacedRows | None,
+    transform: LogitTransform,
+    kernels: HeadKernels = PLAIN,
 ) -> Tensor:
-    """(C, H) -> (C, V) logits after the transform, in the weights' type, widened when the transform does work."""
-    logits = hidden @ weight.T if bias is None else torch.addmm(bias, hidden, weight.T)
+    """(C, H) -> (C, V) logits after the transform: in the weights' type, or fp32 if widened or transformed."""
+    if kernels.wide_products:
+        logits = torch.mm(hidden, weight.T, out_dtype=torch.float32)
+        logits = logits if bias is None else logits.add_(bias)
+    else:
+        logits = hidden @ weight.T if bias is None else torch.addmm(bias, hidden, weight.T)
     if replaced is not None:
-        own = hidden @ replaced.values.T
+        own = hidden.to(logits.dtype) @ replaced.values.T.to(logits.dtype)
         logits[:, replaced.ids] = own if bias is None else own + bias[replaced.ids]
     if transform == IDENTITY:
         return logits

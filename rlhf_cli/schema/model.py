@@ -118,8 +118,8 @@ class LoadedModelConfig(ReadModelConfig):
     )
     compile: bool | None = opt(
         None,
-        "fuse norms, gated activations and RoPE with torch.compile, after checking them against the plain code; null ="
-        " on with a GPU, off on a CPU",
+        "fuse norms, gated activations, RoPE and the softmax with torch.compile, after checking them against the plain"
+        " code; null = on with a GPU, off on a CPU",
         before=False,
     )
     varlen_attention: bool = opt(

@@ -1,6 +1,7 @@
 """model.compile gives the results of the plain model, compiles each kernel once, and falls back if it cannot."""
 
 import copy
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
 
@@ -20,21 +21,23 @@ from rlhf_cli.runtime.engine import gathered_for_generation
 from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import LoraConfig
+from tests.support import simulated_gpu
 from tests.support.dist_cases import make
 from tests.support.families import FAMILIES, family_model
+from tests.support.ranks import fork_context
 from tests.support.tiny_models import SIZES, noisy
 
 ALONE = Ranks(0, 1, 0, torch.device("cpu"))
-ALL_PARTS = "norms, MLP activations, RoPE"
+ALL_PARTS = "norms, MLP activations, RoPE, softmax"
 PARTS = {
-    "gpt2": "",
-    "opt": "",
-    "gpt_neox": "RoPE",
+    "gpt2": "softmax",
+    "opt": "softmax",
+    "gpt_neox": "RoPE, softmax",
     "llama4": "norms, MLP activations",
-    "gpt_oss": "norms",
-    "deepseek_v3": "norms, MLP activations",
-    "nemotron_h": "norms",
-    "granitemoehybrid": "norms, MLP activations",
+    "gpt_oss": "norms, softmax",
+    "deepseek_v3": "norms, MLP activations, softmax",
+    "nemotron_h": "norms, softmax",
+    "granitemoehybrid": "norms, MLP activations, softmax",
 }
 
 
@@ -102,7 +105,8 @@ def test_every_family_has_the_plain_loss_and_gradients(name):
         line = compile_alone(model)
         calls.clear()
         assert_close(loss_and_gradients(model), expected)
-    assert line.endswith(f"compiled {parts}" if parts else "supports")
+    assert line == f"model: compiled {parts}"
+    assert ("_gradient" in calls) == ("softmax" in parts)
     assert ("_norm_gradients" in calls) == ("norms" in parts)
     assert bool({"_gate_gradients", "_halves_gradient"} & set(calls)) == ("MLP" in parts)
     assert ("_rotation_gradient" in calls) == ("RoPE" in parts)
@@ -111,10 +115,10 @@ def test_every_family_has_the_plain_loss_and_gradients(name):
 @pytest.mark.parametrize("name", ["llama", "gemma3_text", "olmo3", "qwen3_moe"])
 def test_bf16_rounds_where_the_family_does(name):
     model = build(name).bfloat16()
-    expected = model(**batch())
+    expected = model(batch()["input_ids"]).logits
     with counting_kernels():
         assert compile_alone(model) == f"model: compiled {ALL_PARTS}"
-        assert model(**batch()) == expected
+        assert torch.equal(model(batch()["input_ids"]).logits, expected)
 
 
 @pytest.mark.parametrize(
@@ -132,7 +136,7 @@ def test_modules_that_compute_something_else_keep_their_code(kind, settings, par
     model = AutoModelForCausalLM.from_config(CONFIG_MAPPING[kind](**sizes | settings))
     enable_loss(model)
     with counting_kernels():
-        assert compile_alone(model) == f"model: compiled {parts}"
+        assert compile_alone(model) == f"model: compiled {parts}, softmax"
 
 
 def test_adapters_tiles_and_checkpointing_keep_their_gradients():
@@ -174,11 +178,11 @@ def test_no_shape_or_mode_compiles_again():
         before = counters["stats"]["unique_graphs"]
         compile_alone(model)
         after = counters["stats"]["unique_graphs"]
-        assert after - before == 8, "two passes of the norm, the activation, and RoPE for queries and for keys"
+        assert after - before == 10, "two passes each: norm, activation, RoPE of queries and of keys, softmax"
         for shape in ((1, 1), (1, 2), (3, 1), (1, 32), (2, 9)):
             loss_and_gradients(model, shape)
             with torch.no_grad():
-                model(**batch(shape))
+                model(**batch(shape), logprobs=True, temperature=0.5)
         enable_gradient_checkpointing(model)
         loss_and_gradients(model)
         assert counters["stats"]["unique_graphs"] == after
@@ -208,7 +212,9 @@ def test_a_failed_build_leaves_the_plain_model():
     assert "model.compile" in line
 
 
-@pytest.mark.parametrize("wrong", ["norm_formula", "_norm_gradients", "_gate_gradients", "_rotation_gradient"])
+@pytest.mark.parametrize(
+    "wrong", ["norm_formula", "_norm_gradients", "_gate_gradients", "_rotation_gradient", "_statistics", "_gradient"]
+)
 @pytest.mark.parametrize("factor", [1.001, float("nan")])
 def test_a_wrong_kernel_fails_the_probe(wrong, factor):
     def miscompile(function):
@@ -269,3 +275,30 @@ def test_zero3_trains_alike_and_generation_is_plain(ranks):
         with gathered_for_generation(engine) as model:
             model(input_ids=batch()["input_ids"])
         assert not calls
+
+
+def on_simulated_gpu(breaks_products):
+    """What the user reads, and the largest error of the log-probabilities, given the hidden states."""
+    simulated_gpu.install()
+    model = build().to(simulated_gpu.GPU, torch.bfloat16)
+    model.lm_head.weight.data.mul_(10)
+    addmm = torch.addmm
+    if breaks_products:
+        torch.addmm = lambda *args, **kwargs: addmm(*args, **kwargs | {"beta": 0})
+    lines = []
+    with mock.patch.object(probe, "gather_objects", lambda value: [value]):
+        probe.compile_model(model, model, None, ALONE._replace(device=simulated_gpu.GPU), lines.append)
+    inputs = {name: tensor.cuda() for name, tensor in batch().items()}
+    logits = model.model(inputs["input_ids"]).last_hidden_state.double() @ model.lm_head.weight.double().T
+    expected = logits.log_softmax(-1).gather(-1, inputs["targets"][..., None]).flatten()
+    return lines, (model(**inputs, logprobs=True).logprobs - expected).abs().max().item()
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("breaks_products", [False, True])
+def test_a_gpu_keeps_the_logits_in_fp32_if_its_products_pass_the_probe(breaks_products):
+    with ProcessPoolExecutor(1, fork_context()) as pool:
+        lines, error = pool.submit(on_simulated_gpu, breaks_products).result()
+    assert lines[-1] == f"model: compiled {ALL_PARTS}"
+    assert lines[0].startswith("warning:") == breaks_products
+    assert error > 1e-2 if breaks_products else error < 1e-4

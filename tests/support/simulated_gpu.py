@@ -160,6 +160,10 @@ class Operations(TorchDispatchMode):
         return made
 
     def compute(self, func: Any, args: Any, kwargs: Any) -> Any:
+        if func is torch.ops.aten.mm.dtype:  # only CUDA has products with a wider result
+            return torch.mm(args[0].to(args[2]), args[1].to(args[2]))
+        if func is torch.ops.aten.addmm.dtype_out:
+            return torch.addmm(*(tensor.to(args[3]) for tensor in args[:3]), **kwargs)
         return func(*args, **kwargs)
 
 
@@ -207,11 +211,11 @@ class Shapes(Operations):
         """torch's kernels for shapes are slow Python, and every block and micro-batch repeats the same calls."""
         tensors = tensors_in((*args, *kwargs.values()))
         if func.namespace != "aten" or func._schema.is_mutable or not tensors or not all(map(has_no_values, tensors)):
-            return func(*args, **kwargs)
+            return super().compute(func, args, kwargs)
         key = (func, signature(args), signature(tuple(kwargs.items())), torch.get_default_dtype())
         if layout := self.layouts.get(key):
             return torch.empty_strided(layout.shape, layout.strides, dtype=layout.dtype, device="meta")
-        made = func(*args, **kwargs)
+        made = super().compute(func, args, kwargs)
         if isinstance(made, Tensor) and has_no_values(made) and made.storage_offset() == 0:
             storage = made.untyped_storage()
             is_new = all(storage._cdata != t.untyped_storage()._cdata for t in tensors)

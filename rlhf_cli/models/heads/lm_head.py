@@ -44,6 +44,8 @@ from rlhf_cli.models.vision.inputs import taking_images, vision_of
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
+    PLAIN,
+    HeadKernels,
     LogitTransform,
     chunk_rows,
     entropy_of,
@@ -66,6 +68,7 @@ PACKING_MODELS = (
 WITHOUT_POSITIONS = ("gpt_neo", "gptj", "gpt_bigcode")
 # Rows of the head's weight in one product. MKL on an AMD EPYC took a fifth less time than with all 49,152 at once.
 CPU_HEAD_BLOCK = 2048
+KERNELS = "loss_kernels"  # the attribute of a head that has its HeadKernels
 
 
 class LogprobOutput(NamedTuple):
@@ -110,6 +113,16 @@ def enable_loss(model: nn.Module) -> LossPath:
         how = LossPath("module", transform)
     model.forward = MethodType(_forward_with_targets(type(model).forward, how), model)
     return how
+
+
+def fused_heads(model: nn.Module) -> list[nn.Linear]:
+    """The copies of a model's head that compute its loss through ops.logprobs, after `enable_loss`."""
+    return [module for module in model.modules() if getattr(module.forward, "__func__", None) is _linear_forward]
+
+
+def use_head_kernels(model: nn.Module, kernels: HeadKernels) -> None:
+    for linear in fused_heads(model):
+        setattr(linear, KERNELS, kernels)
 
 
 def check_packing(config: PretrainedConfig, key: str, attention: str) -> None:
@@ -209,7 +222,10 @@ def _linear_forward(
     compute = (
         functools.partial(linear_logprobs, entropy_gradient=entropy_gradient) if logprobs else linear_cross_entropy
     )
-    return compute(hidden, self.weight, self.bias, targets, transform=transform, replaced=rows_of(self))
+    kernels = getattr(self, KERNELS, PLAIN)
+    return compute(
+        hidden, self.weight, self.bias, targets, transform=transform, replaced=rows_of(self), kernels=kernels
+    )
 
 
 def _logits(head: nn.Linear, hidden: Tensor) -> Tensor:

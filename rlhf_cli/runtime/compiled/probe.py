@@ -12,8 +12,11 @@ from torch import Tensor, nn
 
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture
+from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
+from rlhf_cli.ops.logprobs import HeadKernels
 from rlhf_cli.runtime.compiled.forwards import Method, suspendable
-from rlhf_cli.runtime.compiled.sites import Check, Site, as_list, find_sites
+from rlhf_cli.runtime.compiled.head import has_wide_products, head_checks
+from rlhf_cli.runtime.compiled.sites import Check, as_list, find_sites
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # The compiler tunes a kernel for the size of its first call. A fixed size also gives a resumed run the same kernels.
@@ -50,16 +53,31 @@ def compile_model(
     if not wants_compiling(setting, ranks.device):
         return False
     sites = find_sites(model, partial(_run_once, model, call, ranks.device))
-    problems = [problem for problem in gather_objects(_first_problem(sites, ranks.device)) if problem is not None]
-    if problems:
-        say(f"warning: the {name} runs uncompiled, because {problems[0]}; model.compile=false skips the attempt")
+    checks = [(site.part, check) for site in sites for check in site.checks]
+    checks += _head_checks(model, HeadKernels(compiled=True), ranks.device)
+    if not checks:
+        say(f"{name}: has no layers that model.compile supports")
+        return False
+    if (problem := _agreed_problem(checks, ranks.device)) is not None:
+        say(f"warning: the {name} runs uncompiled, because {problem}; model.compile=false skips the attempt")
         return False
     for site in sites:
         plain = getattr(site.module, site.name).__func__
         setattr(site.module, site.name, MethodType(suspendable(site.method, plain), site.module))
-    parts = ", ".join(dict.fromkeys(site.part for site in sites))
-    say(f"{name}: compiled {parts}" if sites else f"{name}: has no layers that model.compile supports")
-    return bool(sites)
+    kernels = HeadKernels(compiled=True, wide_products=True)
+    if not any(has_wide_products(head.weight.dtype, ranks.device) for head in fused_heads(model)):
+        kernels = HeadKernels(compiled=True)
+    elif (problem := _agreed_problem(_head_checks(model, kernels, ranks.device), ranks.device)) is not None:
+        say(f"warning: the {name}'s logits are rounded to its dtype, because with fp32 products {problem}")
+        kernels = HeadKernels(compiled=True)
+    use_head_kernels(model, kernels)
+    say(f"{name}: compiled {', '.join(dict.fromkeys(part for part, _ in checks))}")
+    return True
+
+
+def _head_checks(model: nn.Module, kernels: HeadKernels, device: torch.device) -> list[tuple[str, Check]]:
+    sizes = [(head.out_features, head.weight.dtype) for head in fused_heads(model)[:1]]
+    return [("softmax", check) for size in sizes for check in head_checks(kernels, *size, device)]
 
 
 @torch.no_grad()
@@ -75,21 +93,25 @@ def _run_once(model: nn.Module, call: Callable[..., Any], device: torch.device) 
     model.train(was_training)
 
 
-def _first_problem(sites: Sequence[Site], device: torch.device) -> str | None:
-    checks = {check.key: (site.part, check) for site in sites for check in site.checks}
-    for part, check in checks.values():
+def _agreed_problem(checks: Sequence[tuple[str, Check]], device: torch.device) -> str | None:
+    """The first failure on any rank. Each check comes with the name of its part."""
+    return next(filter(None, gather_objects(_first_problem(checks, device))), None)
+
+
+def _first_problem(checks: Sequence[tuple[str, Check]], device: torch.device) -> str | None:
+    for part, check in {check.key: (part, check) for part, check in checks}.values():
         inputs = _random_inputs(check, device)
         expected = _results(check.plain, inputs)
         try:
             found = _results(check.compiled, inputs)
         except Exception as error:  # a missing compiler or Triton, an unwritable cache and so on have no common class
             reason = next(iter(str(error).strip().splitlines()), "")
-            return f"torch.compile failed ({type(error).__name__}: {reason})"
+            return f"the kernels of its {part} failed ({type(error).__name__}: {reason})"
         is_low = any(tensor.dtype.itemsize < 4 for tensor in inputs)
         errors = torch.stack([_relative_error(*pair) for pair in zip(found, expected, strict=True)])
         worst = errors.nan_to_num(nan=torch.inf).max().item()
         if worst > (LOW_PRECISION_TOLERANCE if is_low else TOLERANCE):
-            return f"its compiled {part} differ from the plain code by {worst:.2g} on {device}"
+            return f"the kernels of its {part} differ from the plain code by {worst:.2g} on {device}"
     return None
 
 
