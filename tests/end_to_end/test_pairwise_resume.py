@@ -274,7 +274,7 @@ def options_of(case, root, judge, folder):
         "cache": folder / "cache",
         "judge": judge.url,
         "environment": "Scored" if case["reward"] == "environment" else "Unscored",
-        "agent": "reward" if case["reward"] == "environment" else "answer",
+        "agent": "reward" if case["reward"] in ("environment", "no_reward") else "answer",
     }
     options = list(COMMON)
     for factor, name in case.items():

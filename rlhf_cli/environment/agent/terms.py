@@ -25,6 +25,5 @@ class Terms(NamedTuple):
     def of(cls, config: RlConfig | GenerateConfig | EvaluateConfig) -> Terms:
         """The terms of a config that has been through `with_environment_reward`."""
         sampling = {name: getattr(config.generation, name) for name in ("temperature", "top_p", "top_k")}
-        if isinstance(config, GenerateConfig) or not config.reward.sources:
-            return cls(sampling)
-        return cls(sampling, any(source.type == "environment" for source in config.reward.sources))
+        sources = config.reward.sources if hasattr(config, "reward") else []
+        return cls(sampling, any(source.type == "environment" for source in sources) if sources else None)

@@ -99,6 +99,10 @@ class DistillConfig(RlConfig):
     INSTEAD_WITH_IMAGES = "use rlhf grpo method=distill"
 
     @property
+    def has_other_signal(self) -> bool:
+        return True
+
+    @property
     def batch(self) -> BatchPlan:
         return BatchPlan("distill.batch_size", self.distill.batch_size, self.distill.num_mini_batches)
 

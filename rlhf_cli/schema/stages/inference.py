@@ -118,6 +118,11 @@ class EvaluateConfig(StageConfig, Options):
         return self.evaluate
 
     @property
+    def has_other_signal(self) -> bool:
+        """As in `RlConfig`."""
+        return bool(self.evaluate.judge.url)
+
+    @property
     def context_models(self) -> list[ContextModel]:
         return [ContextModel(path, None, self.model.trust_remote_code) for path in self.evaluate.policies]
 

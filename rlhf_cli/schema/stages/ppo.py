@@ -383,6 +383,10 @@ class PpoConfig(RewardMaximizingConfig):
         return self.ptx is not None and self.ptx.data.packing
 
     @property
+    def has_other_signal(self) -> bool:
+        return not self.requires_reward
+
+    @property
     def requires_reward(self) -> bool:
         return not (self.ppo.ref and self.ppo.kl_coef)  # the KL to another model is a reward too
 

@@ -319,6 +319,11 @@ class RlConfig(TrainingStageConfig, Options):
         return None
 
     @property
+    def has_other_signal(self) -> bool:
+        """Whether something other than the reward sources tells good responses from bad ones, such as a teacher."""
+        return False
+
+    @property
     def requires_reward(self) -> bool:
         """Whether training is impossible without a reward source."""
         return False
