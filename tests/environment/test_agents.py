@@ -100,9 +100,11 @@ def test_streams_give_the_agents_sdk_the_same_turns_in_both_apis(tmp_path):
         import sys
         sys.path.append({examples!r})
         from agents import Runner, set_default_openai_api
+        from openai import OpenAI
         from with_agents_sdk import agent
 
         async def run(row):
+            assert [model.id for model in OpenAI().models.list()] == ["policy"]
             set_default_openai_api(row["api"])
             stream = Runner.run_streamed(agent, row["prompt"])
             events = [event.data async for event in stream.stream_events() if event.type == "raw_response_event"]
@@ -261,6 +263,21 @@ def test_an_agent_whose_client_gives_up_runs_again_and_loses_no_turn(agents, tmp
     """
     (sample,), _ = run(agents, (code, ["One.", "Two."]), engine_class=waiting_for(tmp_path / "timed_out"))
     assert (sample.ending, sample.text, answer(sample)) == ("stop", "One.\nTwo.", "Two.")
+
+
+def test_an_agent_that_gives_up_and_then_asks_something_else_starts_its_episode_again(agents, tmp_path):
+    code = f"""
+        flag = Path({str(tmp_path / "timed_out")!r})
+        first = ask([user(task + " Again." * flag.exists())])
+        try:
+            ask([user(task), first, user("More.")], timeout=None if flag.exists() else 0.05)
+        finally:
+            time.sleep(0.05)
+            flag.touch()
+    """
+    script = ["One.", "Two.", "Three.", "Four."]
+    (sample,), _ = run(agents, (code, script), engine_class=waiting_for(tmp_path / "timed_out"))
+    assert (sample.ending, sample.text) == ("stop", "Three.\nFour.")
 
 
 # --- outcomes

@@ -22,6 +22,7 @@ from rlhf_cli.environment.agent.parameters import MAX_DEPTH, ApiError, Json, Que
 
 HOST = "127.0.0.1"
 APIS = {"/v1/chat/completions": chat, "/v1/responses": responses}
+MODEL = {"id": "policy", "object": "model", "created": 0, "owned_by": "rlhf"}
 MAX_BODY_BYTES = 8 << 20  # about two million tokens
 KEEP_ALIVE_SECONDS = 24 * 3600  # closing an idle connection could race with the client's next request
 
@@ -69,6 +70,8 @@ class Endpoint:
         if not secrets.compare_digest(request.headers.get("authorization", "").encode(), f"Bearer {self.key}".encode()):
             message = "this is not the episode's key; use the environment variable OPENAI_API_KEY"
             return _error(ApiError(message, code="invalid_api_key", status=401))
+        if (request.method, request.scope["path"]) == ("GET", "/v1/models"):
+            return Response(json.dumps({"object": "list", "data": [MODEL]}), media_type="application/json")
         try:
             api = _api_of(request)
             body = await _read_body(request)
