@@ -48,6 +48,7 @@ from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.run.model.start import Start, find_start, load_base, load_reference, make_trainable
 from rlhf_cli.run.model.untrained_tokens import warn_of_untrained_tokens
 from rlhf_cli.run.model.writer import ModelWriter
@@ -235,6 +236,7 @@ class Models:
             self._base = shared_copy(model)
         trained = make_trainable(model, config, start, self.run.say, num_tokens)
         warn_of_untrained_tokens(trained, config, self.bundle, self.run)
+        prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
         continues = config.lora.enabled and start.adapter is not None
         self._initial_policy = frozen_snapshot(trained) if continues else self._base
         enable_router_loss(trained, config.model.router_aux_loss_coef, self.run.say)
@@ -252,6 +254,7 @@ class Models:
         model = make_trainable(
             base, config, start, lambda line: self.run.say(f"{CRITIC}: {line}"), skips_unmatched_patterns=True
         )
+        prepare_expert_adapters(model, self.run)
         if origin.scale is None:
             reward_head.zero_score_head(model)
         else:

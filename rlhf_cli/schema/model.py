@@ -207,6 +207,12 @@ class LoraConfig(Options):
     )
     use_rslora: bool = opt(False, "rank-stabilized LoRA (arXiv 2312.03732): scale by alpha / sqrt(r)")
     use_dora: bool = opt(False, "DoRA (arXiv 2402.09353): also train the magnitude of each adapted weight's rows")
+    factored_experts: bool = opt(
+        True,
+        "apply the adapters of a mixture's experts as small grouped products, after checking them against PEFT's"
+        " formula; false = add them to a copy of the experts' weights in each pass",
+        before=False,
+    )
     targeting: Literal["plan", "legacy"] = opt(
         "plan",
         "plan: match target_modules in the language model only, including experts; legacy is for resuming older runs",

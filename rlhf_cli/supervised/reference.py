@@ -31,6 +31,7 @@ from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import model_start
+from rlhf_cli.run.model.expert_adapters import factor_if_all_agree, why_not_factored
 from rlhf_cli.run.model.start import load_reference
 from rlhf_cli.run.resumable_pass import measure_in_parts, remove_parts
 from rlhf_cli.run.session import Run
@@ -90,6 +91,8 @@ def _cache_entry(
     start = model_start(config)
     if start.adapter is not None:
         content += [digest_tree(Path(start.adapter)), not config.lora.enabled]
+        if config.lora.enabled and config.lora.factored_experts:
+            content.append("factored_experts")
     content += [rows.digest for rows in mismatches.values()]
     # Kernels round differently, which would count as a reward. Older runs resume with the entry that they began with.
     if not broadcast_object(started_before(run.run_dir, "0.5.0") if run.ranks.is_main else None):
@@ -112,15 +115,18 @@ def _measure_reference(
     ranks = run.ranks
     start = model_start(config)
     dtype = resolve_dtype(config.model.dtype, ranks.device)
+    obstacles: list[str | None] = []
 
     def load(place: torch.device) -> nn.Module:
         loaded = load_reference(start, config.model, dtype, place, len(bundle.tokenizer), not config.lora.enabled)
         enable_loss(loaded)
         enable_images(loaded, bundle.used_processor)
+        obstacles.append(why_not_factored(loaded, run))  # while its parameters have their shapes
         return loaded
 
     is_sharded = config.deepspeed.zero_stage == 3 and ranks.world_size > 1
     frozen = load_frozen(load, "shard" if is_sharded else "keep", ranks)
+    factor_if_all_agree(frozen.module, obstacles[0], run)
     with frozen.gathered() as model:
         compile_model(frozen.module, model, config.model.compile, ranks, run.say, "reference")
         prepare_attention(model, model, run, "reference")

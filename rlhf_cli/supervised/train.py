@@ -28,6 +28,7 @@ from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.run.derived import SupervisedT, resolve_run_options
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_path
+from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
 from rlhf_cli.run.session import Run, TrainingConfig, engine_part
 from rlhf_cli.runtime import zero_state
@@ -119,6 +120,7 @@ def train_model(
         saved_config = turn_off_dropout(model)
         if config.lora.enabled:
             set_dropout(model, config.lora.dropout)
+    prepare_expert_adapters(model, run)
     steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
     groups = param_groups(model, config.optim.weight_decay, steps)
     engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)

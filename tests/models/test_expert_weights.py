@@ -1,5 +1,9 @@
 """No copy of the experts outlives its block's forward pass, and the gradients are those of PEFT and transformers."""
 
+from contextlib import nullcontext
+from types import SimpleNamespace
+from unittest import mock
+
 import pytest
 import torch
 from peft.tuners.lora import ParamWrapper
@@ -8,10 +12,12 @@ from torch.multiprocessing.reductions import StorageWeakRef
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.load import enable_gradient_checkpointing
-from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.lora import add_lora, experts, merged_copies, shared_copy
 from rlhf_cli.models.lora.plan import expert_parameters
 from rlhf_cli.models.trainable import apply_trainable
-from rlhf_cli.schema import LoraConfig, TrainableConfig
+from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters, why_not_factored
+from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.schema import LoraConfig, ModelConfig, TrainableConfig
 from tests.support.dist_cases import make, rows, token_loss_sum
 from tests.support.families import family_model
 from tests.support.gradient_cases import assert_same_gradients, engine_gradients, own_rows, plain_gradients
@@ -69,6 +75,81 @@ def test_adapted_experts_are_rebuilt(name, kernel):
     assert_same_gradients(found, expected)
 
 
+def start_of_run(ranks=None, factored_experts=True, dtype="fp32"):
+    """What `prepare_expert_adapters` reads of a run."""
+    config = SimpleNamespace(model=ModelConfig(dtype=dtype), lora=LoraConfig(factored_experts=factored_experts))
+    return mock.Mock(config=config, ranks=ranks or Ranks(0, 1, 0, torch.device("cpu")))
+
+
+def factored(model):
+    for wrapper in experts.adapted_experts(model):
+        experts.use_factors(wrapper)
+    return model
+
+
+@pytest.mark.parametrize("name", MIXTURES)
+def test_factored_adapters_compute_what_peft_does(name):
+    model = mixture(name, lora=True).train()
+    assert any(experts.adapted_experts(model)) == (name != "llama4"), "which does not use the experts interface"
+    assert why_not_factored(model, start_of_run(dtype="bf16")) is None
+    models = (factored(model), with_pefts_forward(mixture(name, lora=True)).train())
+    losses = [token_loss_sum(one, rows(0)[:2]) for one in models]
+    assert losses[0].item() == pytest.approx(losses[1].item(), rel=1e-5)
+    sum(losses).backward()
+    found, expected = ({n: p.grad for n, p in m.named_parameters() if p.requires_grad} for m in models)
+    for key, gradient in expected.items():
+        assert (found[key] - gradient).norm() <= 1e-5 * gradient.norm(), key
+
+
+@pytest.mark.parametrize(("targets", "rank"), [("all-linear", 8), (["down_proj"], 3)])
+@torch.no_grad()
+def test_factored_adapters_can_be_disabled_and_merged(targets, rank):
+    def loss(model):
+        return token_loss_sum(model, rows(0)[:2]).item()
+
+    model = noisy(add_lora(family_model("qwen3_moe"), LoraConfig(enabled=True, r=rank, target_modules=targets)))
+    adapted = loss(model)
+    with model.disable_adapter():
+        base = loss(model)
+    assert adapted != pytest.approx(base, rel=1e-3)
+    factored(model)
+    with mock.patch.object(ParamWrapper, "get_delta_weight", side_effect=AssertionError):
+        assert loss(shared_copy(model)) == pytest.approx(adapted, rel=1e-5)
+        with model.disable_adapter():
+            assert loss(model) == base
+    with merged_copies(model):
+        assert loss(model) == pytest.approx(adapted, rel=1e-5)
+    assert loss(model.merge_and_unload()) == pytest.approx(adapted, rel=1e-5)
+
+
+def with_half_the_gradient(wrapper, factors=experts._factors):
+    first, second = factors(wrapper)
+    return experts.Factors((first + first.detach()) / 2, second)
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("fault", ["none", "gradient", "error", "switched off"])
+def test_all_ranks_keep_pefts_formula_if_the_probe_fails_on_one(ranks, fault):
+    model = mixture("qwen3_moe", lora=True)
+    run = start_of_run(ranks, factored_experts=fault != "switched off")
+    faults = {"gradient": with_half_the_gradient, "error": mock.Mock(side_effect=RuntimeError("no kernel"))}
+    random_state = torch.get_rng_state()
+    with mock.patch.object(experts, "_factors", faults[fault]) if ranks.rank and fault in faults else nullcontext():
+        prepare_expert_adapters(model, run)
+    assert torch.equal(torch.get_rng_state(), random_state)
+    assert any(hasattr(module, experts.FACTORS) for module in model.modules()) == (fault == "none")
+    assert run.warn.called == (fault in faults)
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(("name", "fraction"), [("qwen3_moe", 0.5), ("gpt_oss", 0.0)])
+def test_factored_adapters_under_zero3(ranks, name, fraction):
+    model = factored(mixture(name, lora=True))
+    enable_gradient_checkpointing(plain_model(model), fraction)
+    expected = plain_gradients(ranks, with_pefts_forward(mixture(name, lora=True)))
+    assert_same_gradients(engine_gradients(ranks, 3, model), expected)
+
+
 def test_a_change_in_place_is_still_detected():
     with ExpertWeights(mixture("qwen3_moe", lora=True)).saving_references():
         result = torch.ones(2, requires_grad=True).exp()
@@ -97,9 +178,10 @@ def test_gradients_under_zero(ranks, name, stage, lora, checkpointing):
 
 
 @pytest.mark.distributed
-@pytest.mark.parametrize("lora", [False, True])
+@pytest.mark.parametrize("lora", [False, True, "factored"])
 def test_zero3_frees_the_weights_of_a_finished_block(ranks, lora):
-    engine = make(ranks, 3, model=mixture("qwen3_moe", lora).train())
+    model = mixture("qwen3_moe", lora).train()
+    engine = make(ranks, 3, model=factored(model) if lora == "factored" else model)
     used = watch_experts(engine.module)
 
     def note(layer, _):

@@ -152,7 +152,7 @@ def test_the_cache_grows_as_transformers_does(name):
     [
         ("grpo/qwen3_8b", 4, ()),
         ("dpo/llama3_70b_lora", 4, ("model.gradient_checkpointing=0.5",)),
-        ("sft/qwen3_30b_a3b_lora", 2, ("model.gradient_checkpointing=true",)),
+        ("sft/qwen3_30b_a3b_lora", 2, ("model.gradient_checkpointing=true", "lora.factored_experts=false")),
         ("sft/qwen3_30b_a3b_lora", 2, VARIANTS["sft/qwen3_30b_a3b_lora"][0]),
         ("sft/llama3_8b_128k", 2, (*VARIANTS["sft/llama3_8b_128k"][0], "model.gradient_checkpointing=true")),
     ],
