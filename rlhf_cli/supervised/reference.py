@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import json
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import blake2b
@@ -143,4 +144,7 @@ def _measure_reference(
 
         counts = {name: len(part) for name, part in splits.items()}
         window = WINDOW_MICRO_BATCHES * config.train.micro_batch_size * ranks.data_size
-        return measure_in_parts(measure, counts, window, entry, "reference row", run)
+        started = time.monotonic()
+        logprobs = measure_in_parts(measure, counts, window, entry, "reference row", run)
+        run.update_manifest(reference_seconds=round(time.monotonic() - started, 3))
+        return logprobs

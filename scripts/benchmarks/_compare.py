@@ -45,6 +45,7 @@ def add_common(parser: argparse.ArgumentParser, variants: Variants, chosen: str,
     parser.add_argument("--variants", default=chosen, help=f"from {', '.join(variants)}; empty for none")
     parser.add_argument("--trl-env", type=Path, help="virtual environment with TRL; made when it is not there")
     parser.add_argument("--trl", default=trl, help=f"what pip installs there, e.g. trl==1.16.0; default {trl}")
+    parser.add_argument("--compile", action="store_true", help="run ours with model.compile=true")
     parser.add_argument("--work", type=Path, help="keep model, data and run directories here")
     parser.add_argument("--cpu-time", action="store_true", help="count CPU seconds, for a machine that is not idle")
     parser.add_argument(
@@ -133,6 +134,7 @@ def read_run(run_dir: Path, tag: str) -> Probe:
 
     lines = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text(encoding="utf-8").splitlines()]
     lines = [line for line in lines if tag in line]
+    manifest = json.loads((run_dir / "manifest.json").read_text(encoding="utf-8"))
     (file,) = (run_dir / "tensorboard").glob("events.*")
     events = EventFileLoader(str(file)).Load()
     tokens, samples = (
@@ -146,7 +148,8 @@ def read_run(run_dir: Path, tag: str) -> Probe:
         samples=samples,
         losses=[line["loss"] for line in lines if "loss" in line],
         metrics=lines,
-        versions=json.loads((run_dir / "manifest.json").read_text(encoding="utf-8"))["versions"],
+        versions=manifest["versions"],
+        reference_seconds=manifest.get("reference_seconds", 0.0),
     )
 
 
@@ -225,6 +228,8 @@ def compare(
             program, changes = chosen[name]
             print(f"run {number + 1}: {name}", file=sys.stderr, flush=True)
             if program == "ours":
+                changes = changes | ({"model.compile": "true"} if options.compile else {})
+                shutil.rmtree(env["RLHF_CACHE"], ignore_errors=True)  # so that DPO's reference runs every time
                 with cpu_times(work / settings["run_dir"], tag) as cpu_seconds:
                     rlhf(stage, settings | changes, env, work)
                 probe = read_run(work / settings["run_dir"], tag)

@@ -17,6 +17,7 @@ class Probe:
     imports_mib: most memory held once everything is imported; peak_mib: most memory held by the end of the last step.
     times: wall-clock second at the end of each optimizer step; tokens: real tokens of each; samples: documents or pairs
     of each; losses: of each. metrics: of each, by the names in our metrics.jsonl. cpu_times: as times, in CPU seconds.
+    reference_seconds: wall-clock time of a reference pass over all rows before training.
     """
 
     imports_mib: float = 0.0
@@ -28,6 +29,7 @@ class Probe:
     metrics: list[dict[str, float]] = field(default_factory=list)
     versions: dict[str, str] = field(default_factory=dict)
     cpu_times: list[float] = field(default_factory=list)
+    reference_seconds: float = 0.0
 
     def step_ended(self) -> None:
         self.times.append(time.time())

@@ -26,6 +26,7 @@ from _compare import (
     read_run,
     rlhf,
     run_script,
+    seconds,
     speeds,
     spread,
     training_imports_mib,
@@ -146,6 +147,7 @@ def comparison(stage: str, options: argparse.Namespace, probes: dict[str, list[P
     for name, found in probes.items():
         memory = memory_mib(found)
         pairs = {"pairs/s": f"{median(speeds(found, options.skip, 'samples')):,.2f}"} if stage != "sft" else {}
+        in_all = median(speed_with_reference(probe, options.skip) for probe in found) / speed[base]
         rows.append(
             {
                 "program": name,
@@ -153,12 +155,19 @@ def comparison(stage: str, options: argparse.Namespace, probes: dict[str, list[P
                 "tokens/s": f"{speed[name]:,.0f}",
                 "spread": spread(speeds(found, options.skip)),
                 f"÷ {base}": f"{speed[name] / speed[base]:.2f}",
+                **({"with the reference pass": f"{in_all:.2f}"} if stage == "dpo" and not options.cpu_time else {}),
                 "peak MiB above imports": f"{memory:,.0f}",
                 f"memory ÷ {base}": f"{memory / memory_mib(probes[base]):.2f}",
                 "first losses": first_losses(found),
             }
         )
     return markdown(rows)
+
+
+def speed_with_reference(probe: Probe, skip: int) -> float:
+    """Tokens per second of one epoch, with the part of an earlier reference pass that the timed steps account for."""
+    tokens = sum(probe.tokens[skip:])
+    return tokens / (seconds(probe, skip) + probe.reference_seconds * tokens / sum(probe.tokens))
 
 
 def first_losses(probes: list[Probe]) -> str:

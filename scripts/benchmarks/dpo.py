@@ -5,7 +5,7 @@
     python scripts/benchmarks/dpo.py --trl-env ~/trl-env          keep TRL's environment for the next time
 
 Both train the same random Llama on the same ragged pairs in the same order, with the same batches, learning rate and
-number of threads; see rm.py. The reading of the answers by the reference, once before training, is not in the speed.
+number of threads; see rm.py. Our reference runs once before training; a second ratio includes that pass.
 """
 
 from __future__ import annotations

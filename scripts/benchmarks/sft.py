@@ -22,6 +22,7 @@ VARIANTS = {
     "ours": ("ours", {}),
     "ours+packing": ("ours", {"data.packing": "true"}),
     "ours+checkpointing": ("ours", {"model.gradient_checkpointing": "true"}),
+    "ours-bf16": ("ours", {"model.dtype": "bf16"}),
     "trl": ("trl", {}),
     "trl+packing": ("trl", {"packing": True}),
     "trl-defaults": ("trl", {"defaults": True}),  # gradient checkpointing, bf16 autocast
