@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from rlhf_cli.ops import onednn
 from rlhf_cli.ops.fused_softmax import RowWeights, logit_gradient, softmax_statistics
 
 MIB = 1 << 20
@@ -37,11 +38,13 @@ class HeadKernels(NamedTuple):
     """The fast paths that runtime/compiled/ has checked on the device.
 
     compiled: the softmax work runs in ops/fused_softmax.py. wide_products: CUDA's low-precision products return fp32,
-    so that logits are not rounded and the weight's gradient is summed by the product itself.
+    so that logits are not rounded and the weight's gradient is summed by the product itself. onednn: fp32 logits
+    come from ops/onednn.py.
     """
 
     compiled: bool = False
     wide_products: bool = False
+    onednn: bool = False
 
 
 PLAIN = HeadKernels()
@@ -339,6 +342,8 @@ def chunk_logits(
     if kernels.wide_products:
         logits = torch.mm(hidden, weight.T, out_dtype=torch.float32)
         logits = logits if bias is None else logits.add_(bias)
+    elif kernels.onednn:
+        logits = onednn.product(hidden, weight, bias)
     else:
         logits = hidden @ weight.T if bias is None else torch.addmm(bias, hidden, weight.T)
     if replaced is not None:

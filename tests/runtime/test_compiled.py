@@ -14,7 +14,7 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.models.lora import add_lora
-from rlhf_cli.ops import compiler, fused
+from rlhf_cli.ops import compiler, fused, onednn
 from rlhf_cli.runtime.compiled import probe
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import gathered_for_generation
@@ -150,6 +150,26 @@ def test_adapters_tiles_and_checkpointing_keep_their_gradients():
         calls.clear()
         assert_close(loss_and_gradients(model), expected)
     assert calls.count("_gate_gradients") == 2 * 8, "two blocks of eight tiles"
+
+
+@pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch has no oneDNN")
+@pytest.mark.parametrize("has_adapter", [False, True])
+def test_products_through_onednn_keep_the_gradients(has_adapter, monkeypatch):
+    monkeypatch.setattr(onednn, "_is_amd_with_avx512", lambda: True)
+    monkeypatch.setattr(onednn, "MIN_WIDTH", 16)
+    model = family_model("qwen2")  # some of its layers have a bias
+    if has_adapter:
+        model = noisy(add_lora(model, LoraConfig(enabled=True, r=2)))
+    enable_loss(model.train())
+    shapes = ((2, 9), (1, 1))
+    expected = [loss_and_gradients(model, shape) for shape in shapes]
+    with counting_kernels():
+        assert "linear layers" in compile_alone(model)
+        with mock.patch.object(onednn, "product", wraps=onednn.product) as product, torch.no_grad():
+            model(**batch())
+        assert product.call_count == 2 * 7 + 1, "the layers of two blocks, and the head"
+        for shape, of_shape in zip(shapes, expected, strict=True):
+            assert_close(loss_and_gradients(model, shape), of_shape)
 
 
 def test_a_copy_uses_its_own_weights_and_other_models_are_unaffected():

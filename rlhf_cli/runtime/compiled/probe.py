@@ -14,9 +14,9 @@ from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.ops.logprobs import HeadKernels
-from rlhf_cli.runtime.compiled.forwards import Method, suspendable
+from rlhf_cli.runtime.compiled.forwards import Method, linear_forward, suspendable
 from rlhf_cli.runtime.compiled.head import has_wide_products, head_checks
-from rlhf_cli.runtime.compiled.sites import Check, as_list, find_sites
+from rlhf_cli.runtime.compiled.sites import Check, as_list, find_sites, linear_sites
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # The compiler tunes a kernel for the size of its first call. A fixed size also gives a resumed run the same kernels.
@@ -52,9 +52,10 @@ def compile_model(
     """
     if not wants_compiling(setting, ranks.device):
         return False
-    sites = find_sites(model, partial(_run_once, model, call, ranks.device))
+    sites = find_sites(model, partial(_run_once, model, call, ranks.device)) + linear_sites(model, ranks.device)
     checks = [(site.part, check) for site in sites for check in site.checks]
-    checks += _head_checks(model, HeadKernels(compiled=True), ranks.device)
+    kernels = HeadKernels(compiled=True, onednn=any(site.method is linear_forward for site in sites))
+    checks += _head_checks(model, kernels, ranks.device)
     if not checks:
         say(f"{name}: has no layers that model.compile supports")
         return False
@@ -64,12 +65,12 @@ def compile_model(
     for site in sites:
         plain = getattr(site.module, site.name).__func__
         setattr(site.module, site.name, MethodType(suspendable(site.method, plain), site.module))
-    kernels = HeadKernels(compiled=True, wide_products=True)
-    if not any(has_wide_products(head.weight.dtype, ranks.device) for head in fused_heads(model)):
-        kernels = HeadKernels(compiled=True)
-    elif (problem := _agreed_problem(_head_checks(model, kernels, ranks.device), ranks.device)) is not None:
-        say(f"warning: the {name}'s logits are rounded to its dtype, because with fp32 products {problem}")
-        kernels = HeadKernels(compiled=True)
+    if any(has_wide_products(head.weight.dtype, ranks.device) for head in fused_heads(model)):
+        wide = kernels._replace(wide_products=True)
+        if (problem := _agreed_problem(_head_checks(model, wide, ranks.device), ranks.device)) is None:
+            kernels = wide
+        else:
+            say(f"warning: the {name}'s logits are rounded to its dtype, because with fp32 products {problem}")
     use_head_kernels(model, kernels)
     say(f"{name}: compiled {', '.join(dict.fromkeys(part for part, _ in checks))}")
     return True

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.models import architecture
-from rlhf_cli.ops import fused
+from rlhf_cli.ops import fused, onednn
 from rlhf_cli.runtime.compiled import forwards
 from rlhf_cli.runtime.compiled.forwards import ROPE, Method, Projections
 from rlhf_cli.runtime.tiled_mlp import UNTILED
@@ -96,6 +96,21 @@ def find_sites(model: nn.Module, run_model: Callable[[], Any]) -> list[Site]:
         sites = [find(*found) for find in (_norm_site, _mlp_site, _experts_site) for found in seen.items()]
         sites += [_rope_site(module, calls) for module, calls in rope_calls.items()]
     return [site for site in sites if site is not None]
+
+
+def linear_sites(model: nn.Module, device: torch.device) -> list[Site]:
+    """The plain linear layers whose products are faster through oneDNN."""
+    sites = []
+    for layer in architecture.text_modules(model).values():
+        if type(layer) is not nn.Linear or "forward" in vars(layer):
+            continue
+        shape = (layer.out_features, layer.in_features)
+        if onednn.is_faster(device, layer.weight.dtype, *shape):
+            shapes = ((1, None, shape[1]), shape, *([] if layer.bias is None else [shape[:1]]))
+            inputs = tuple(Input(size, torch.float32) for size in shapes)
+            check = Check((onednn.linear, inputs), inputs, nn.functional.linear, onednn.linear)
+            sites.append(Site("linear layers", layer, "forward", forwards.linear_forward, [check]))
+    return sites
 
 
 def as_list(output: Tensor | Sequence[Tensor]) -> list[Tensor]:
