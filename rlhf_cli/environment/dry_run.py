@@ -43,7 +43,7 @@ def try_episode(
     ids = np.array([*tokenizer.encode(PLACEHOLDER, add_special_tokens=False), tokenizer.eos_token_id], np.int32)
     turn = Response(ids, PLACEHOLDER, len(ids) - 1, "eos")
     if config.agent:
-        return _try_agent(AgentSetup(config, Terms.of(stage), protocol, 0, set()), prompts[0], request, turn)
+        return _try_agent(AgentSetup(config, Terms.of(stage), protocol, seed=0), prompts[0], request, turn)
     protocol.check_calls()
     with closing(ToolServer(config)) as server:
         episode = RunningEpisode(prompts[0], request, toolbox, protocol, server, seed=0)

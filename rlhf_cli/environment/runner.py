@@ -40,7 +40,8 @@ log = logging.getLogger(__name__)
 # faster tools nothing depends on timing. After a slower call it stops waiting, and takes results as they arrive.
 JOIN_STEPS = 32
 PATIENCE_SECONDS = 2.0
-AGENT_PATIENCE_SECONDS = 20.0  # an agent's libraries need CPU time, and all episodes of a batch start at once
+AGENT_PATIENCE_SECONDS = 5.0  # its libraries need more CPU time than a tool
+AGENT_START_SECONDS = 0.5  # added, when an agent starts, for each episode that it may have to wait for
 POLL_SECONDS = 0.1
 MAX_RESTARTS = 3  # of an agent's episode, within one generation
 
@@ -65,7 +66,7 @@ class EpisodeRunner:
         self.agent: AgentSetup | None = None
         if toolbox.config.agent:
             assert terms is not None
-            self.agent = AgentSetup(toolbox.config, terms, self.protocol, seed, set())
+            self.agent = AgentSetup(toolbox.config, terms, self.protocol, seed)
         else:
             self.protocol.check_calls()
         self._idle_servers: list[ToolServer] = []
@@ -299,5 +300,8 @@ class Episodes:
 
     def _start(self, key: int, work: Callable[[], None], then: Callable[[], None] | None) -> None:
         due_step = math.ceil(self.generation.counts.decode_steps / JOIN_STEPS + 1) * JOIN_STEPS
-        patience = PATIENCE_SECONDS if self.runner.agent is None else AGENT_PATIENCE_SECONDS
+        patience = PATIENCE_SECONDS
+        if self.runner.agent is not None:
+            num_starting = 0 if self.active[key].turns else sum(not each.turns for each in self.active.values())
+            patience = AGENT_PATIENCE_SECONDS + AGENT_START_SECONDS * num_starting
         self.waiting[key] = Waiting(self.pool.submit(work), then, time.monotonic() + patience, due_step)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import os
 import time
 from textwrap import dedent
 
@@ -308,6 +309,20 @@ def test_an_agent_that_fails_after_a_turn_has_crashed(agents, monkeypatch):
 def test_a_failure_that_is_not_the_policys_stops_the_run(agents, code, needs_reward, named):
     with pytest.raises(RunFailed, match=rf"environment\.agent: .* row 0: .*{named}"):
         run(agents, (code, ["One."]), terms=Terms(SAMPLING, needs_reward))
+
+
+def test_only_a_few_agents_start_at_a_time(agents, tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "sched_getaffinity", lambda pid: {0})
+    code = f"""
+        mark = Path({str(tmp_path)!r}, KEY)
+        mark.touch()
+        time.sleep(0.2)
+        result = len(list(mark.parent.iterdir()))
+        mark.unlink()
+        ask([user(task)])
+    """
+    samples, _ = run(agents, *[(code, ["One."])] * 8)
+    assert max(sample.episode.reward for sample in samples) <= 4
 
 
 def test_a_group_shares_the_task_that_an_agent_makes_up(agents):

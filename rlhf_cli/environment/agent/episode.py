@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import logging
+import os
+import threading
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from os.path import commonprefix
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
@@ -30,9 +33,16 @@ log = logging.getLogger(__name__)
 
 MAX_ERRORS = 16  # that the rank sends to an agent, which otherwise could keep asking forever
 EXCERPT_CHARS = 60
+# Starting an agent takes CPU time. If all episodes started at once, each would spend its timeout on the others.
+STARTS_PER_CORE = 4
 
 
-class AgentSetup(NamedTuple):
+def _start_slots() -> threading.Semaphore:
+    return threading.Semaphore(STARTS_PER_CORE * len(os.sched_getaffinity(0)))
+
+
+@dataclass(frozen=True)
+class AgentSetup:
     """What the episodes of one policy share.
 
     Attributes:
@@ -43,7 +53,8 @@ class AgentSetup(NamedTuple):
     terms: Terms
     protocol: ToolProtocol
     seed: int
-    warned: set[str]
+    warned: set[str] = field(default_factory=set)
+    start_slots: threading.Semaphore = field(default_factory=_start_slots)
 
 
 class LimitReached(DataError):
@@ -98,13 +109,14 @@ class AgentEpisode:
 
     def reset(self) -> None:
         """Start the agent, and wait for its first query."""
-        self.event = self.session.request(
-            "start",
-            row=row_of(self.prompt),
-            sampling=self.setup.terms.sampling,
-            task_seed=number_hash(self.setup.seed, self.prompt.row_number, self.prompt.draw),
-            seed=self.session.seed,
-        )
+        with self.setup.start_slots:
+            self.event = self.session.request(
+                "start",
+                row=row_of(self.prompt),
+                sampling=self.setup.terms.sampling,
+                task_seed=number_hash(self.setup.seed, self.prompt.row_number, self.prompt.draw),
+                seed=self.session.seed,
+            )
 
     def call_tools(self) -> None:
         """Send the last reply, and wait for the next query or the outcome."""
@@ -356,6 +368,8 @@ class AgentEpisode:
         needs_reward = self.setup.terms.needs_reward
         if not self.turns and self.rejections:
             return f"its request was rejected: {self.rejections[-1]}"
+        if not self.turns and self.event.get("timed_out"):
+            return f"{error}; raise it"
         if not self.turns:
             return (
                 f"it never called the policy ({error or 'it returned'}). Its client must take the address and the key"
