@@ -100,6 +100,8 @@ def _cache_entry(
         content.append(settings.attn_implementation)
     if wants_compiling(settings.compile, run.ranks.device):
         content.append("compiled")
+    if settings.varlen_attention and dtype.itemsize < 4:
+        content.append("varlen")
     return cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
 
 
