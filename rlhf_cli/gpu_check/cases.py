@@ -9,13 +9,14 @@ from typing import NamedTuple
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.gpu_check import checks
 from rlhf_cli.gpu_check.checks import Check, has_gradients
-from rlhf_cli.gpu_check.inputs import LONG_PROMPT, SHORT_RESPONSE
-from rlhf_cli.gpu_check.sizes import Size
+from rlhf_cli.gpu_check.inputs import LONG_PROMPT, LONG_ROW, PACKED_DOCUMENTS, SHORT_RESPONSE
+from rlhf_cli.gpu_check.sizes import SIZES, Size
 
 COMMON = ["data.template=none", "optim.lr=1e-4", "logging.tensorboard=false", "launch.launcher=local"]
 VLLM = "generation.engine=vllm"
 ZERO3 = "deepspeed=zero3"
 CHECKPOINTING = "model.gradient_checkpointing=true"
+DENSE_MASK = "model.varlen_attention=false"
 
 
 class Case(NamedTuple):
@@ -26,6 +27,7 @@ class Case(NamedTuple):
         baseline: An earlier case that its checks compare it with.
         is_timed: Report its speed and memory beside the predictions.
         is_stopped: Stop it after its first steps, and resume it.
+        is_large: It trains the timed model, so its weights are deleted at once.
     """
 
     name: str
@@ -35,13 +37,16 @@ class Case(NamedTuple):
     baseline: str | None = None
     is_timed: bool = False
     is_stopped: bool = False
+    is_large: bool = False
 
 
 def all_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> list[Case]:
     """The cases that this node can run, on the files that `write_inputs` puts into `folder`."""
     return [
         *_timed_cases(folder, size, num_ranks, has_vllm),
+        *_gain_cases(folder, size, num_ranks),
         *_supervised_cases(folder, num_ranks),
+        *_image_cases(folder, num_ranks),
         *_rl_cases(folder, num_ranks, has_vllm),
     ]
 
@@ -81,6 +86,36 @@ def _timed_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> li
     return [case._replace(is_timed=True) for case in cases]
 
 
+def _gain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
+    """SFT with all fast paths, and without each. The rate is so low that the runs' metrics cannot drift apart."""
+    steps = [ZERO3, "model.gradient_checkpointing=auto", "optim.lr=1e-8", "train.max_steps=6", "train.log_every=3"]
+    packed = [
+        *_supervised(folder, "timed", "documents", 4 * (size.prompt_length + size.response_length)),
+        *steps,
+        "data.packing=true",
+        f"train.global_batch_size={PACKED_DOCUMENTS * num_ranks}",
+    ]
+    long = [*_supervised(folder, "timed", "long_text", LONG_ROW + 1), *steps, f"train.global_batch_size={num_ranks}"]
+
+    def without(path: str, baseline: Case, override: str) -> Case:
+        same = checks.same_metrics_as(baseline.name, "loss", "grad_norm")
+        overrides = [*baseline.overrides, override]
+        return Case(f"without_{path}", "sft", overrides, (same, checks.gain_of(baseline.name)), baseline.name)
+
+    fast = Case("fast_paths", "sft", packed)
+    cases = [
+        fast,
+        without("varlen", fast, DENSE_MASK),
+        without("compile", fast, "model.compile=false"),
+        without("token_budget", fast, "train.micro_batch_size=1"),
+        without("partial_recomputation", fast, CHECKPOINTING),
+    ]
+    if size != SIZES["tiny"]:  # a CPU would take minutes
+        long_rows = Case("long_rows", "sft", long)
+        cases += [long_rows, without("cudnn", long_rows, DENSE_MASK)]
+    return [case._replace(is_large=True) for case in cases]
+
+
 def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
     batch = [f"train.global_batch_size={4 * num_ranks}", "train.micro_batch_size=2"]
     # Enough steps that the stop arrives before the end.
@@ -92,12 +127,33 @@ def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
     if num_ranks % 2 == 0:
         cases.append(Case("sequence_parallel", "sft", [*dense, "train.sequence_parallel=2"], same, "packed"))
     cases.append(Case("tiled_mlp", "sft", [*dense, "model.tiled_mlp=true", CHECKPOINTING], same, "packed"))
+    windows = [*dense, f"model.path={quoted(folder / 'models/windows')}", "train.max_steps=4"]
+    same_windows = (checks.same_as("windows", "loss", "grad_norm"),)
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
     return [
         *cases,
+        Case("windows", "sft", windows),
+        Case("windows_dense_mask", "sft", [*windows, DENSE_MASK], same_windows, "windows"),
         Case("experts_zero2", "sft", moe),
         Case("experts_zero3", "sft", [*moe, ZERO3], same_experts, "experts_zero2"),
         Case("dpo", "dpo", dpo, (checks.dpo_learns,)),
+        Case("kto", "kto", dpo, (checks.kto_learns,)),
+    ]
+
+
+def _image_cases(folder: Path, num_ranks: int) -> list[Case]:
+    """Every fourth row has no image, so the ranks' micro-batches differ in whether they need the vision tower."""
+    template = "data.template=auto"
+    sft = [*_supervised(folder, "vision", "image_text", 128), template, "model.train_vision=all", "train.max_steps=4"]
+    sft += [f"train.global_batch_size={4 * num_ranks}", "train.micro_batch_size=1"]
+    grpo = [*_grpo(folder, "vision", "image_text", 128, SHORT_RESPONSE), template, ZERO3, "ppo.num_iterations=2"]
+    grpo += [f"ppo.rollout_batch_size={16 * num_ranks}", "ppo.num_mini_batches=1"]
+    return [
+        Case("images_zero2", "sft", sft),
+        Case(
+            "images_zero3", "sft", [*sft, ZERO3], (checks.same_as("images_zero2", "loss", "grad_norm"),), "images_zero2"
+        ),
+        Case("images_grpo", "grpo", grpo),
     ]
 
 
@@ -121,11 +177,25 @@ def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
         Case("shared_prompts", "grpo", long, same, "unshared_prompts"),
         Case("tools", "grpo", [*agent, *tools], (has_gradients, checks.tools_answer)),
         Case("lag", "grpo", [*agent, *lag], lag_checks),
+        *_distill_cases(folder, num_ranks),
     ]
     if has_vllm:
         all_checks = (*lag_checks, checks.tools_answer, checks.engine_agrees)
         cases.append(Case("tools_lag_vllm", "grpo", [*agent, *tools, *lag, VLLM], all_checks))
     return cases
+
+
+def _distill_cases(folder: Path, num_ranks: int) -> list[Case]:
+    student = [*_inputs(folder, "small", "long_prompts"), ZERO3, f"generation.max_new_tokens={SHORT_RESPONSE}"]
+    student += [f"distill.batch_size={4 * num_ranks}", "distill.num_iterations=2"]
+
+    def taught_by(teacher: str) -> list[str]:
+        return [*student, f"distill.teacher={quoted(folder / 'models' / teacher)}"]
+
+    return [
+        Case("distill", "distill", taught_by("moe")),
+        Case("distill_itself", "distill", taught_by("small"), (checks.teacher_is_student,)),
+    ]
 
 
 def _inputs(folder: Path, model: str, data: str) -> list[str]:

@@ -11,7 +11,9 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
+from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.files import read_rows
+from rlhf_cli.run.advice import SLOW_PATH
 from rlhf_cli.runtime.output.metrics import read_metrics
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart
@@ -73,8 +75,8 @@ def weights_are_mild(run: FinishedRun) -> list[Finding]:
     return [below("fraction of truncated importance weights", series(run.run_dir, "rollout/capped_weights"), 0.05)]
 
 
-def same_as(baseline: str, *metrics: str) -> Check:
-    """The check that a run has these metrics at every step, and the weight update, of the run `baseline` beside it."""
+def same_metrics_as(baseline: str, *metrics: str) -> Check:
+    """The check that a run has these metrics at every step of the run `baseline` beside it."""
 
     def check(run: FinishedRun) -> list[Finding]:
         findings = []
@@ -84,10 +86,37 @@ def same_as(baseline: str, *metrics: str) -> Check:
             errors = [abs(a - b) / abs(b) if b else math.nan for a, b in zip(ours, theirs, strict=False)]
             errors += [math.nan] * (len(ours) != len(theirs))
             findings.append(below(f"{name}, relative difference to {baseline}", errors, run.tolerance.metric))
-        error = update_difference(run, baseline)
-        return [*findings, below(f"weight update, relative difference to {baseline}", [error], run.tolerance.update)]
+        return findings
 
     return check
+
+
+def same_as(baseline: str, *metrics: str) -> Check:
+    """`same_metrics_as`, and the same weight update."""
+
+    def check(run: FinishedRun) -> list[Finding]:
+        error = update_difference(run, baseline)
+        of_update = below(f"weight update, relative difference to {baseline}", [error], run.tolerance.update)
+        return [*same_metrics_as(baseline, *metrics)(run), of_update]
+
+    return check
+
+
+def gain_of(baseline: str) -> Check:
+    """Report how much faster `baseline` is than a run without one of its fast paths, after the warm-up."""
+
+    def check(run: FinishedRun) -> list[Finding]:
+        slow = series(run.run_dir, "perf/tokens_per_s")[-1]
+        fast = series(run.run_dir.with_name(baseline), "perf/tokens_per_s")[-1]
+        return [Finding(f"gain: {baseline} trains {fast / slow:.2f} times as fast", math.isfinite(fast / slow))]
+
+    return check
+
+
+def keeps_fast_paths(run: FinishedRun) -> list[Finding]:
+    """A finding for each fast path that failed its own check at the start."""
+    alarms = read_manifest(run.run_dir).get("alarms") or []
+    return [Finding(alarm["message"], passed=False) for alarm in alarms if alarm["name"] == SLOW_PATH]
 
 
 def rounds_otherwise_than(baseline: str) -> Check:
@@ -128,11 +157,25 @@ def experts_are_trained(run: FinishedRun) -> list[Finding]:
 
 def dpo_learns(run: FinishedRun) -> list[Finding]:
     """The policy starts as its reference, so the first loss is ln 2. It then falls, since the pairs repeat."""
+    return _falls_from(math.log(2), "ln 2", run)
+
+
+def kto_learns(run: FinishedRun) -> list[Finding]:
+    """As `dpo_learns`; the first loss is 1 - sigmoid(0)."""
+    return _falls_from(0.5, "1/2", run)
+
+
+def _falls_from(start: float, name: str, run: FinishedRun) -> list[Finding]:
     losses = series(run.run_dir, "loss")
     return [
-        below("first loss, relative difference to ln 2", [abs(losses[0] / math.log(2) - 1)], run.tolerance.metric),
+        below(f"first loss, relative difference to {name}", [abs(losses[0] / start - 1)], run.tolerance.metric),
         positive("decrease of the loss", losses[0] - losses[-1]),
     ]
+
+
+def teacher_is_student(run: FinishedRun) -> list[Finding]:
+    """A student with its teacher's weights starts without a divergence."""
+    return [below("first KL to the teacher, nats", [abs(series(run.run_dir, "loss")[0])], run.tolerance.metric)]
 
 
 def tools_answer(run: FinishedRun) -> list[Finding]:

@@ -26,9 +26,11 @@ usage: rlhf check-gpu [size=auto] [cases=NAME,...] [run_dir=DIR] [key=value ...]
   key=value    an override for every run, such as launch.num_processes=4
 
 It trains models with random weights on random text, so nothing is downloaded. It times SFT with ZeRO-3, GRPO with the
-built-in engine and, if vLLM is installed, GRPO with vLLM. On small models, it then checks the results of a stop and
-resume, sequence parallelism, experts with LoRA under ZeRO-3, DPO, shared prompts, tools and ppo.lag. The estimated time
-on GPUs is 25 minutes. The models are deleted afterwards; size=8b needs 35 GB of disk space meanwhile.
+built-in engine and, if vLLM is installed, GRPO with vLLM. It measures the gain of each fast path: varlen attention,
+cuDNN for long rows, compilation, the token budget and partial recomputation. On small models, it then checks the
+results of a stop and resume, sliding windows, sequence parallelism, experts with LoRA under ZeRO-3, images, DPO, KTO,
+distillation, shared prompts, tools and ppo.lag. The estimated time on GPUs is 45 minutes. The models are deleted
+afterwards; size=8b needs 35 GB of disk space meanwhile.
 The exit code is 1 if a run or a check fails. Attach report.txt to a bug report."""
 
 
@@ -78,7 +80,7 @@ def _check_node(size_name: str, names: list[str], folder: Path, overrides: list[
             write_text(folder / "report.txt", report.redacted([*lines, "", f"{case.name}: did not finish", *tails]))
             result = runs.run_case(case._replace(overrides=case.overrides + overrides), folder, size, num_ranks, device)
             lines += report.describe_result(case.name, result)
-            if case.is_timed:
+            if case.is_timed or case.is_large:
                 shutil.rmtree(folder / case.name / "model", ignore_errors=True)
             if not result.passed:
                 failed.append(case.name)

@@ -7,15 +7,18 @@ import random
 from pathlib import Path
 
 import torch
+from PIL import Image
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import PretrainedConfig, PreTrainedTokenizerFast, Qwen3Config, Qwen3MoeConfig
+from transformers import Idefics3Config, PretrainedConfig, PreTrainedTokenizerFast, Qwen3Config, Qwen3MoeConfig
 from transformers.utils.logging import disable_progress_bar
 
 from rlhf_cli.files import write_rows, write_text
 from rlhf_cli.gpu_check.sizes import SIZES, Size
+from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.save import save_model
 
+FIRST_TOKENS = ["<pad>", "<eos>", "<unk>"]
 WORDS = [f"w{number}" for number in range(1000)]
 # Results are checked on small models whatever the size, so that these runs and their checkpoints take seconds.
 SMALL = SIZES["tiny"].shape | {"num_attention_heads": 4, "vocab_size": 1024}
@@ -26,6 +29,18 @@ TURN_MARKS = ["<|im_start|>", "<|im_end|>"]
 AGENT_WORDS = [*TURN_MARKS, *CALLS, *WORDS[:5]]
 LONG_PROMPT = 96  # tokens; with SHORT_RESPONSE, sharing a prompt saves most of a pass
 SHORT_RESPONSE = 16
+LONG_ROW = 20000  # tokens, enough for cuDNN's attention
+PACKED_DOCUMENTS = 24  # per rank and step
+WINDOWS = {"use_sliding_window": True, "sliding_window": 8, "max_window_layers": 1}
+IMAGE_MARKS = ["<image>", "<fake_token_around_image>", "<global-img>", "<end_of_utterance>"]
+IMAGE_PIXELS = 32
+TOWER = {"hidden_size": 64, "intermediate_size": 64, "num_hidden_layers": 2, "num_attention_heads": 2, "patch_size": 8}
+IMAGE_TEMPLATE = """\
+{%- for message in messages %}{{ 'w1 ' if message.role == 'user' else 'w2 ' }}
+{%- if message.content is string %}{{ message.content }}
+{%- else %}{% for part in message.content %}{{ '<image>' if part.type == 'image' else part.text }}{% endfor %}
+{%- endif %}{{ eos_token }}
+{%- endfor %}{{ 'w2 ' if add_generation_prompt else '' }}"""
 
 FUNCTIONS = '''\
 import zlib
@@ -51,6 +66,8 @@ def write_inputs(folder: Path, size: Size, num_ranks: int) -> None:
     _write_model(folder / "models/timed", Qwen3Config(**dense, **size.shape), WORDS)
     _write_model(folder / "models/small", Qwen3Config(**dense, **SMALL), WORDS)
     _write_model(folder / "models/agent", Qwen3Config(**dense, **SMALL | {"vocab_size": 16}), AGENT_WORDS)
+    _write_model(folder / "models/windows", Qwen3Config(**dense, **SMALL, **WINDOWS), WORDS)
+    _write_vision_model(folder / "models/vision")
     _write_model(
         folder / "models/moe", Qwen3MoeConfig(architectures=["Qwen3MoeForCausalLM"], **SMALL, **EXPERTS), WORDS
     )
@@ -66,15 +83,45 @@ def write_inputs(folder: Path, size: Size, num_ranks: int) -> None:
     write_rows(folder / "long_prompts.jsonl", [{"prompt": text(LONG_PROMPT)} for _ in rows])
     pairs = [{"prompt": text(32), "chosen": f" {text(9)}", "rejected": f" {text(12)}"} for _ in range(4 * num_ranks)]
     write_rows(folder / "pairs.jsonl", pairs)
+    longest = size.prompt_length + size.response_length
+    lengths = [generator.randint(longest // 4, 2 * longest) for _ in range(PACKED_DOCUMENTS * num_ranks)]
+    write_rows(folder / "documents.jsonl", [{"text": text(length)} for length in lengths])
+    write_rows(folder / "long_text.jsonl", [{"text": text(LONG_ROW)} for _ in range(num_ranks)])
+    with_images = []
+    for number in range(16 * num_ranks):
+        path = folder / f"images/{number}.png"
+        path.parent.mkdir(exist_ok=True)
+        Image.frombytes("RGB", (IMAGE_PIXELS, IMAGE_PIXELS), generator.randbytes(3 * IMAGE_PIXELS**2)).save(path)
+        images = [str(path.absolute())] if number % 4 else []
+        with_images.append({"prompt": text(6), "images": images, "response": text(8)})
+    write_rows(folder / "image_text.jsonl", with_images)
     write_text(folder / "functions.py", FUNCTIONS)
+
+
+def _write_vision_model(directory: Path) -> None:
+    """A small model of SmolVLM's architecture, for which an image is 4 tokens."""
+    config = Idefics3Config(
+        architectures=["Idefics3ForConditionalGeneration"],
+        text_config=SMALL | {"model_type": "llama", "pad_token_id": 0},
+        vision_config=TOWER | {"image_size": IMAGE_PIXELS},
+        scale_factor=2,
+        pad_token_id=0,
+        image_token_id=len(FIRST_TOKENS),
+    )
+    _write_model(directory, config, [*IMAGE_MARKS, *WORDS])
+    edge = {"longest_edge": IMAGE_PIXELS}
+    settings = {"image_processor_type": "Idefics3ImageProcessor", "do_image_splitting": False, "size": edge}
+    write_text(directory / "preprocessor_config.json", json.dumps(settings | {"max_image_size": edge}))
+    write_text(directory / "processor_config.json", json.dumps({"image_seq_len": 4}))
+    write_text(directory / "chat_template.jinja", IMAGE_TEMPLATE)
 
 
 def _write_model(directory: Path, config: PretrainedConfig, words: list[str]) -> None:
     """Write a model with random weights, and a tokenizer in which each of `words` is a token."""
-    vocabulary = {token: number for number, token in enumerate(["<pad>", "<eos>", "<unk>", *words])}
+    vocabulary = {token: number for number, token in enumerate([*FIRST_TOKENS, *words])}
     backend = Tokenizer(models.WordLevel(vocabulary, unk_token="<unk>"))
     backend.pre_tokenizer = pre_tokenizers.WhitespaceSplit()
-    backend.add_special_tokens([mark for mark in TURN_MARKS if mark in vocabulary])
+    backend.add_special_tokens([mark for mark in (*TURN_MARKS, *IMAGE_MARKS) if mark in vocabulary])
     tokenizer = PreTrainedTokenizerFast(
         tokenizer_object=backend, pad_token="<pad>", eos_token="<eos>", unk_token="<unk>"
     )
@@ -82,7 +129,7 @@ def _write_model(directory: Path, config: PretrainedConfig, words: list[str]) ->
     # Windows into one pool of numbers: sampling billions would take minutes. This scale gives logits of variance 1.
     step = 10007
     size = max(parameter.numel() for parameter in parameters.values()) + step * len(parameters)
-    pool = (torch.randn(size, generator=torch.Generator().manual_seed(0)) * config.hidden_size**-0.5).bfloat16()
+    pool = (torch.randn(size, generator=torch.Generator().manual_seed(0)) * hidden_size(config) ** -0.5).bfloat16()
     weights = {}
     for number, (name, parameter) in enumerate(parameters.items()):
         window = pool[number * step :][: parameter.numel()].view(parameter.shape)

@@ -57,7 +57,7 @@ def run_case(case: Case, folder: Path, size: Size, num_ranks: int, device: Devic
         return Result([*findings, _failure(exit_code)])
     is_fp32 = planned_dtype(config.model, device.num_bytes is not None) == torch.float32
     finished = checks.FinishedRun(run_dir, Path(config.model.path), checks.FP32 if is_fp32 else checks.LOW_PRECISION)
-    findings += [finding for check in case.checks for finding in check(finished)]
+    findings += [finding for check in (checks.keeps_fast_paths, *case.checks) for finding in check(finished)]
     if predicted is None:
         return Result(findings)
     last = [row for row in read_metrics(run_dir) if "perf/train_s" in row][-1]

@@ -5,6 +5,7 @@ import os
 import re
 import signal
 import time
+from unittest import mock
 
 import pytest
 import torch
@@ -98,6 +99,8 @@ def test_a_run_must_equal_its_baseline(tmp_path, losses, weights, wanted):
         (checks.engine_agrees, "rollout/logprob_gap", [0.01, 0.02], [[0.01, 0.9], [0.01, None], []]),
         (checks.has_gradients, "grad_norm", [0.0, 1.0], [[0.0], [1.0, None]]),
         (checks.dpo_learns, "loss", [math.log(2), 0.6], [[0.8, 0.6], [math.log(2)] * 2]),
+        (checks.kto_learns, "loss", [0.5, 0.4], [[0.6, 0.4], [0.5, 0.5]]),
+        (checks.teacher_is_student, "loss", [0.001, 0.5], [[0.5, 0.0], []]),
         (checks.tokens_lag, "rollout/max_lag", [0, 1], [[0, 0], [1, 2]]),
         (checks.weights_are_mild, "rollout/capped_weights", [0.0, 0.001], [[0.0, 0.2]]),
     ],
@@ -106,6 +109,15 @@ def test_wrong_metrics_fail_their_check(tmp_path, check, name, right, wrong):
     assert all(verdicts(check, finished(tmp_path, **{name: right})))
     for values in wrong:
         assert not all(verdicts(check, finished(tmp_path, **{name: values}))), values
+
+
+def test_the_gain_of_a_fast_path_and_its_fallback_are_reported(tmp_path):
+    finished(tmp_path / "fast", **{"perf/tokens_per_s": [10.0, 300.0]})
+    run = finished(tmp_path / "slow", **{"perf/tokens_per_s": [10.0, 200.0]})
+    assert "1.50 times" in checks.gain_of("fast")(run)[0].text
+    alarms = [{"name": name, "message": name} for name in ("few_steps", "slow_path")]
+    with mock.patch.object(checks, "read_manifest", return_value={"alarms": alarms}):
+        assert checks.keeps_fast_paths(run) == [checks.Finding("slow_path", passed=False)]
 
 
 def test_a_feature_that_did_nothing_fails_its_check(tmp_path):
