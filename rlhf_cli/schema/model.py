@@ -125,7 +125,7 @@ class LoadedModelConfig(ReadModelConfig):
     varlen_attention: bool = opt(
         True,
         "compute attention over packed, windowed, long and shared rows without a dense mask, on a GPU by torch's"
-        " varlen kernel or cuDNN; false = transformers' own masks",
+        " varlen kernel or cuDNN, and in fp32 on a CPU where bf16 is slower; false = transformers' own attention",
         before=False,
     )
     trainable: TrainableConfig = section(TrainableConfig, "which parameters are trained")

@@ -24,7 +24,8 @@ from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.causal_attention import causal_attention
-from rlhf_cli.models.layout.kernel_checks import Heads
+from rlhf_cli.models.layout.cpu_precision import prefers_fp32
+from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 from rlhf_cli.models.layout.long_rows import long_row_kernel
 from rlhf_cli.models.layout.varlen import AttendVarlen, varlen_kernel
 
@@ -129,6 +130,10 @@ def _attention(
     **kwargs: Any,
 ) -> tuple[Tensor, Any]:
     """Has the signature of transformers' attention functions after its first two arguments."""
+    if fast_kernels.are_allowed and prefers_fp32(query, (attention_mask, *args, *kwargs.values())):
+        widened = (query.float(), key.float(), value.float())
+        output, weights = _attention(attention, is_flash, module, *widened, attention_mask, *args, **kwargs)
+        return output.to(query.dtype), weights
     layout: RowLayout | None = kwargs.pop(LAYOUT, None)
     if layout is None:
         return attention(module, query, key, value, attention_mask, *args, **kwargs)

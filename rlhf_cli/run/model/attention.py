@@ -9,9 +9,10 @@ from torch import nn
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout import long_rows
+from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.documents import use_documents
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
-from rlhf_cli.models.layout.row_layout import sliding_windows, why_no_layout
+from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.run.advice import SLOW_PATH, Alarm
 from rlhf_cli.run.session import Run
@@ -31,6 +32,8 @@ def prepare_attention(model: nn.Module, call: Call, run: Run, name: str = "model
     if run.ranks.sequence is not None:
         require_splitting(model, call, run.ranks, name)
     if fast_kernels.are_allowed:
+        if prefers_fp32(next(model.parameters())) and why_no_layout(model) is None:
+            enable_layouts(model)  # its attention function does the widening
         _use_documents_if_equal(model, call, run, name, is_packed)
     report_failed_kernels(run)
 
