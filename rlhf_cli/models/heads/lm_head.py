@@ -115,7 +115,7 @@ def enable_loss(model: nn.Module) -> LossPath:
     return how
 
 
-def fused_heads(model: nn.Module) -> list[nn.Linear]:
+def fused_heads(model: nn.Module) -> list[Any]:
     """The copies of a model's head that compute its loss through ops.logprobs, after `enable_loss`."""
     return [module for module in model.modules() if getattr(module.forward, "__func__", None) is _linear_forward]
 

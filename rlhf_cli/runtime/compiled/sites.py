@@ -171,7 +171,7 @@ def _norm_site(norm: nn.Module, seen: Seen) -> Site | None:
     expected = plain(*sample)
     for adds_one, rounds_first in ((False, True), (False, False), (True, False)):
         form = fused.NormForm(eps, adds_one, rounds_first)
-        if _is_same(fused.norm_formula(*sample, *form), expected):
+        if _is_same(fused.norm_formula(*sample, eps, adds_one, rounds_first), expected):
             inputs = (Input((1, None, *shape), dtype), Input(shape, weight.dtype, weight.requires_grad))
             check = Check((form, inputs), inputs, plain, partial(fused.rms_norm, form=form))
             return Site("norms", norm, "forward", forwards.norm_forward(form), [check])
@@ -186,7 +186,7 @@ def _mlp_site(mlp: nn.Module, seen: Seen) -> Site | None:
         return None
     weighted = {name for name, child in mlp.named_children() if list(child.parameters())}
     names = next((names for names in PROJECTIONS if weighted == set(names) - {None}), None)
-    if names is None or list(mlp.parameters(recurse=False)) or list(mlp.buffers()):
+    if names is None or seen.shapes or list(mlp.buffers()):
         return None
     stand_in = _stand_in(mlp)
     for seed, name in enumerate(filter(None, names), 1):
