@@ -38,6 +38,7 @@ nav:
       - guides/grpo.md
       - guides/ppo.md
       - guides/tools.md
+      - guides/agent.md
       - guides/distill.md
       - guides/objectives.md
       - guides/inspect.md
@@ -54,6 +55,7 @@ nav:
       - topics/images.md
       - topics/best-policy.md
       - topics/gpus.md
+      - topics/speed.md
       - topics/clusters.md
       - topics/engines.md
       - topics/overoptimization.md
