@@ -100,9 +100,10 @@ def main() -> None:
     words = [f"evaluate.policies=[{policies[0]},{policies[1]}]", f"data.path={data}/held_out.jsonl", dtype]
     words += ["reward.sources=[{type: math}]", "generation.max_new_tokens=96", "environment.max_turns=2"]
     side_by_side(("evaluate", out / "evaluation", *words, *WAYS["agent"]))
-    rewards = [row["reward"] for row in read_rows(out / "evaluation/responses.jsonl")]
-    before = rewards[: len(rewards) // 2]
-    after = rewards[len(rewards) // 2 :]
+    rewards: dict[str, list[float]] = {}
+    for row in read_rows(out / "evaluation/responses.jsonl"):
+        rewards.setdefault(row["policy"], []).append(row["score"])
+    before, after = rewards.values()
     gains = [new - old for old, new in zip(before, after, strict=True)]
     print(f"held-out reward on {len(gains)} prompts: {with_interval(before)} -> {with_interval(after)}")
     print(f"paired gain: {with_interval(gains)}")
