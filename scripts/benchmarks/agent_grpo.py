@@ -105,7 +105,7 @@ def main() -> None:
         rewards.setdefault(row["policy"], []).append(row["score"])
     before, after = rewards.values()
     gains = [new - old for old, new in zip(before, after, strict=True)]
-    print(f"held-out reward on {len(gains)} prompts: {with_interval(before)} -> {with_interval(after)}")
+    print(f"held-out reward on {len(gains)} prompts: {fmean(before):.2f} -> {fmean(after):.2f}")
     print(f"paired gain: {with_interval(gains)}")
 
 
