@@ -189,7 +189,7 @@ def choose_memory_options(
     choice = budget.fastest_choice(fits, candidates, fractions, step_tokens, fixed_tokens)
     choices: overrides.Overrides = {budget.CHECKPOINTING: choice.recomputed_fraction} if chooses_blocks else {}
     if train.micro_batch_tokens is not None:
-        tokens = choice.tokens if train.micro_batch_tokens == AUTO else train.micro_batch_tokens
+        tokens = train.micro_batch_tokens if isinstance(train.micro_batch_tokens, int) else choice.tokens
         choices[TOKENS] = TokenBudget(tokens, fixed_tokens)
     return choices
 

@@ -30,12 +30,12 @@ TOLERANCE = 1e-3
 LOW_PRECISION_TOLERANCE = 0.05
 
 
-def prepare_expert_adapters(model: nn.Module, run: Run) -> None:
+def prepare_expert_adapters(model: nn.Module, run: Run[Any]) -> None:
     """Probe and switch the adapters of a model's experts, before it gets an engine. All ranks call it."""
     factor_if_all_agree(model, why_not_factored(model, run), run)
 
 
-def factor_if_all_agree(model: nn.Module, reason: str | None, run: Run) -> None:
+def factor_if_all_agree(model: nn.Module, reason: str | None, run: Run[Any]) -> None:
     """Switch the adapters, unless any rank has a `reason` from `why_not_factored`. All ranks call it."""
     wrappers = _wanted(model, run)
     if not wrappers:
@@ -49,7 +49,7 @@ def factor_if_all_agree(model: nn.Module, reason: str | None, run: Run) -> None:
     run.say("the experts' adapters are applied as grouped products")
 
 
-def why_not_factored(model: nn.Module, run: Run) -> str | None:
+def why_not_factored(model: nn.Module, run: Run[Any]) -> str | None:
     """Compare outputs and gradients on this rank's device, for each kind of experts. None if they agree."""
     device = run.ranks.device
     kinds = {tuple(map(full_shape, wrapper.parameters())): wrapper for wrapper in _wanted(model, run)}
@@ -61,7 +61,7 @@ def why_not_factored(model: nn.Module, run: Run) -> str | None:
     return None
 
 
-def _wanted(model: nn.Module, run: Run) -> list[Any]:
+def _wanted(model: nn.Module, run: Run[Any]) -> list[Any]:
     return list(adapted_experts(model)) if run.config.lora.factored_experts else []
 
 
