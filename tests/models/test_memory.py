@@ -10,10 +10,13 @@ import pytest
 import torch
 import yaml
 from torch import Tensor
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
+from rlhf_cli.models.layout.documents import Documents
+from rlhf_cli.models.layout.row_layout import enable_layouts
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, estimate_memory, row_room, rows_at_once
@@ -174,8 +177,41 @@ def test_a_dense_mask_over_a_long_row_is_in_the_plan(name, is_packed):
     positions = torch.arange(1024)[None] % (300 if is_packed else 1024)
     with saved_bytes(without=model.parameters()) as sizes:
         assert model.model(input_ids=ids, position_ids=positions, use_cache=False).last_hidden_state.requires_grad
-    plan = estimate(model.config, dtype=torch.float32, length=1024, on_cpu=True, is_packed=is_packed)
+    settings = {"dtype": torch.float32, "length": 1024, "on_cpu": True, "is_packed": is_packed}
+    plan = estimate(model.config, model=ModelConfig(varlen_attention=False), **settings)
     assert plan.device["activations"] == pytest.approx(sum(sizes.values()), rel=0.2)
+    enable_layouts(model)
+    with saved_bytes(without=model.parameters()) as sizes:
+        model.model(input_ids=ids, position_ids=positions, use_cache=False, **Documents(positions).model_inputs("cpu"))
+    assert estimate(model.config, **settings).device["activations"] == pytest.approx(sum(sizes.values()), rel=0.3)
+
+
+def test_dora_is_in_the_plan():
+    model = family_model("llama").train()
+    lora = LoraConfig(enabled=True, r=2, dropout=0.0, use_dora=True)
+    add_lora(model, lora)
+    with saved_bytes(without=model.parameters()) as sizes:
+        assert model.model(input_ids=torch.full((16, 64), 5), use_cache=False).last_hidden_state.requires_grad
+    plan = estimate(model.config, lora=lora, dtype=torch.float32, micro_batch_size=16, length=64, on_cpu=True)
+    assert plan.device["activations"] == pytest.approx(sum(sizes.values()), rel=0.2)
+
+
+def test_the_scores_of_grouped_heads_without_flash_attention_are_in_the_plan():
+    model = family_model("llama", max_position_embeddings=1024).train()
+    with saved_bytes(without=model.parameters()) as sizes, sdpa_kernel(SDPBackend.MATH):
+        assert model.model(input_ids=torch.full((1, 1024), 5), use_cache=False).last_hidden_state.requires_grad
+    plan = estimate(model.config, model=ModelConfig(varlen_attention=False), dtype=torch.float32, length=1024)
+    assert 1 <= plan.device["activations"] / sum(sizes.values()) < 2.2  # in fp16, they are kept in fp32
+
+
+def test_a_head_that_holds_all_logits_is_in_the_plan():
+    def per_token(name):
+        config = family_config(name, vocab_size=200_000, max_position_embeddings=8192)
+        heads = [estimate(config, length=length).device["head"] for length in (4096, 8192)]
+        return (heads[1] - heads[0]) / 4096
+
+    assert per_token("llama") < 1000
+    assert per_token("llama4") > 3 * 2 * 200_000
 
 
 def test_a_plan_rejects_tiles_without_a_dense_mlp() -> None:

@@ -98,7 +98,7 @@ def enable_loss(model: nn.Module) -> LossPath:
     """Add the calls with `targets` to a causal LM (plain or PEFT-wrapped). Returns how they will be computed."""
     base = plain_model(model)
     head = base.get_output_embeddings()
-    transform = _find_transform(base, head) if head is not None and backbone(base) is not base else None
+    transform = logit_transform(base)
     if transform is None:
         how = LossPath("logits", IDENTITY)
         log.warning(
@@ -113,6 +113,12 @@ def enable_loss(model: nn.Module) -> LossPath:
         how = LossPath("module", transform)
     model.forward = MethodType(_forward_with_targets(type(model).forward, how), model)
     return how
+
+
+def logit_transform(model: Any) -> LogitTransform | None:
+    """What a plain model, also one on the meta device, does after its head. None if its loss holds all logits."""
+    head = model.get_output_embeddings()
+    return _find_transform(model, head) if head is not None and backbone(model) is not model else None
 
 
 def fused_heads(model: nn.Module) -> list[Any]:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout import long_rows
-from rlhf_cli.models.layout.row_layout import LAYOUT, Kernels, RowLayout
+from rlhf_cli.models.layout.row_layout import LAYOUT, Kernels, RowLayout, why_no_layout
 from rlhf_cli.models.layout.varlen import Spans
 
 MIN_LENGTH = "documents_min_length"  # the attribute of a model
@@ -80,6 +80,17 @@ class Documents(RowLayout):
         return self._segments[separates_long]
 
 
+def why_no_documents(model: nn.Module) -> str | None:
+    """Why a model, which may be on the meta device, does not get this layout. If None, it is still to be probed."""
+    if _uses_flash(model):
+        return "uses flash attention, which needs no mask"
+    return why_no_layout(model)
+
+
+def _uses_flash(model: nn.Module) -> bool:
+    return "flash" in (architecture.text_config(model)._attn_implementation or "")
+
+
 def use_documents(model: nn.Module, min_length: int | None) -> None:
     """Give this layout to the model's rows of at least `min_length` tokens; None for no rows. Probe the model first."""
     setattr(architecture.plain_model(model), MIN_LENGTH, min_length)
@@ -91,7 +102,7 @@ def documents_min_length(model: nn.Module) -> int | None:
 
 def takes_joined_rows(model: nn.Module) -> bool:
     """Whether a row of many packed documents costs the model no more attention than the documents one by one."""
-    return documents_min_length(model) == 0 or "flash" in (architecture.text_config(model)._attn_implementation or "")
+    return documents_min_length(model) == 0 or _uses_flash(model)
 
 
 def with_documents(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:

@@ -5,8 +5,9 @@ With hidden size h, head size d and MLP width I, a block keeps these for the bac
     norms, residuals    3h per norm; 4h per RMSNorm in 16 bits, which keeps its input in fp32
     attention           (2·heads + 2·kv)·d, and 3·(heads + kv)·d more if queries and keys are normalized; eager
                         attention adds 3·heads·length. Sequence parallelism repeats or pads heads until the ranks divide
-                        them, and keeps the output twice, before and after its exchange: heads·d more. Without it, SDPA
-                        needs a mask for packed rows and sliding windows: length, and keys and values for every head
+                        them, and keeps the output twice, before and after its exchange: heads·d more. Without it,
+                        packed rows and sliding windows may keep keys and values for every head, and with
+                        transformers' attention a mask: length
     recurrent layer     a multiple of its value width (linear attention, Mamba, convolution); rough, as it depends on
                         the kernel
     MLP                 4·I if it is gated, 5·I with gelu_new (computed in five steps), else 2·I
@@ -46,6 +47,8 @@ def activations_per_position(
     tiled: Collection[nn.Module] = (),
     sequence_parallel: int = 1,
     is_packed: bool = False,
+    by_document: bool = False,
+    lacks_flash: bool = False,
 ) -> list[int]:
     """For each block, the numbers that it keeps per position of a sequence of `length` tokens.
 
@@ -53,13 +56,15 @@ def activations_per_position(
         tiled: The MLPs that are computed in tiles.
         sequence_parallel: Over how many ranks the sequence is split. The result is per position of one rank.
         is_packed: Whether the sequence consists of several documents.
+        by_document: Whether the model gets the layout of models/layout/documents.py where that saves memory.
+        lacks_flash: Whether it runs on a GPU without flash attention, where SDPA keeps all scores of grouped heads.
     """
     sizes = []
     layers = zip(find_blocks(shell), _layer_configs(shell.config), _layer_types(shell.config), strict=True)
     for block, config, kind in layers:
         size = _norms(block, config, dtype) + _feed_forward(block, config)
         needs_mask = is_packed or _has_window(shell.config, kind, length)
-        size += _mixing(block, config, kind, length, sequence_parallel, needs_mask)
+        size += _mixing(block, config, kind, length, sequence_parallel, needs_mask, by_document, lacks_flash)
         sizes.append(size - sum(_feed_forward(mlp, config) for mlp in block.modules() if mlp in tiled))
     return sizes
 
@@ -172,7 +177,16 @@ def _has_window(config: PretrainedConfig, kind: str, length: int) -> bool:
     return is_local and window is not None and length >= window
 
 
-def _mixing(block: nn.Module, config: Any, kind: str, length: int, sequence_parallel: int, needs_mask: bool) -> int:
+def _mixing(
+    block: nn.Module,
+    config: Any,
+    kind: str,
+    length: int,
+    sequence_parallel: int,
+    needs_mask: bool,
+    by_document: bool,
+    lacks_flash: bool,
+) -> int:
     if kind in RECURRENT:
         return (6 if kind == "conv" else RECURRENT_ACTIVATIONS) * _value_width(config)
     if "attention" not in kind:  # a block that is only an MLP
@@ -182,8 +196,10 @@ def _mixing(block: nn.Module, config: Any, kind: str, length: int, sequence_para
     if sequence_parallel > 1:
         exchanged = exchanged_heads(heads, kv, sequence_parallel)
         total = 2 * (exchanged.queries + exchanged.keys) * max(key_size, value_size) + heads * value_size
-    elif needs_mask and config._attn_implementation == "sdpa":
-        total = 2 * heads * (key_size + value_size) + length
+    elif config._attn_implementation == "sdpa" and (needs_mask or (lacks_flash and kv < heads)):
+        total = 2 * heads * (key_size + value_size)
+        if not by_document:
+            total += length if needs_mask else 2 * heads * length
     if any(name.endswith("q_norm") for name, _ in block.named_modules()):
         total += 3 * (heads + kv) * key_size
     if config._attn_implementation == "eager":

@@ -38,6 +38,8 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.models import architecture
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.dense_mlps import dense_mlps
+from rlhf_cli.models.heads.lm_head import logit_transform
+from rlhf_cli.models.layout.documents import why_no_documents
 from rlhf_cli.models.load import check_gradient_checkpointing, meta_model, num_recomputed_blocks
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
@@ -121,9 +123,16 @@ class TrainingMemory:
         self._state = _state(shell, model, lora, deepspeed, dtype, world_size, on_cpu)
         tiled = dense_mlps(shell) if model.tiled_mlp else []
         # The mask of a dropout has the dtype of its input on a CPU, and a byte for each number on a GPU.
-        dropout = _adapter_dropout(shell, lora, 1 if on_cpu else 1 / dtype.itemsize, tiled)
-        per_position = block_sizes.activations_per_position(shell, dtype, length, tiled, sequence_parallel, is_packed)
-        self._per_block = [size + dropout for size in per_position]
+        adapters = _adapter_activations(shell, lora, 1 if on_cpu else 1 / dtype.itemsize, tiled)
+        by_document = model.varlen_attention and not image_tokens and why_no_documents(shell) is None
+        lacks_flash = not on_cpu and dtype != torch.bfloat16  # fp16 is the default of older GPUs
+        per_position = block_sizes.activations_per_position(
+            shell, dtype, length, tiled, sequence_parallel, is_packed, by_document, lacks_flash
+        )
+        self._per_block = [size + adapters for size in per_position]
+        holds_logits = not is_classifier(config) and logit_transform(shell) is None
+        # All logits, those with a target, and the gradients of both.
+        self._logit_bytes = 4 * dtype.itemsize * architecture.vocab_size(shell) if holds_logits else 0
         self._gradients = block_sizes.gradients_per_position(shell, tiled)
         self._experts = _expert_sizes(shell, lora)
         self._hidden_size = architecture.hidden_size(shell)
@@ -139,6 +148,7 @@ class TrainingMemory:
             check_gradient_checkpointing(self.shell)
         positions = math.ceil(num_rows * self._positions_per_row)
         head = _head(self.shell, self._dtype.itemsize, positions, self._on_cpu, not self._has_lora)
+        head += positions * self._logit_bytes
         num_recomputed = num_recomputed_blocks(recomputed_fraction, self.num_blocks)
         sizes = self._state.device | {"activations": self._activations(positions, num_recomputed, head), "head": head}
         if self.image_tokens:
@@ -349,11 +359,12 @@ def _expert_sizes(shell: PreTrainedModel, lora: LoraConfig) -> _ExpertSizes:
     return _ExpertSizes(max(by_block.values(), default=0), largest, adapters if lora.enabled else 0)
 
 
-def _adapter_dropout(shell: PreTrainedModel, lora: LoraConfig, mask: float, tiled: Sequence[nn.Module]) -> int:
-    """Elements that dropout adds to one position of a block; mask: what one of its mask takes, in elements."""
-    if not lora.enabled or not lora.dropout:
+def _adapter_activations(shell: PreTrainedModel, lora: LoraConfig, mask: float, tiled: Sequence[nn.Module]) -> int:
+    """Elements that dropout and DoRA add to one position of a block; mask: what one of dropout's takes, in elements."""
+    if not lora.enabled or not (lora.dropout or lora.use_dora):
         return 0
     own, shared = 0, {}
+    outputs = 0
     recomputed = {module for mlp in tiled for module in mlp.modules()}
     for name in plan_lora(shell, lora).modules:
         module = shell.get_submodule(name)
@@ -362,7 +373,10 @@ def _adapter_dropout(shell: PreTrainedModel, lora: LoraConfig, mask: float, tile
         width = module.in_features if isinstance(module, nn.Linear) else module.weight.shape[0]  # GPT-2's Conv1D
         own += width
         shared[name.rpartition(".")[0], width] = width
-    return round(own * (1 + mask) - sum(shared.values())) // len(find_blocks(shell))
+        outputs += module.weight.numel() // width
+    of_dropout = round(own * (1 + mask) - sum(shared.values())) if lora.dropout else 0
+    of_dora = 2 * outputs if lora.use_dora else 0  # it scales the layer's output and the adapter's
+    return (of_dropout + of_dora) // len(find_blocks(shell))
 
 
 def _head(shell: PreTrainedModel, w: int, positions: int, on_cpu: bool, full: bool) -> int:
