@@ -129,6 +129,7 @@ def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
     cases.append(Case("tiled_mlp", "sft", [*dense, "model.tiled_mlp=true", CHECKPOINTING], same, "packed"))
     windows = [*dense, f"model.path={quoted(folder / 'models/windows')}", "train.max_steps=4"]
     same_windows = (checks.same_as("windows", "loss", "grad_norm"),)
+    rebuilt = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.gain_of("experts_zero2"))
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
     return [
         *cases,
@@ -136,6 +137,7 @@ def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
         Case("windows_dense_mask", "sft", [*windows, DENSE_MASK], same_windows, "windows"),
         Case("experts_zero2", "sft", moe),
         Case("experts_zero3", "sft", [*moe, ZERO3], same_experts, "experts_zero2"),
+        Case("without_factored_experts", "sft", [*moe, "lora.factored_experts=false"], rebuilt, "experts_zero2"),
         Case("dpo", "dpo", dpo, (checks.dpo_learns,)),
         Case("kto", "kto", dpo, (checks.kto_learns,)),
     ]

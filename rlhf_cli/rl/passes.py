@@ -76,13 +76,14 @@ def num_kl_samples(config: RewardMaximizingConfig, num_responses: int) -> int:
 
 def _compile(models: Models) -> None:
     """Apply model.compile to the trained models, and to the reference so that it rounds like the policy."""
-    setting = models.config.model.compile
     run = models.run
-    is_compiled = compile_model(models.policy.module, models.policy.forward, setting, run.ranks, run.say, "policy")
+    setting = models.config.model.compile
+    compile_one = partial(compile_model, setting=setting, ranks=run.ranks, say=run.say, warn=run.warn_of_slow_path)
+    is_compiled = compile_one(models.policy.module, models.policy.forward, name="policy")
     run.update_manifest(compiled=is_compiled)
     if not is_compiled:
         return
     if models.critic is not None:
-        compile_model(models.critic.module, models.critic.forward, setting, run.ranks, run.say, "critic")
+        compile_one(models.critic.module, models.critic.forward, name="critic")
     with models.reference.gathered() as call:
-        compile_model(models.reference.module, call, setting, run.ranks, run.say, models.config.models.reference_role)
+        compile_one(models.reference.module, call, name=models.config.models.reference_role)

@@ -25,7 +25,7 @@ from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.errors import CheckpointError, RlhfError, RunFailed
 from rlhf_cli.files import check_space, directory_aside
 from rlhf_cli.models.load import DownloadBar
-from rlhf_cli.run.advice import Alarm
+from rlhf_cli.run.advice import SLOW_PATH, Alarm
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.edited_code import apply_code_changes
@@ -104,6 +104,10 @@ class Run(Generic[ConfigT]):
         self.record_alarms([] if alarm is None else [alarm])
         if alarm is not None:
             self.say(alarm.text)
+
+    def warn_of_slow_path(self, message: str) -> None:
+        """Report that a fast path failed its check."""
+        self.warn(Alarm(SLOW_PATH, 0, message))
 
     def open_log(self: Run[TrainingConfig], step: int) -> MetricsLog | None:
         """metrics.jsonl and trackers, cut back to `step`; rank 0 only."""

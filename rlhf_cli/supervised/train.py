@@ -130,7 +130,10 @@ def train_model(
     if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
-    run.update_manifest(compiled=compile_model(engine.module, engine.forward, config.model.compile, run.ranks, run.say))
+    is_compiled = compile_model(
+        engine.module, engine.forward, config.model.compile, run.ranks, run.say, run.warn_of_slow_path
+    )
+    run.update_manifest(compiled=is_compiled)
     check_image_inputs(engine.module, engine.forward, run.ranks)
     prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
     objective = make_objective(engine)

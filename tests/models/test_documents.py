@@ -12,7 +12,7 @@ from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout import long_rows, varlen
-from rlhf_cli.models.layout.documents import Documents, documents_min_length
+from rlhf_cli.models.layout.documents import Documents, documents_min_length, takes_joined_rows, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout, _Select
 from rlhf_cli.models.load import enable_gradient_checkpointing
@@ -39,12 +39,12 @@ def one_rank_without_earlier_checks(monkeypatch):
 
 
 def prepared(name, is_packed=True, is_allowed=True):
-    """A model after the start of a run, and the run's alarms."""
+    """A model after the start of a run, and the run's warnings."""
     model = family_model(name).train()
     enable_loss(model)
     said = []
     config = SimpleNamespace(model=SimpleNamespace(varlen_attention=is_allowed))
-    run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, CPU), warn=said.append)
+    run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, CPU), warn_of_slow_path=said.append)
     prepare_attention(model, model, run, is_packed=is_packed)
     return model, said
 
@@ -84,7 +84,8 @@ def assert_equal(found, expected):
 @pytest.mark.parametrize("name", FAMILIES)
 def test_every_family_keeps_its_results_or_its_mask(name):
     with varlen_on_cpu() as calls:
-        model, _ = prepared(name)
+        model, said = prepared(name)
+        assert not said
         assert (documents_min_length(model) is None) == (name in KEEP_THE_MASK)
         if name in KEEP_THE_MASK:
             return
@@ -107,6 +108,16 @@ def test_unpacked_rows_use_the_kernel_from_the_length_of_the_window():
             calls.clear()
             assert_equal(together(model, rows), expected)
             assert len(calls) == num_calls
+
+
+def test_flash_attention_keeps_its_own_call_for_packed_rows(monkeypatch):
+    monkeypatch.setattr("rlhf_cli.models.layout.documents.why_no_layout", lambda model: None)
+    model = family_model("llama")
+    assert why_no_documents(model) is None
+    assert not takes_joined_rows(model)
+    model.config._attn_implementation_internal = "flash_attention_2"
+    assert "flash" in why_no_documents(model)
+    assert takes_joined_rows(model)
 
 
 def test_the_option_and_a_model_without_windows_keep_the_plain_path():
@@ -203,14 +214,14 @@ def test_a_run_with_a_wrong_kernel_warns_and_computes_the_right_result():
         calls.clear()
         assert_equal(together(model, ROWS), one_by_one(model, ROWS))
     assert not calls
-    assert [(alarm.name, "varlen" in alarm.message) for alarm in said] == [("slow_path", True)]
+    assert ["varlen" in line for line in said] == [True]
 
 
 def test_a_layout_that_merges_documents_fails_the_probe_of_the_model():
     with mock.patch.object(Documents, "attend", lambda layout, kernels, *states: kernels.rows(*states)):
         model, said = prepared("llama")
     assert documents_min_length(model) is None
-    assert [alarm.name for alarm in said] == ["slow_path"]
+    assert len(said) == 1
 
 
 @needs_varlen

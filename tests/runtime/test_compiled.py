@@ -41,6 +41,11 @@ PARTS = {
 }
 
 
+def reporting(lines):
+    """`say` and `warn` of compile_model."""
+    return lines.append, lambda text: lines.append(f"warning: {text}")
+
+
 @contextmanager
 def compiling_with(compile_function):
     with (
@@ -72,7 +77,7 @@ def compile_alone(model):
     """Returns the line that the user reads."""
     lines = []
     with mock.patch.object(probe, "gather_objects", lambda value: [value]):
-        probe.compile_model(model, model, True, ALONE, lines.append)
+        probe.compile_model(model, model, True, ALONE, *reporting(lines))
     (line,) = lines
     return line
 
@@ -256,7 +261,7 @@ def test_all_ranks_fall_back_if_one_fails(ranks):
     model = build()
     lines = []
     with compiling_with(mock.Mock(side_effect=OSError) if ranks.rank == 1 else lambda function: function):
-        assert not probe.compile_model(model, model, True, ranks, lines.append)
+        assert not probe.compile_model(model, model, True, ranks, *reporting(lines))
     assert "OSError" in lines[0]
 
 
@@ -266,7 +271,7 @@ def test_a_sharded_reference_is_compiled(ranks):
     reference = FrozenModel(build("qwen3_moe"), "shard", ranks)
     lines = []
     with counting_kernels(), reference.gathered() as call:
-        probe.compile_model(reference.module, call, True, ranks, lines.append)
+        probe.compile_model(reference.module, call, True, ranks, *reporting(lines))
         assert call(**batch()).item() == pytest.approx(expected.item(), rel=1e-5)
     assert lines == [f"model: compiled {ALL_PARTS}"]
 
@@ -275,7 +280,7 @@ def test_a_sharded_reference_is_compiled(ranks):
 def test_zero3_trains_alike_and_generation_is_plain(ranks):
     def train(setting):
         engine = make(ranks, 3, model=build("qwen3_moe", mlp_only_layers=[0], use_cache=False))
-        probe.compile_model(engine.module, engine.forward, setting, ranks, lambda line: None)
+        probe.compile_model(engine.module, engine.forward, setting, ranks, *reporting([]))
         calls.clear()
         found = []
         for step in range(2):
@@ -290,7 +295,7 @@ def test_zero3_trains_alike_and_generation_is_plain(ranks):
         assert train(True) == pytest.approx(expected, rel=1e-5)
         assert {"_norm_gradients", "_gate_gradients", "_halves_gradient", "_rotation_gradient"} <= set(calls)
         engine = make(ranks, 2, model=build())
-        probe.compile_model(engine.module, engine.forward, True, ranks, lambda line: None)
+        probe.compile_model(engine.module, engine.forward, True, ranks, *reporting([]))
         calls.clear()
         with gathered_for_generation(engine) as model:
             model(input_ids=batch()["input_ids"])
@@ -307,7 +312,7 @@ def on_simulated_gpu(breaks_products):
         torch.addmm = lambda *args, **kwargs: addmm(*args, **kwargs | {"beta": 0})
     lines = []
     with mock.patch.object(probe, "gather_objects", lambda value: [value]):
-        probe.compile_model(model, model, None, ALONE._replace(device=simulated_gpu.GPU), lines.append)
+        probe.compile_model(model, model, None, ALONE._replace(device=simulated_gpu.GPU), *reporting(lines))
     inputs = {name: tensor.cuda() for name, tensor in batch().items()}
     logits = model.model(inputs["input_ids"]).last_hidden_state.double() @ model.lm_head.weight.double().T
     expected = logits.log_softmax(-1).gather(-1, inputs["targets"][..., None]).flatten()

@@ -215,6 +215,23 @@ def test_labels_are_refused(run_on_ranks: Any, policy: Path, tmp_path: Path) -> 
     assert "labels.jsonl:1: is a labelled text" in run_on_ranks(1, RUN, **case)[0]
 
 
+def run_without_a_compiler(ranks, run_dir, overrides):
+    with mock.patch("rlhf_cli.runtime.compiled.probe._agreed_problem", return_value="there is no compiler"):
+        run_stage("dpo", ranks, run_dir, overrides)
+
+
+def test_a_fallback_is_an_alarm_and_leaves_no_cached_reference(train, tmp_path):
+    model = write_family(tmp_path / "model", "llama")
+    data = write_rows(tmp_path / "rows.jsonl", [{"prompt": "Speak.", "chosen": "We are all.", "rejected": "No."}])
+    words = f"""model.path={model} data.path={data} data.cache_dir={tmp_path / "cache"} train.max_steps=1
+        generation.num_prompts=0 logging.tensorboard=false logging.progress=none""".split()
+    run_dir = train("run", [*words, "model.compile=true"], case=f"{__name__}:run_without_a_compiler")
+    assert [alarm["name"] for alarm in read_manifest(run_dir)["alarms"]].count("slow_path") == 2
+    assert not list((tmp_path / "cache").rglob("reference*"))
+    train("plain", words)
+    assert list((tmp_path / "cache").rglob("reference*"))
+
+
 def test_the_cached_reference_is_not_used_with_another_attention_kernel(train, tmp_path):
     """The kernels round differently in bf16, and the difference would count as a reward."""
     model = write_family(tmp_path / "model", "llama")

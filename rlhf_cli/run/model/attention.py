@@ -10,11 +10,10 @@ from torch import nn
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
-from rlhf_cli.models.layout.documents import use_documents
-from rlhf_cli.models.layout.kernel_checks import fast_kernels
+from rlhf_cli.models.layout.documents import use_documents, why_no_documents
+from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
 from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
-from rlhf_cli.run.advice import SLOW_PATH, Alarm
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, require_splitting
@@ -43,13 +42,13 @@ def report_failed_kernels(run: Run) -> None:
     failures = [failure for of_rank in gather_objects(fast_kernels.failures.copy()) for failure in of_rank]
     fast_kernels.failures.clear()
     for failure in dict.fromkeys(failures):
-        run.warn(Alarm(SLOW_PATH, 0, f"{failure}, so a slower kernel is used"))
+        run.warn_of_slow_path(f"{failure}, so a slower kernel is used")
 
 
 def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, is_packed: bool) -> None:
     if vision_of(model) is not None or architecture.context_length(model) < SPLIT_LENGTH:
         return  # images can have masks and positions of their own
-    if (reason := why_no_layout(model)) is not None:
+    if (reason := why_no_documents(model)) is not None:
         log.info("the %s keeps transformers' attention, because it %s", name, reason)
         return
     min_length = 0 if is_packed else _shortest_slow_row(model, run.ranks.device)
@@ -60,10 +59,14 @@ def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, i
     elif min_length == long_rows.MIN_TOKENS:  # it has no mask either way
         log.info("the %s keeps transformers' attention, because it %s", name, reason)
     else:
-        run.warn(Alarm(SLOW_PATH, 0, f"the {name} {reason}, so it keeps transformers' attention with a dense mask"))
+        run.warn_of_slow_path(f"the {name} {reason}, so it keeps transformers' attention, which needs more memory")
 
 
 def _shortest_slow_row(model: nn.Module, device: torch.device) -> int | None:
     """The length from which transformers builds a mask for an unpacked row, or misses a faster kernel."""
+    if device.type == "cuda":
+        is_old = torch.cuda.get_device_capability(device) < FLASH_CAPABILITY
+        if is_old or architecture.plain_model(model).get_input_embeddings().weight.dtype == torch.float32:
+            return 0  # without flash attention, transformers' call with grouped heads keeps all scores
     lengths = sliding_windows(model) | ({long_rows.MIN_TOKENS} if long_rows.has_cudnn(device) else set())
     return min((length for length in lengths if length <= architecture.context_length(model)), default=None)

@@ -38,6 +38,7 @@ def compile_model(
     setting: bool | None,
     ranks: Ranks,
     say: Callable[[str], None],
+    warn: Callable[[str], None],
     name: str = "model",
 ) -> bool:
     """Make a model use compiled kernels, unless they fail on any rank. All ranks call it.
@@ -45,7 +46,8 @@ def compile_model(
     Args:
         call: The model after enable_loss or enable_scores, or its engine's forward.
         setting: model.compile.
-        say: Gets one line about the outcome.
+        say: Gets a line about what is compiled.
+        warn: Gets a line about each fallback.
 
     Returns:
         Whether the model now uses them.
@@ -60,7 +62,7 @@ def compile_model(
         say(f"{name}: has no layers that model.compile supports")
         return False
     if (problem := _agreed_problem(checks, ranks.device)) is not None:
-        say(f"warning: the {name} runs uncompiled, because {problem}; model.compile=false skips the attempt")
+        warn(f"the {name} runs uncompiled, because {problem}; model.compile=false skips the attempt")
         return False
     for site in sites:
         plain = getattr(site.module, site.name).__func__
@@ -70,7 +72,7 @@ def compile_model(
         if (problem := _agreed_problem(_head_checks(model, wide, ranks.device), ranks.device)) is None:
             kernels = wide
         else:
-            say(f"warning: the {name}'s logits are rounded to its dtype, because with fp32 products {problem}")
+            warn(f"the {name}'s logits are rounded to its dtype, because with fp32 products {problem}")
     use_head_kernels(model, kernels)
     say(f"{name}: compiled {', '.join(dict.fromkeys(part for part, _ in checks))}")
     return True
