@@ -84,7 +84,7 @@ def _more_steps(train: TrainConfig, num_rows: int, world_size: int, wanted: int)
         options.append(f"train.epochs={math.ceil(wanted / steps_per_epoch(num_rows, size))}")
     if size != train.global_batch_size:
         options.append(f"train.global_batch_size={size}")
-        if train.micro_batch_tokens is None and size % (train.micro_batch_size * world_size):
+        if not isinstance(train.micro_batch_tokens, int) and size % (train.micro_batch_size * world_size):
             options.append(f"train.micro_batch_size={math.gcd(size // world_size, train.micro_batch_size)}")
     return options
 

@@ -48,7 +48,7 @@ def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, 
     assert verdicts == dict.fromkeys([*timed, "tools"], "ok") | {"packed": "FAILED", "resume": "skipped"}
     assert len(re.findall(r"^  training, tokens/s +[\d,.]+ +[\d,.]+ +[\d.]+$", results, re.M)) == len(timed)
     assert ("vLLM was not checked" in results) != REAL_VLLM
-    assert f"torch {torch.__version__}" in results
+    assert f"torch {torch.__version__.partition('+')[0]}" in results
     assert tail == "Bearer ***\n" * report.TAIL_LINES
     assert not list(folder.rglob("*.safetensors"))
 

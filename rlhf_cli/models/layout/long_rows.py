@@ -42,12 +42,11 @@ def has_cudnn(device: torch.device) -> bool:
 
 def _attend(query: Tensor, key: Tensor, value: Tensor, scale: float | None) -> Tensor:
     length = query.shape[2]
-    states = [query, key, value]
     if length % LENGTH_STEP:  # no token attends to the padding after it
-        states = [F.pad(part, (0, 0, 0, -length % LENGTH_STEP)) for part in states]
+        query, key, value = (F.pad(part, (0, 0, 0, -length % LENGTH_STEP)) for part in (query, key, value))
     is_grouped = query.shape[1] != key.shape[1]
     with sdpa_kernel([SDPBackend.CUDNN_ATTENTION, SDPBackend.FLASH_ATTENTION], set_priority=True):
-        output = F.scaled_dot_product_attention(*states, is_causal=True, scale=scale, enable_gqa=is_grouped)
+        output = F.scaled_dot_product_attention(query, key, value, is_causal=True, scale=scale, enable_gqa=is_grouped)
     return output[:, :, :length].transpose(1, 2).contiguous()
 
 

@@ -14,14 +14,16 @@ from rlhf_cli.models.layout.documents import use_documents, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
 from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
-from rlhf_cli.run.session import Run
+from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, require_splitting
 
 log = logging.getLogger(__name__)
 
 
-def prepare_attention(model: nn.Module, call: Call, run: Run, name: str = "model", is_packed: bool = False) -> None:
+def prepare_attention(
+    model: nn.Module, call: Call, run: Run[TrainingConfig], name: str = "model", is_packed: bool = False
+) -> None:
     """Probe a model, and let its packed, windowed and long rows do without a dense mask. All ranks call it.
 
     Raises:

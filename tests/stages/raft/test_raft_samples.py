@@ -122,7 +122,9 @@ def test_the_work_of_an_iteration_by_hand() -> None:
     models: Any = SimpleNamespace(policy=SimpleNamespace(module=model), critic=None, num_read=weights + 1000)
     samples = [Sample.from_tokens(np.arange(3), np.arange(2))] * 2
     flops = iteration_flops(models, samples, Work(read=4, reference=1, trained=5))
-    assert flops == 2 * weights * (7 + 4 + 1) + 6 * weights * 5 + 2 * 1000 * 10
+    per_pair = 4 * model.config.num_hidden_layers * model.config.num_attention_heads * model.config.head_dim
+    attention = per_pair * 15 / 5 * (7 + 4 + 1 + 3 * 5)  # a sequence of 5 tokens has 15 pairs
+    assert flops == 2 * weights * (7 + 4 + 1) + 6 * weights * 5 + 2 * 1000 * 10 + attention
 
 
 # --- tokens
