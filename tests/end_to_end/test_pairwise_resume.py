@@ -254,6 +254,8 @@ def policy_of(case, root):
 
 def has_peak(case):
     """Whether the run is killed after its best policy, that of iteration 1, and has to return to it."""
+    if case["tools"] == "agent" and case["reward"] == "environment":
+        return False  # it crashes at a limit, and a crashed episode counts as the lowest value
     return case["stage"] in ("ppo", "grpo") and case["evaluation"] == "eval" and case["signal"] == "kill"
 
 
@@ -274,7 +276,9 @@ def options_of(case, root, judge, folder):
         "cache": folder / "cache",
         "judge": judge.url,
         "environment": "Scored" if case["reward"] == "environment" else "Unscored",
-        "agent": "reward" if case["reward"] in ("environment", "no_reward") else "answer",
+        "agent": "reward"
+        if case["reward"] == "environment" or (case["reward"], case["stage"]) == ("no_reward", "raft")
+        else "answer",
     }
     options = list(COMMON)
     for factor, name in case.items():

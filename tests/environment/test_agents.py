@@ -12,6 +12,7 @@ import psutil
 import pytest
 import torch
 
+from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.environment import sessions
 from rlhf_cli.environment.agent import chat, responses
@@ -416,3 +417,9 @@ def test_a_parameter_that_would_change_sampling_is_rejected_by_name(parameter):
         with pytest.raises(ApiError) as caught:
             api.read_query(harmless | body | parameter, SAMPLING)
         assert caught.value.body["error"]["param"] in parameter
+
+
+def test_a_returned_reward_is_not_dropped_beside_a_teacher():
+    words = ["model.path=policy", "data.path=rows.jsonl", "environment.agent=agent.py:run"]
+    config = compose_stage("grpo", [*words, "ppo.ref=teacher", "ppo.kl_coef=0.04"]).config
+    assert Terms.of(config).needs_reward is False  # so that a number is an error, as tested above

@@ -13,7 +13,7 @@ class Terms(NamedTuple):
 
     Attributes:
         sampling: The values that a request may give for temperature, top_p and top_k.
-        needs_reward: Whether the agent's result is a reward source. None if the stage has no rewards.
+        needs_reward: Whether the agent's result is a reward source. None if nothing in the stage scores responses.
         context_length: The shortest of the models that read the policy's tokens.
     """
 
@@ -26,4 +26,6 @@ class Terms(NamedTuple):
         """The terms of a config that has been through `with_environment_reward`."""
         sampling = {name: getattr(config.generation, name) for name in ("temperature", "top_p", "top_k")}
         sources = config.reward.sources if hasattr(config, "reward") else []
-        return cls(sampling, any(source.type == "environment" for source in sources) if sources else None)
+        if not sources and not getattr(config, "has_other_signal", False):
+            return cls(sampling)
+        return cls(sampling, any(source.type == "environment" for source in sources))
