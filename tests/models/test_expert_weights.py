@@ -144,7 +144,7 @@ def test_all_ranks_keep_pefts_formula_if_the_probe_fails_on_one(ranks, fault):
         prepare_expert_adapters(model, run)
     assert torch.equal(torch.get_rng_state(), random_state)
     assert any(hasattr(module, experts.FACTORS) for module in model.modules()) == (fault == "none")
-    assert run.warn.called == (fault in faults)
+    assert run.warn_of_slow_path.called == (fault in faults)
 
 
 @pytest.mark.distributed

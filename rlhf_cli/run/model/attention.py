@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from typing import Any
 
 import torch
 from torch import nn
@@ -14,7 +15,7 @@ from rlhf_cli.models.layout.documents import use_documents, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
 from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
-from rlhf_cli.run.session import Run, TrainingConfig
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, require_splitting
 
@@ -22,7 +23,7 @@ log = logging.getLogger(__name__)
 
 
 def prepare_attention(
-    model: nn.Module, call: Call, run: Run[TrainingConfig], name: str = "model", is_packed: bool = False
+    model: nn.Module, call: Call, run: Run[Any], name: str = "model", is_packed: bool = False
 ) -> None:
     """Probe a model, and let its packed, windowed and long rows do without a dense mask. All ranks call it.
 
