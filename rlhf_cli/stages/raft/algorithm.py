@@ -314,7 +314,7 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
     added = bundle.tokenizer.get_added_vocab()
     # A tool call may end with another token than a response does.
     call_ends = {added[mark] for mark in bundle.template.stop if mark in added} - set(end.tolist())
-    samples = [sequence for sample in samples for sequence in sample.sequences]
+    samples = [sequence for sample in samples for sequence in _keeping_agents_cut(sample, bundle).sequences]
     sequences = []
     trained = []
     for sample in samples:
@@ -338,3 +338,11 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
     repeats = np.ones(len(sequences), np.int64)
     images = [sample.prompt.images for sample in samples]
     return TokenRows(np.concatenate(sequences), np.concatenate(trained), offsets, digests, repeats, images)
+
+
+def _keeping_agents_cut(sample: Sample, bundle: TokenizerBundle) -> Sample:
+    """Mark a last turn that an agent's stop string or token limit has cut, so that it is trained as sampled."""
+    if sample.episode is None or sample.episode.agent is None or sample.ending != "stop":
+        return sample
+    end = bundle.tokenizer.decode(sample.sampled_ids[sample.num_text_tokens :].tolist())
+    return sample if end.startswith(tuple(bundle.template.stop)) else replace(sample, ending="eos")
