@@ -163,7 +163,13 @@ class ScoredText:
     def conversation(self) -> DialogueRow:
         """Prompt and response as messages, with the tools and template arguments of the row."""
         assert not isinstance(self.prompt, str), "raw text has no messages"
-        return DialogueRow((*self.prompt, *self.messages), self.source, self.columns, len(self.prompt))
+        *steps, final = self.messages
+        is_agents = self.episode is not None and self.episode.agent is not None
+        if is_agents and steps and steps[-1].role == "assistant" and not steps[-1].tool_calls:
+            # The agent's answer replaces the turn that it was made from, since templates may require alternating roles.
+            steps.pop()
+            final = final._replace(extra=None)
+        return DialogueRow((*self.prompt, *steps, final), self.source, self.columns, len(self.prompt))
 
     @property
     def response_value(self) -> str | list[dict[str, Any]]:
@@ -334,7 +340,7 @@ def scored_response(sample: Sample, format: ResponseFormat) -> ScoredText:
         source=prompt.source,
         format=format,
         prompt_ids=sample.prompt_ids,
-        response_ids=sample.response_ids,
+        response_ids=np.concatenate([sequence.response_ids for sequence in sample.sequences]),
         group=sample.group,
     )
     if (episode := sample.episode) is not None:
