@@ -71,12 +71,15 @@ def import_afresh(path: Path, name: str, key: str) -> Callable[..., Any]:
     """
     folders = [path.expanduser().resolve().parent, Path.cwd()]
     own_names = {entry.name.removesuffix(".py") for folder in folders for entry in folder.iterdir()} - {__package__}
+    stale = []
     for module_name, module in list(sys.modules.items()):
         top = module_name.partition(".")[0]
         if top in own_names:
-            file = str(getattr(module, "__file__", ""))
-            if any(file.startswith(str(folder / top)) for folder in folders):
-                del sys.modules[module_name]
+            places = [str(getattr(module, "__file__", "")), *getattr(module, "__path__", ())]  # a namespace has no file
+            if any(place.startswith(str(folder / top)) for place in places for folder in folders):
+                stale.append(module_name)
+    for module_name in stale:  # only now, since a namespace package looks up its parent to list its paths
+        del sys.modules[module_name]
     _run_file.cache_clear()
     try:
         return import_name(str(path), name, key, "function")
