@@ -222,6 +222,66 @@ def test_raft_trains_a_row_for_each_sequence(histories):
         assert input_ids[trained].tolist()[: len(ids)] == ids.tolist()
 
 
+def scored(sample):
+    tokenizer = byte_bpe()
+    return scored_response(sample, response_format(tokenizer, resolve_template("chatml_tools", None, tokenizer)))
+
+
+def test_raft_trains_a_turn_as_sampled_if_the_agent_cut_it(agents):
+    """A stop string can begin inside a token, and the policy did not end such a turn."""
+    cases = [(f"ask([user(task)]{stop})", ["Heads."]) for stop in (", stop='ad'", "")]
+    samples, _ = run(agents, *cases)
+    tokenizer = byte_bpe()
+    bundle = TokenizerBundle(tokenizer, resolve_template("chatml_tools", None, tokenizer), 0)
+    rows = training_rows(samples, bundle, False, 2048)
+    texts = [tokenizer.decode(ids[trained]).strip() for ids, trained in map(rows.row, range(2))]
+    assert texts == ["Head", "Heads.<|im_end|><|end|>"]
+
+
+def test_rewards_get_no_tokens_of_a_later_sequences_prompt(histories):
+    assert byte_bpe().decode(scored(histories[0][5]).response_ids) == "Heads.<|im_end|>Tails.<|im_end|>"
+
+
+def test_an_agents_own_token_limit_truncates_only_the_answer_that_it_cuts(agents):
+    short = "ask([user(task + ' Sure?')], max_tokens=1)"
+    cases = [(f"result = ask([user(task)])['content']; {short}", ["It is 42.", "Yes."])]
+    cases += [(code, ["Yes."]) for code in (short, f"result = {short}['content']")]
+    samples, _ = run(agents, *cases)
+    assert [sample.ending for sample in samples] == ["stop", "length", "length"]
+
+
+def test_a_reward_model_reads_the_agents_answer_in_place_of_the_last_turn(agents):
+    (sample,), _ = run(agents, ("result = ask([user(task)])['content'].split()[-1]", ["It is 42"]))
+    messages = scored(sample).conversation.messages
+    assert [(message.role, message.content) for message in messages[1:]] == [("assistant", "42")]
+
+
+def test_a_turn_that_the_template_cannot_render_again_continues_its_sequence(agents):
+    template = """{% for t in tools or [] %}{{ t.function.name }} {% endfor %}{% for m in messages %}
+        {{- '<|im_start|>' + m.role + '\\n' }}{% if m.tool_calls and not m.content %}{% for c in m.tool_calls %}
+        {{- '<tool_call>\\n' + {'name': c.function.name, 'arguments': c.function.arguments} | tojson }}
+        {{- '\\n</tool_call>' }}{% endfor %}{% else %}{{ m.content }}{% endif %}{{ '<|im_end|>\\n' }}{% endfor %}
+        {{- '<|im_start|>assistant\\n' if add_generation_prompt else '' }}"""
+    case = ("converse(row)", [f"Let me add. {ADDING}", "3"])
+    (sample,), _ = run(agents, case, tokenizer=chat_templates.with_template(template))
+    assert (sample.ending, sample.restarts, sample.episode.agent.num_mismatches) == ("stop", (), 1)
+
+
+def test_a_client_with_another_key_is_counted(agents):
+    (sample,), _ = run(agents, ("ask([user(task)]); post({}, key='of a judge')", ["One."]))
+    assert sample.episode.agent.num_rejected == 1
+
+
+def test_each_episode_imports_a_package_without_an_init_file_again(tmp_path):
+    write_agents(tmp_path)
+    (tmp_path / "own_lib").mkdir()
+    (tmp_path / "agent_client.py").rename(tmp_path / "own_lib/client.py")
+    code = "from own_lib import client\ndef run(row):\n    client.ask([client.user(row['prompt'])])\n"
+    (tmp_path / "nested.py").write_text(code)
+    samples, _ = play({"agent": f"{tmp_path}/nested.py:run"}, [["One."], ["Two."]])
+    assert [sample.text for sample in samples] == ["One.", "Two."]
+
+
 # --- retries and timeouts
 
 

@@ -50,7 +50,7 @@ class Endpoint:
         on_exchange: Called with each new exchange, in the server's event loop.
 
     Attributes:
-        rejections: The messages of the errors that requests with the right key got without an exchange.
+        rejections: The messages of the errors that requests got without an exchange.
     """
 
     def __init__(self, sampling: Mapping[str, float], on_exchange: Callable[[Exchange], None]):
@@ -68,7 +68,11 @@ class Endpoint:
 
     async def _handle(self, request: Request) -> Response:
         if not secrets.compare_digest(request.headers.get("authorization", "").encode(), f"Bearer {self.key}".encode()):
-            message = "this is not the episode's key; use the environment variable OPENAI_API_KEY"
+            message = (
+                "this is not the episode's key; use the environment variable OPENAI_API_KEY for the policy, and give"
+                " the client of any other model, such as a judge, its own base_url"
+            )
+            self.rejections.append(message)
             return _error(ApiError(message, code="invalid_api_key", status=401))
         if (request.method, request.scope["path"]) == ("GET", "/v1/models"):
             return Response(json.dumps({"object": "list", "data": [MODEL]}), media_type="application/json")

@@ -7,6 +7,7 @@ import logging
 import os
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from os.path import commonprefix
 from typing import Any
@@ -104,6 +105,7 @@ class AgentEpisode:
         self.event: Json = {}  # the last from the agent's process
         self._replies: list[tuple[Query, Json]] = []
         self._max_new_tokens = 0  # of the next turn
+        self._is_capped = False  # the last request's own max_tokens is below the episode's limits
 
     # --- in a thread
 
@@ -171,19 +173,26 @@ class AgentEpisode:
             self.protocol.check_calls()
             if not self.renderer.renders_tools:
                 raise self.renderer.refusal("does not render tool definitions")
-        self.renderer.check(messages, tools)
-        rendered = self.renderer.prompt(messages, tools)
         for sequence in reversed(self.sequences):
             if new := sequence.new_messages(messages, tools, self.renderer):
+                rendered = ""  # a mismatch, if the template cannot render the policy's own turns
+                with suppress(DataError, ModelError):
+                    rendered = self._rendered(messages, tools)
                 self._continue(sequence, [self._as_text(message) for message in new])
                 break
         else:
+            rendered = self._rendered(messages, tools)
             sequence = self._start_sequence(messages, tools)
         sequence.history = messages
+        self._is_capped = (query["max_tokens"] or self._max_new_tokens) < self._max_new_tokens
         self._max_new_tokens = min(self._max_new_tokens, query["max_tokens"] or self._max_new_tokens)
         self._compare(sequence.text, rendered)
         for parameter in query["unenforced"]:
             self._warn(parameter, f"{parameter} is not enforced: the policy samples freely, and may not comply")
+
+    def _rendered(self, messages: Sequence[Message], tools: list[Any]) -> str:
+        self.renderer.check(messages, tools)
+        return self.renderer.prompt(messages, tools)
 
     def _continue(self, sequence: TokenSequence, new: list[Message]) -> None:
         assert sequence.end is not None
@@ -254,6 +263,7 @@ class AgentEpisode:
         code = None
         if isinstance(error, LimitReached):
             self.limit = error.ending
+            self._is_capped = False
             code = "context_length_exceeded" if error.ending == "length" else "max_turns_exceeded"
         if code is None or not self.turns:
             self._note_rejection(str(error))
@@ -360,7 +370,12 @@ class AgentEpisode:
         while self.messages[-1].role != "assistant":
             self.messages.pop()
         answer = event.get("answer")
-        if answer is not None and answer.strip() != self._shown(self.messages[-1]).content.strip():
+        has_own_answer = answer is not None and answer.strip() != self._shown(self.messages[-1]).content.strip()
+        has_own_result = has_own_answer or event.get("reward") is not None
+        if self.ending == "length" and self._is_capped and has_own_result:  # it asked for a short turn, and used it
+            self.ending = "stop"
+            self.limit = None
+        if answer is not None and has_own_answer:
             text = answer.encode("utf-8", "replace").decode()
             self.messages.append(Message("assistant", text, extra={"weight": 0}))  # it was not sampled
 
