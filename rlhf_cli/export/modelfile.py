@@ -71,13 +71,14 @@ def derive_chat(source: Source) -> OllamaChat:
         found = _separators(renderer, roles.split())
         if all(separators.get(pair, text) == text for pair, text in found.items()):
             separators |= found
+    warnings = _warnings(source, separators)  # while the separators still have the template's BOS token
     if source.adds_bos:  # Ollama adds it, even to a prompt that has one
         separators |= {pair: text.removeprefix(renderer.bos) for pair, text in separators.items() if pair[0] == START}
     stops = list(dict.fromkeys([*source.template.stop, source.tokenizer.eos_token]))
     for stop in stops:
         if _quoted(stop) is None:
             raise _rejection(f"the stop string {stop!r} cannot be quoted")
-    return OllamaChat(separators, stops, _warnings(source, separators))
+    return OllamaChat(separators, stops, warnings)
 
 
 def render(separators: Separators, messages: Sequence[Message]) -> str:

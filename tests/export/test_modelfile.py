@@ -108,6 +108,7 @@ def test_an_architecture_whose_template_ollama_ignores_is_rejected(tmp_path):
         ("{{ tools | tojson if tools }}" + TURNS, "tools"),
     ],
 )
-def test_what_a_modelfile_only_approximates_is_reported(tmp_path, jinja, subject):
-    (warning,) = derive_chat(source_of(tmp_path, jinja)).warnings
+@pytest.mark.parametrize("start", ["", "{{ bos_token if messages[0]['role'] }}"])
+def test_what_a_modelfile_only_approximates_is_reported(tmp_path, start, jinja, subject):
+    (warning,) = derive_chat(source_of(tmp_path, start + jinja, adds_bos=bool(start))).warnings
     assert subject in warning
