@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import json
 import re
+from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
-from rlhf_cli.artifacts import run_of
+from rlhf_cli.artifacts import CONFIG, run_of
+from rlhf_cli.errors import RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
-from rlhf_cli.export.llama_cpp import INSTALL, SERVER, convert, find_program
+from rlhf_cli.export.llama_cpp import INSTALL, SERVER, convert, find_program, run_converter
 from rlhf_cli.export.modelfile import OllamaChat, modelfile_text
 from rlhf_cli.export.source import Source
 from rlhf_cli.export.tokenizer_files import prepare_for_converter
 from rlhf_cli.export.verify import MAX_KL, Verification, verify
 from rlhf_cli.files import write_text
 from rlhf_cli.models.architecture import is_wrapper
-from rlhf_cli.models.save.base import GENERATION_CONFIG, read_settings
+from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import ExportTargetConfig
 
@@ -46,6 +49,20 @@ def gguf_warnings(source: Source, settings: ExportTargetConfig, chat: OllamaChat
 
 def will_be_checked(settings: ExportTargetConfig) -> bool:
     return settings.format == "gguf" and settings.verify != "never" and find_program(settings, SERVER) is not None
+
+
+def check_requirements(source: Source, settings: ExportTargetConfig) -> None:
+    """Raise ConfigError if the converter lacks a package that it needs for this model.
+
+    It imports some packages only for some tokenizers, so it is tried on the vocabulary. Other failures are left to the
+    conversion itself, since they may come from the absence of weights.
+    """
+    with TemporaryDirectory() as name, suppress(RunFailed):
+        trial = Path(name)
+        if folder := model_folder(source.config):
+            copy_files(folder, trial, (CONFIG, *TOKENIZER_FILES))
+        prepare_for_converter(source, trial)
+        run_converter(settings, trial, trial / "vocabulary.gguf", ["--vocab-only"], trial / "convert.log")
 
 
 def write_gguf(

@@ -15,7 +15,14 @@ from rlhf_cli.data.render.templates import describe
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import hub
 from rlhf_cli.export.card import write_gguf_card
-from rlhf_cli.export.gguf import file_name, gguf_warnings, will_be_checked, write_gguf, write_modelfile
+from rlhf_cli.export.gguf import (
+    check_requirements,
+    file_name,
+    gguf_warnings,
+    will_be_checked,
+    write_gguf,
+    write_modelfile,
+)
 from rlhf_cli.export.merge import parent_entry
 from rlhf_cli.export.modelfile import derive_chat
 from rlhf_cli.export.source import Source, open_source, write_full_model
@@ -38,6 +45,7 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     """Export in one process. The files of an earlier attempt are reused, so that a failed upload can be retried.
 
     Raises:
+        ConfigError: The converter lacks a package.
         ModelError: The model is not a policy, or a Modelfile cannot express its template.
         RunFailed: The conversion, the check or the upload failed.
     """
@@ -91,7 +99,7 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
 
 
 def dry_run(config: ExportConfig, world_size: int) -> None:
-    """Read the tokenizer and the template, and print what would be written."""
+    """Read the tokenizer and the template, try the converter on them, and print what would be written."""
     settings = config.export
     if settings.push_to_hub:
         hub.require_token()
@@ -101,6 +109,7 @@ def dry_run(config: ExportConfig, world_size: int) -> None:
         rows.append(("merged into", source.inputs.base_name))
     if settings.format == "gguf":
         chat = derive_chat(source) if settings.modelfile else None
+        check_requirements(source, settings)
         rows.append(("output", f"gguf/{file_name(source, settings)}" + (", gguf/Modelfile" if chat else "")))
         rows += [("warning", warning) for warning in gguf_warnings(source, settings, chat)]
     else:
@@ -114,6 +123,8 @@ def _export(source: Source, settings: ExportTargetConfig, run_dir: Path, output:
     """Write `output`, which appears only when it has passed its checks. Returns its checks, metrics and warnings."""
     is_gguf = settings.format == "gguf"
     chat = derive_chat(source) if is_gguf and settings.modelfile else None  # before the slow steps
+    if is_gguf and (source.found.is_adapter or not source.found.is_local):  # a merge or a download comes first
+        check_requirements(source, settings)
     work = run_dir / WORK
     shutil.rmtree(work, ignore_errors=True)
     try:

@@ -190,6 +190,9 @@ def test_the_converter_gets_no_code_of_an_untrusted_model(tmp_path, llama):
     run(tmp_path / "out", source, llama, verify="never")
     assert not list(llama.converted.glob("*.py"))
     assert "auto_map" not in (llama.converted / "tokenizer_config.json").read_text()
+    export.dry_run(request(source, llama), 1)
+    assert not list(llama.converted.glob("*.py"))
+    assert "auto_map" not in (llama.converted / "tokenizer_config.json").read_text()
 
 
 def test_hf_is_the_merged_model(tmp_path, trained):
@@ -337,6 +340,25 @@ def test_a_missing_token_is_reported_before_the_conversion(tmp_path, trained, ll
     assert not llama.commands
 
 
+@pytest.mark.parametrize("is_adapter", [True, False])
+def test_a_missing_requirement_is_named_before_the_merge(tmp_path, trained, llama, monkeypatch, is_adapter):
+    (llama.folder / "vocabulary.py").write_text("def read():\n    import absent_pieces\n")
+    (llama.folder / "convert_hf_to_gguf.py").write_text("import vocabulary\nvocabulary.read()\n")
+    monkeypatch.setattr("rlhf_cli.export.source.write_merged_model", lambda *_: pytest.fail("merged"))
+    source = write_adapter(tmp_path / "adapter", trained) if is_adapter else trained
+    with pytest.raises(ConfigError, match=r"export\.python.*absent_pieces") as raised:
+        run(tmp_path / "out", source, llama)
+    assert "Traceback" not in str(raised.value)
+    with pytest.raises(ConfigError, match="absent_pieces"):
+        export.dry_run(request(source, llama), 1)
+
+
+def test_a_converter_that_fails_only_without_weights_is_accepted(tmp_path, trained, llama):
+    llama.fault = "--vocab-only"
+    run(tmp_path / "out", write_adapter(tmp_path / "adapter", trained), llama, verify="never")
+    assert ["--vocab-only" in command for command in llama.commands] == [True, False]
+
+
 def test_missing_tools_and_reward_models_are_reported_together(tmp_path, trained, llama, capsys):
     shutil.rmtree(llama.folder / "build")
     reward = write_run(tmp_path / "rm")
@@ -362,10 +384,11 @@ def test_unusable_options_are_rejected(trained, words, key, capsys):
     assert f"{key}: " in capsys.readouterr().err
 
 
-def test_the_dry_run_names_the_file_and_runs_no_tool(trained, llama, capsys):
+def test_the_dry_run_names_the_file_and_converts_no_weights(trained, llama, capsys):
     export.dry_run(request(trained, llama, quantization="bf16"), 1)
     assert "gguf/sft-BF16.gguf, gguf/Modelfile" in capsys.readouterr().out
-    assert not llama.commands
+    assert ["--vocab-only" in command for command in llama.commands] == [True]
+    assert not list(llama.converted.glob("*.safetensors"))
 
 
 def test_bucketed_kl_counts_all_other_tokens_as_one():

@@ -138,7 +138,7 @@ class LlamaCpp:
     def start(self, argv):
         name = Path(argv[0]).name
         self.commands.append([name, *argv[1:]])
-        if self.fault == name:
+        if self.fault in self.commands[-1]:
             return "unknown architecture"
         if name == "convert_hf_to_gguf.py":
             shutil.rmtree(self.converted, ignore_errors=True)
