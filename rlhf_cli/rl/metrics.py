@@ -82,7 +82,8 @@ def iteration_flops(models: Models, samples: Sequence[Sample], work: Work) -> fl
 
 def _attention_per_token(model: nn.Module, samples: Sequence[Sample]) -> float:
     """The mean FLOPs of attention in a forward pass."""
-    lengths = np.array([len(sample.prompt_ids) + len(sample.response_ids) for sample in samples])
+    sequences = [sequence for sample in samples for sequence in sample.sequences]
+    lengths = np.array([len(sequence.prompt_ids) + len(sequence.response_ids) for sequence in sequences])
     return attention_flops(text_config(model), lengths) / max(1, int(lengths.sum()))
 
 
