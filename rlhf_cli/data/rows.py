@@ -303,6 +303,8 @@ def split_episode(row: DialogueRow) -> tuple[tuple[Message, ...], tuple[Message,
     messages = row.messages
     end = max((i + 1 for i, message in enumerate(messages) if message.role == "assistant"), default=0)
     start = max(end - 1, 0)
+    if start > max(row.num_context, 1) and messages[start].train is False and messages[start - 1].role == "assistant":
+        start -= 1  # an agent's own answer, after the turn that it was made from
     while start > max(row.num_context, 1) and messages[start - 1].role == "tool":
         while start > 1 and messages[start - 1].role == "tool":
             start -= 1

@@ -40,8 +40,13 @@ def episode_arguments(texts: Sequence[ScoredText]) -> dict[str, list[Any]]:
     """The extra keyword arguments of a reward function for responses with tools."""
     arguments: dict[str, list[Any]] = {}
     if any(text.uses_tools for text in texts):
-        arguments["messages"] = [[message.as_dict() for message in text.conversation.messages] for text in texts]
+        arguments["messages"] = list(map(_all_messages, texts))
     states = [text.episode and text.episode.attributes for text in texts]
     if any(state is not None for state in states):
         arguments["environments"] = [EnvironmentState(**state or {}) for state in states]
     return arguments
+
+
+def _all_messages(text: ScoredText) -> list[dict[str, Any]]:
+    assert not isinstance(text.prompt, str), "raw text has no messages"
+    return [message.as_dict() for message in (*text.prompt, *text.messages)]

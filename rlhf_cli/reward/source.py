@@ -19,7 +19,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
-from itertools import groupby
+from itertools import groupby, pairwise
 from numbers import Real
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -163,12 +163,11 @@ class ScoredText:
     def conversation(self) -> DialogueRow:
         """Prompt and response as messages, with the tools and template arguments of the row."""
         assert not isinstance(self.prompt, str), "raw text has no messages"
-        *steps, final = self.messages
-        is_agents = self.episode is not None and self.episode.agent is not None
-        if is_agents and steps and steps[-1].role == "assistant" and not steps[-1].tool_calls:
-            # The agent's answer replaces the turn that it was made from, since templates may require alternating roles.
-            steps.pop()
-            final = final._replace(extra=None)
+        # An agent's answer replaces the turn that it was made from, since templates may require alternating roles.
+        steps = [step for step, after in pairwise(self.messages) if not step.role == after.role == "assistant"]
+        final = self.messages[-1]
+        if len(steps) < len(self.steps):
+            final = final._replace(extra=None, train=None)
         return DialogueRow((*self.prompt, *steps, final), self.source, self.columns, len(self.prompt))
 
     @property
