@@ -342,7 +342,9 @@ def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos
 
 def _keeping_agents_cut(sample: Sample, bundle: TokenizerBundle) -> Sample:
     """Mark a last turn that an agent's stop string or token limit has cut, so that it is trained as sampled."""
-    if sample.episode is None or sample.episode.agent is None or sample.ending != "stop":
+    if sample.episode is None or sample.episode.agent is None:
         return sample
     end = bundle.tokenizer.decode(sample.sampled_ids[sample.num_text_tokens :].tolist())
-    return sample if end.startswith(tuple(bundle.template.stop)) else replace(sample, ending="eos")
+    has_own_end = end.startswith((*bundle.template.stop, bundle.tokenizer.eos_token))
+    is_truncated = sample.ending != "stop" and not end
+    return sample if has_own_end or is_truncated else replace(sample, ending="eos")
