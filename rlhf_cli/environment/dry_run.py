@@ -70,12 +70,13 @@ def _try_agent(
 ) -> tuple[list[tuple[str, str]], Sample]:
     """Give the agent `turn` for every request. Raises DataError, also for any request that gets an error."""
     config = setup.config
+    setup.warned.update(["rejection", "empty"])  # errors here
     with closing(ToolServer(config)) as server:
         episode = AgentEpisode(prompt, request, setup, server, setup.terms.context_length)
         try:
             episode.reset()
             episode.add_observation()
-            while episode.ending is None and not episode.must_restart:
+            while episode.ending is None and not (episode.must_restart or episode.is_empty):
                 if not episode.is_rejecting:
                     episode.add_turn(turn)
                 episode.call_tools()
@@ -84,7 +85,7 @@ def _try_agent(
             raise DataError(str(error)) from error
         finally:
             episode.finish()
-    problems = [f"its request was rejected: {message}" for message in episode.rejections]
+    problems = [f"its request was rejected: {rejection['message']}" for rejection in episode.rejections]
     if problems or episode.must_restart:
         problem = problems[0] if problems else "its client stopped waiting for the policy; raise the client's timeout"
         raise DataError(f"environment.agent: {config.agent} failed for {prompt.source}: {problem}")

@@ -31,7 +31,7 @@ def episode_metrics(samples: Sequence[Sample]) -> dict[str, float]:
         metrics[f"tools/{name}/calls"] = len(failed) / len(episodes)
         metrics[f"tools/{name}/failure_rate"] = fmean(failed)
     if records := [episode.agent for episode in episodes if episode.agent is not None]:
-        num_turns = sum(record.num_turns for record in records)
+        num_turns = max(1, sum(record.num_turns for record in records))
         metrics["agent/sequences"] = fmean(1 + len(sample.restarts) for sample in samples)
         metrics["agent/context_mismatch_rate"] = sum(record.num_mismatches for record in records) / num_turns
         metrics["agent/rejected_requests"] = fmean(record.num_rejected for record in records)

@@ -225,6 +225,14 @@ def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, t
     assert second["episode"] == 16
 
 
+def test_ppo_continues_past_the_rows_whose_first_request_is_oversized(ppo, root, tmp_path):
+    options = ["reward.sources=[]", "ppo.num_iterations=2", "ppo.lag=1", "ppo.rollout_batch_size=6"]
+    ppo.run(tmp_path / "run", *agent_words(root, "oversized"), *options)
+    first, second = lines(tmp_path / "run")
+    assert 0 < first["tools/crash_rate"] == first["agent/rejected_requests"] < 1
+    assert second["episode"] == 12
+
+
 def test_generate_and_evaluate_run_an_agent(root, run):
     options = [f"model.path={root}/caller", "generate.samples_per_prompt=3", "data.limit=4"]
     generated = run("generate", "agent_generated", *options, *agent_words(root, "answer"))
@@ -244,3 +252,5 @@ def test_the_dry_run_tries_the_agent(root, capsys):
     (root / "idle.py").write_text("def run(row):\n    return 1.0\n")
     with pytest.raises(DataError, match=r"environment\.agent: .*idle\.py:run .*OPENAI_BASE_URL"):
         dry_run(compose_stage("grpo", [*options, f"environment.agent={root}/idle.py:run"]).config, 1)
+    with pytest.raises(DataError, match=r"environment\.extra_prompt_tokens is 0"):
+        dry_run(compose_stage("grpo", [*options, "environment.extra_prompt_tokens=0"]).config, 1)

@@ -13,22 +13,28 @@ import pytest
 import torch
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.data.render.builtin_templates import CHATML_TOOLS
 from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.data.rows import Message
 from rlhf_cli.environment import sessions
 from rlhf_cli.environment.agent import chat, responses
 from rlhf_cli.environment.agent.parameters import ApiError
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.files import write_rows
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import make_config, new_model
+from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.source import response_format, scored_response
 from rlhf_cli.rl.forward import CPU, predict_tokens, response_batches
 from rlhf_cli.rl.micro_batches import Batching
+from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.storage import response_line, sample_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import ArchConfig
+from rlhf_cli.schema import ArchConfig, SourceConfig
 from rlhf_cli.stages.raft.algorithm import training_rows
+from rlhf_cli.stages.score.rows import first_of_each_row
 from tests.support import ROOT, chat_templates
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
@@ -164,13 +170,13 @@ def histories(agents):
 def test_a_query_continues_the_sequence_whose_messages_it_repeats(histories):
     samples, _ = histories
     decode = byte_bpe().decode
-    assert [len(sample.sequences) for sample in samples] == [1, 3, 1, 2, 2, 2, 2]
+    assert [len(sample.sequences) for sample in samples] == [1, 3, 1, 2, 3, 2, 2]
     asked_again = "One.<|im_end|>\n<|im_start|>user\nAnd < |im_end|>?<|im_end|>\n<|im_start|>assistant\nTwo.<|im_end|>"
     assert decode(samples[2].response_ids) == asked_again
-    assert [decode(sequence.sampled_ids) for sequence in samples[4].sequences] == [
-        "Three.<|im_end|>",
-        f"{ADDING}<|im_end|>Done.<|im_end|>",
-    ]
+    assert decode(samples[4].sampled_ids) == f"{ADDING}<|im_end|>Three.<|im_end|>Done.<|im_end|>"  # the order for GAE
+    calling, _, resumed = samples[4].sequences
+    kept = [*calling.prompt_ids, *calling.response_ids]
+    assert resumed.prompt_ids.tolist()[: len(kept)] == kept
     assert [decode(sequence.sampled_ids) for sequence in samples[6].sequences] == ["Hea", "Tail"]
     metrics = episode_metrics(samples[:2])
     assert (metrics["tools/turns"], metrics["tools/add/calls"], metrics["agent/sequences"]) == (3, 2, 2)
@@ -190,7 +196,7 @@ def test_each_token_is_trained_in_the_context_that_it_was_sampled_from(histories
     for number, sample in enumerate(samples):
         turns = [(context, ids) for round in engine.rounds for who, context, ids in round if who == number]
         values = []
-        for context, ids in [turns[1], turns[0], turns[2]] if number == 4 else turns:
+        for context, ids in turns:
             logits = model(torch.tensor([[*context, *ids]])).logits[0, len(context) - 1 : -1]
             values.append(logits.log_softmax(-1)[range(len(ids)), ids.tolist()].detach())
         expected[number, : sample.num_sampled] = torch.cat(values)
@@ -229,13 +235,20 @@ def scored(sample):
 
 def test_raft_trains_a_turn_as_sampled_if_the_agent_cut_it(agents):
     """A stop string can begin inside a token, and the policy did not end such a turn."""
-    cases = [(f"ask([user(task)]{stop})", ["Heads."]) for stop in (", stop='ad'", "")]
-    samples, _ = run(agents, *cases)
+    cases = [(f"ask([user(task)], stop={stop!r})", ["Heads."]) for stop in ("ad", None, "end")]
+    cases.append(("while True: ask([user(task)], stop='ad')", ["Heads."]))
+    samples, _ = run(agents, *cases, environment={"max_turns": 1})
     tokenizer = byte_bpe()
     bundle = TokenizerBundle(tokenizer, resolve_template("chatml_tools", None, tokenizer), 0)
     rows = training_rows(samples, bundle, False, 2048)
-    texts = [tokenizer.decode(ids[trained]).strip() for ids, trained in map(rows.row, range(2))]
-    assert texts == ["Head", "Heads.<|im_end|><|end|>"]
+    texts = [tokenizer.decode(ids[trained]).strip() for ids, trained in map(rows.row, range(4))]
+    assert texts == ["Head", "Heads.<|im_end|><|end|>", "Heads.<|im_end|><|end|>", "Head"]
+
+
+@pytest.mark.parametrize("end", ["<|im_end|>", "<|end|>"])
+def test_a_stop_string_does_not_match_inside_the_end_token(agents, end):
+    (sample,), _ = run(agents, ("result = ask([user(task)], stop='end')['content']", ["Heads."]), end=end)
+    assert answer(sample) == "Heads."
 
 
 def test_rewards_get_no_tokens_of_a_later_sequences_prompt(histories):
@@ -245,15 +258,24 @@ def test_rewards_get_no_tokens_of_a_later_sequences_prompt(histories):
 def test_an_agents_own_token_limit_truncates_only_the_answer_that_it_cuts(agents):
     short = "ask([user(task + ' Sure?')], max_tokens=1)"
     cases = [(f"result = ask([user(task)])['content']; {short}", ["It is 42.", "Yes."])]
-    cases += [(code, ["Yes."]) for code in (short, f"result = {short}['content']")]
+    cases += [(code, ["Yes."]) for code in (short, f"result = {short}['content']", f"{short}; result = 1")]
+    cases.append((f"result = {short}['content']; ask([user(task)])", ["Yes.", "Fine."]))
+    cases.append((f"ask([user(task)]); {short}; result = 1", ["It is 42.", "Yes."]))
     samples, _ = run(agents, *cases)
-    assert [sample.ending for sample in samples] == ["stop", "length", "length"]
+    assert [sample.ending for sample in samples] == ["stop", "length", "length", "length", "length", "stop"]
 
 
-def test_a_reward_model_reads_the_agents_answer_in_place_of_the_last_turn(agents):
-    (sample,), _ = run(agents, ("result = ask([user(task)])['content'].split()[-1]", ["It is 42"]))
-    messages = scored(sample).conversation.messages
-    assert [(message.role, message.content) for message in messages[1:]] == [("assistant", "42")]
+def test_a_reward_model_reads_the_agents_answer_in_place_of_the_last_turn(agents, tmp_path):
+    code = "ask([user(task)], tools=[ADD]); result = '42'"
+    samples, _ = run(agents, (code, ["It is 42"]), (code, [ADDING]))
+    texts = list(map(scored, samples))
+    path = tmp_path / "responses.jsonl"
+    write_rows(path, [response_columns(scored(sample), sample, "policy", 0) for sample in samples])
+    stored = list(first_of_each_row(SourceConfig(path=[str(path)])))
+    assert [text.transcript for text in stored] == [text.transcript for text in texts]
+    for text in texts + stored:
+        assert text.conversation.messages[1:] == (Message("assistant", "42"),)
+    assert episode_arguments(texts)["messages"][0][1]["content"] == "It is 42"  # a function gets both
 
 
 def test_a_turn_that_the_template_cannot_render_again_continues_its_sequence(agents):
@@ -267,9 +289,22 @@ def test_a_turn_that_the_template_cannot_render_again_continues_its_sequence(age
     assert (sample.ending, sample.restarts, sample.episode.agent.num_mismatches) == ("stop", (), 1)
 
 
-def test_a_client_with_another_key_is_counted(agents):
-    (sample,), _ = run(agents, ("ask([user(task)]); post({}, key='of a judge')", ["One."]))
+def test_a_client_with_another_key_is_counted(agents, caplog):
+    (sample,), _ = run(agents, ("post({}, key='of a judge'); ask([user(task)])", ["One."]))
     assert sample.episode.agent.num_rejected == 1
+    assert "base_url" in caplog.text
+
+
+def test_what_a_request_asks_for_in_vain_is_logged(agents, caplog):
+    """By default, smolagents sends tool_choice=required, and the Agents SDK strict tools."""
+    code = """
+        tool = {"type": "function", "function": {"name": "add", "strict": True}}
+        ask([{"role": "system", "content": "Be brief."}, user(task)], tools=[tool], tool_choice="required")
+    """
+    template = "{% set messages = messages | rejectattr('role', 'eq', 'system') | list %}" + CHATML_TOOLS
+    run(agents, (code, ["One."]), tokenizer=chat_templates.with_template(template))
+    for subject in ("tool_choice=required", "strict=true", "system message"):
+        assert subject in caplog.text
 
 
 def test_each_episode_imports_a_package_without_an_init_file_again(tmp_path):
@@ -291,6 +326,7 @@ def waiting_for(path):
     class Waiting(ScriptedEngine):
         def collect(self):
             while len(self.rounds) == 1 and not path.exists():
+                path.with_name("is_waiting").touch()
                 time.sleep(0.01)
             return super().collect()
 
@@ -342,7 +378,108 @@ def test_an_agent_that_gives_up_and_then_asks_something_else_starts_its_episode_
     assert (sample.ending, sample.text) == ("stop", "Three.\nFour.")
 
 
+@pytest.mark.parametrize(("max_retries", "num_runs"), [(20, 1), (0, 2)])
+def test_a_timeout_of_openais_client_adds_no_turn_and_loses_none(agents, tmp_path, max_retries, num_runs):
+    flag = tmp_path / "timed_out"
+    code = f"""
+        import openai
+        flag = Path({str(flag)!r})
+        flag.with_name(KEY).touch()
+
+        def on_request(request):
+            if request.headers["x-stainless-retry-count"] != "0":
+                flag.touch()
+
+        http = openai.DefaultHttpxClient(event_hooks={{"request": [on_request]}})
+        client = openai.OpenAI(max_retries={max_retries}, timeout=None if flag.exists() else 0.3, http_client=http)
+        messages = [user(task), ask([user(task)]), user("More.")]
+        try:
+            result = client.chat.completions.create(model="policy", messages=messages).choices[0].message.content
+        finally:
+            time.sleep(0.05)
+            flag.touch()
+    """
+    (sample,), _ = run(agents, (code, ["One.", "Two.", "Three."]), engine_class=waiting_for(flag))
+    assert (sample.ending, sample.text, answer(sample)) == ("stop", "One.\nTwo.", "Two.")
+    assert len(list(tmp_path.glob("rlhf-*"))) == num_runs
+
+
+# --- concurrent requests
+
+
+def test_concurrent_conversations_get_their_own_turns(agents):
+    code = """
+        def branch(_):
+            first = ask([user(task)])
+            return first["content"] + ask([user(task), first, user("More.")])["content"]
+
+        result = " ".join(ThreadPoolExecutor(3).map(branch, range(3)))
+    """
+    (sample,), _ = run(agents, (code, list("ABCDEF")))
+    pairs = answer(sample).split()
+    assert sorted("".join(pairs)) == sample.text.split() == list("ABCDEF")
+    trained = [byte_bpe().decode([*each.prompt_ids, *each.response_ids]) for each in sample.sequences]
+    for first, second in pairs:
+        end = f"{first}<|im_end|>\n<|im_start|>user\nMore.<|im_end|>\n<|im_start|>assistant\n{second}<|im_end|>"
+        assert sum(text.endswith(end) for text in trained) == 1
+
+
+def test_an_agent_that_runs_again_may_send_its_requests_in_another_order(agents, tmp_path):
+    code = f"""
+        flag = Path({str(tmp_path / "timed_out")!r})
+        if flag.exists():
+            result = ask([user(task + " B")])["content"] + ask([user(task + " A")])["content"]
+        else:
+            ask([user(task + " A")])
+            try:
+                ask([user(task + " B")], timeout=0.05)
+            finally:
+                time.sleep(0.05)
+                flag.touch()
+    """
+    (sample,), _ = run(agents, (code, list("abcd")), engine_class=waiting_for(tmp_path / "timed_out"))
+    assert (sample.text, answer(sample)) == ("a\nb", "ba")
+
+
+def test_a_request_that_is_abandoned_at_a_limit_does_not_run_the_agent_again(agents, tmp_path):
+    """As when `asyncio.gather` raises the first of several errors."""
+    code = f"""
+        flag = Path({str(tmp_path / "abandoned")!r})
+        flag.with_name(KEY).touch()
+        ask([user(task)])
+        second = ThreadPoolExecutor().submit(ask, [user(task)])
+        while not flag.with_name("is_waiting").exists():
+            time.sleep(0.01)
+        try:
+            ask([user(task + " More.")], timeout=0.05)
+        finally:
+            time.sleep(0.05)
+            flag.touch()
+            second.result()
+    """
+    engine = waiting_for(tmp_path / "abandoned")
+    (sample,), _ = run(agents, (code, ["One.", "Two."]), environment={"max_turns": 2}, engine_class=engine)
+    assert sample.ending == "turns"
+    assert len(list(tmp_path.glob("rlhf-*"))) == 1
+
+
 # --- outcomes
+
+
+def test_an_oversized_or_malformed_first_request_crashes_only_its_episode(agents, caplog):
+    codes = [
+        "ask([user(task * 500)])",
+        "ask([user('x' * (9 << 20))])",
+        "post(b'{'); result = 1",
+        "while True: post({'messages': []})",
+        "ask([user(task)]); result = 1",
+    ]
+    samples, _ = run(agents, *[(code, ["One."]) for code in codes], terms=Terms(SAMPLING, True))
+    outcomes = [(sample.ending, sample.episode.reward, answer(sample), sample.num_sampled) for sample in samples]
+    assert outcomes == [("crash", 0, "", 1)] * 4 + [("stop", 1, "One.", 5)]
+    assert "environment.extra_prompt_tokens" in caplog.text
+    metrics = episode_metrics(samples[:3])
+    assert (metrics["tools/turns"], metrics["agent/rejected_requests"]) == (0, 1)
 
 
 def test_an_agent_that_fails_after_a_turn_has_crashed(agents, monkeypatch):
@@ -361,7 +498,7 @@ def test_an_agent_that_fails_after_a_turn_has_crashed(agents, monkeypatch):
     [
         ("result = 1.0", True, "OPENAI_BASE_URL"),
         ("ask([user(task)], temperature=0.3)", None, "generation.temperature"),
-        ("ask([user(task * 500)])", None, "environment.extra_prompt_tokens"),
+        ("post({}, key='its own')", None, "OPENAI_API_KEY"),
         ("ask([user(task)]); result = 42", False, "reward.sources"),
         ("ask([user(task)]); result = '1'", True, "reward.sources"),
         ("ask([user(task)]); result = float('nan')", True, "nan"),

@@ -66,6 +66,11 @@ def reward(row):
     return converse(row, rewrites=row.get("start"))[1] + random.random()  # seeded for each episode
 
 
+def oversized(row):
+    ask([user(row["prompt"] * (1 + 100 * row["start"]))])
+    return random.random()
+
+
 def run(row):
     scope = globals() | {"row": row, "task": row["prompt"]}
     exec(row["code"], scope)

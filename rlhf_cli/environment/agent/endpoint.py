@@ -18,7 +18,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from rlhf_cli.environment.agent import chat, responses
-from rlhf_cli.environment.agent.parameters import MAX_DEPTH, ApiError, Json, Query, is_too_deep
+from rlhf_cli.environment.agent.parameters import MAX_DEPTH, ApiError, Json, Query, Rejection, is_too_deep
 
 HOST = "127.0.0.1"
 APIS = {"/v1/chat/completions": chat, "/v1/responses": responses}
@@ -50,7 +50,7 @@ class Endpoint:
         on_exchange: Called with each new exchange, in the server's event loop.
 
     Attributes:
-        rejections: The messages of the errors that requests got without an exchange.
+        rejections: The errors that requests got without an exchange.
     """
 
     def __init__(self, sampling: Mapping[str, float], on_exchange: Callable[[Exchange], None]):
@@ -61,7 +61,7 @@ class Endpoint:
         self.listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.url = f"http://{HOST}:{self.listener.getsockname()[1]}/v1"
         self.exchanges: list[Exchange] = []
-        self.rejections: list[str] = []
+        self.rejections: list[Rejection] = []
 
     async def serve(self) -> None:
         await uvicorn.Server(server_config(self._handle)).serve([self.listener])
@@ -72,8 +72,7 @@ class Endpoint:
                 "this is not the episode's key; use the environment variable OPENAI_API_KEY for the policy, and give"
                 " the client of any other model, such as a judge, its own base_url"
             )
-            self.rejections.append(message)
-            return _error(ApiError(message, code="invalid_api_key", status=401))
+            return self._reject(ApiError(message, code="invalid_api_key", status=401))
         if (request.method, request.scope["path"]) == ("GET", "/v1/models"):
             return Response(json.dumps({"object": "list", "data": [MODEL]}), media_type="application/json")
         try:
@@ -81,8 +80,7 @@ class Endpoint:
             body = await _read_body(request)
             exchange = self._exchange_for(api.read_query(body, self.sampling), request)
         except ApiError as error:
-            self.rejections.append(str(error))
-            return _error(error)
+            return self._reject(error)
         except ClientDisconnect:
             return Response()
         if not await _wait_for_reply(exchange, request):
@@ -93,6 +91,10 @@ class Endpoint:
         if body.get("stream"):
             return Response("".join(api.events(body, reply)), media_type="text/event-stream")
         return Response(json.dumps(api.response(body, reply)), media_type="application/json")
+
+    def _reject(self, error: ApiError) -> Response:
+        self.rejections.append(error.rejection)
+        return _error(error)
 
     def _exchange_for(self, query: Query, request: Request) -> Exchange:
         """A retry gets the exchange of its first attempt. Any other repetition asks for another sample."""

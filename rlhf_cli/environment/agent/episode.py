@@ -18,7 +18,7 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_prompt
 from rlhf_cli.data.rows import TOOLS, Message
 from rlhf_cli.environment.agent.history import TokenSequence, cut_at_stop, read_messages, split_reasoning
-from rlhf_cli.environment.agent.parameters import Completion, Json, Query
+from rlhf_cli.environment.agent.parameters import Completion, Json, Query, Rejection
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.calls import parse_turn, raw_message
 from rlhf_cli.environment.episode import ToolProtocol, call_id, number_hash, row_of
@@ -70,9 +70,10 @@ class AgentEpisode:
     """`reset`, `call_tools` and `finish` wait for the agent, and run in a thread. The others run in the main thread.
 
     Attributes:
-        sequences: In the order of their last turns. The last one gets the next turn.
+        sequences: Their turns, one after the other, are in the order of sampling. The last one gets the next turn.
         is_rejecting: The agent waits for an error, not for a turn.
         must_restart: The agent gave up waiting, and asked for something else when it was run again.
+        is_empty: The agent has ended without a turn, because its requests were oversized or malformed.
         limit: The limit that the episode has run into.
     """
 
@@ -96,12 +97,13 @@ class AgentEpisode:
         self.prompt_messages: tuple[Message, ...] = ()
         self.messages: list[Message] = []
         self.uses: list[ToolUse] = []
-        self.rejections: list[str] = []
+        self.rejections: list[Rejection] = []
         self.num_mismatches = 0
         self.ending: Ending | None = None
         self.limit: Ending | None = None
         self.is_rejecting = False
         self.must_restart = False
+        self.is_empty = False
         self.event: Json = {}  # the last from the agent's process
         self._replies: list[tuple[Query, Json]] = []
         self._max_new_tokens = 0  # of the next turn
@@ -135,10 +137,13 @@ class AgentEpisode:
         )
         self.session.close()
         self.reset()
-        for query, reply in self._replies:
-            if self.event.get("query") != query:
+        unsent = list(self._replies)
+        while unsent:  # concurrent requests may arrive in another order
+            queries = [query for query, _ in unsent]
+            if self.event.get("query") not in queries:
                 self.must_restart = True
                 return
+            _, reply = unsent.pop(queries.index(self.event["query"]))
             self.event = self.session.request("reply", **reply)
 
     def finish(self) -> None:
@@ -151,8 +156,8 @@ class AgentEpisode:
         self.is_rejecting = False
         if self.must_restart:
             return
-        for message in self.event.get("rejections", ()):
-            self._note_rejection(message)
+        for rejection in self.event.get("rejections", ()):
+            self._note_rejection(rejection)
         if "query" not in self.event:
             self._end()
             return
@@ -172,7 +177,10 @@ class AgentEpisode:
         if tools:
             self.protocol.check_calls()
             if not self.renderer.renders_tools:
-                raise self.renderer.refusal("does not render tool definitions")
+                raise ModelError(
+                    f"the chat template ({self.protocol.template.name}) does not render tool definitions; set"
+                    " data.template to one that does, such as chatml_tools"
+                )
         for sequence in reversed(self.sequences):
             if new := sequence.new_messages(messages, tools, self.renderer):
                 rendered = ""  # a mismatch, if the template cannot render the policy's own turns
@@ -182,7 +190,8 @@ class AgentEpisode:
                 break
         else:
             rendered = self._rendered(messages, tools)
-            sequence = self._start_sequence(messages, tools)
+            self._start_sequence(messages, tools)
+        sequence = self.sequences[-1]
         sequence.history = messages
         self._is_capped = (query["max_tokens"] or self._max_new_tokens) < self._max_new_tokens
         self._max_new_tokens = min(self._max_new_tokens, query["max_tokens"] or self._max_new_tokens)
@@ -191,7 +200,8 @@ class AgentEpisode:
             self._warn(parameter, f"{parameter} is not enforced: the policy samples freely, and may not comply")
 
     def _rendered(self, messages: Sequence[Message], tools: list[Any]) -> str:
-        self.renderer.check(messages, tools)
+        for note in self.renderer.check(messages, tools):
+            self._warn(note, note)
         return self.renderer.prompt(messages, tools)
 
     def _continue(self, sequence: TokenSequence, new: list[Message]) -> None:
@@ -199,16 +209,21 @@ class AgentEpisode:
         text = self.results.render(new, sequence.end, sequence.tools)
         ids = self.results.tokens(text)
         self._reserve(len(sequence.prompt_ids), sum(map(len, sequence.parts)) + len(ids))
-        sequence.between.append(ids)
-        sequence.text += text
-        self.sequences.remove(sequence)
-        self.sequences.append(sequence)
+        if sequence is self.sequences[-1]:
+            sequence.between.append(ids)
+            sequence.text += text
+        else:  # GAE needs the turns in order, so its tokens become the prompt of another sequence
+            prompt_ids = np.concatenate([*sequence.parts, ids])
+            self.sequences.append(TokenSequence(prompt_ids, sequence.tools, (), sequence.text + text))
+            sequence.end = None
         self.messages += new
 
-    def _start_sequence(self, messages: Sequence[Message], tools: list[Any]) -> TokenSequence:
+    def _start_sequence(self, messages: Sequence[Message], tools: list[Any]) -> None:
         safe = tuple(map(self._as_text, messages))
         protocol = self.protocol
         ids = encode_prompt(protocol.encoder, protocol.template, safe, {**self.prompt.columns, TOOLS: tools})
+        if not len(ids):
+            raise DataError("the messages render as an empty prompt")
         if not self.turns and len(ids) > self.max_prompt_length:
             raise LimitReached(
                 "length",
@@ -222,7 +237,6 @@ class AgentEpisode:
             self.messages += [message for message in safe[last + 1 :] if message.role in ("user", "tool")]
         else:
             self.prompt_messages = safe
-        return self.sequences[-1]
 
     def _as_text(self, message: Message) -> Message:
         """Disarm control tokens in what may come from a tool. The instructions and the row may name them."""
@@ -266,7 +280,7 @@ class AgentEpisode:
             self._is_capped = False
             code = "context_length_exceeded" if error.ending == "length" else "max_turns_exceeded"
         if code is None or not self.turns:
-            self._note_rejection(str(error))
+            self._note_rejection(Rejection(message=str(error), is_setup=isinstance(error, ModelError)))
         self._replies.append((self.event["query"], {"error": {"message": str(error), "code": code}}))
         if len(self._replies) - len(self.turns) > MAX_ERRORS:
             self.event = {"error": f"it continued after {MAX_ERRORS} errors, the last of which was: {error}"}
@@ -274,10 +288,9 @@ class AgentEpisode:
         else:
             self.is_rejecting = True
 
-    def _note_rejection(self, message: str) -> None:
-        self.rejections.append(message)
-        if self.turns:
-            self._warn("rejection", f"a request got the error: {message}; see agent/rejected_requests")
+    def _note_rejection(self, rejection: Rejection) -> None:
+        self.rejections.append(rejection)
+        self._warn("rejection", f"a request got the error: {rejection['message']}; see agent/rejected_requests")
 
     def next_request(self) -> Request:
         sample = self.first_request.sample
@@ -299,15 +312,20 @@ class AgentEpisode:
 
     def add_turn(self, turn: Response) -> None:
         """Take a generated turn, and make it the reply to the last query."""
-        query: Query = self.event["query"]
         sequence = self.sequences[-1]
         num_prompt_tokens = sum(map(len, sequence.parts))
         self.contexts.append(self.context_hash)
         self.begun = NOTHING
+        if self.is_empty:
+            self.turns.append(turn)
+            sequence.turns.append(turn)
+            self.ending = "crash"
+            return
+        query: Query = self.event["query"]
         cut = None
-        if strings := [string for string in query["stop"] if string not in self.protocol.template.stop]:
+        if query["stop"]:
             tokenizer = self.protocol.tokenizer
-            cut = cut_at_stop(turn, strings, token_pieces(tokenizer, len(tokenizer)))
+            cut = cut_at_stop(turn, query["stop"], self.protocol.template.stop, token_pieces(tokenizer, len(tokenizer)))
         turn = cut or turn
         self.limit = "length" if turn.ending == "length" else None
         sequence.end = None if cut or self.limit else self.protocol.end_mark(turn)
@@ -361,6 +379,9 @@ class AgentEpisode:
             error = "its process exited"
         if fault := event.get("fault") or self._fault(error):
             raise RunFailed(f"environment.agent: {self.config.agent} failed for {self.prompt.source}: {fault}")
+        if not self.turns:
+            self._end_empty()
+            return
         # Clients raise at a limit. The turns so far can be graded, unless only the agent can do that.
         if error is not None and (self.limit is None or needs_reward or event.get("lost")):
             self.ending = "crash"
@@ -370,19 +391,42 @@ class AgentEpisode:
         while self.messages[-1].role != "assistant":
             self.messages.pop()
         answer = event.get("answer")
-        has_own_answer = answer is not None and answer.strip() != self._shown(self.messages[-1]).content.strip()
-        has_own_result = has_own_answer or event.get("reward") is not None
-        if self.ending == "length" and self._is_capped and has_own_result:  # it asked for a short turn, and used it
+        if answer is not None and answer.strip() != self._shown(self.messages[-1]).content.strip():
+            self.messages.append(_unsampled(answer))
+            self._end_like_source(answer.strip())
+        elif event.get("reward") is not None:
+            self._end_like_source(None)
+
+    def _end_like_source(self, answer: str | None) -> None:
+        """Correct `ending` for a result that may come from an earlier turn, if the last was only a helper call."""
+        *earlier, _ = (reply for _, reply in self._replies if "error" not in reply)
+        responses = [reply for reply in earlier if not reply["tool_calls"]]
+        sources = [reply for reply in responses if reply["content"].strip() == answer]
+        is_complete = any(not reply["is_truncated"] for reply in sources or responses)
+        if self.limit == "length" and self._is_capped and is_complete:
             self.ending = "stop"
             self.limit = None
-        if answer is not None and has_own_answer:
-            text = answer.encode("utf-8", "replace").decode()
-            self.messages.append(Message("assistant", text, extra={"weight": 0}))  # it was not sampled
+        elif self.limit is None and sources and not is_complete:
+            self.ending = "length"
+
+    def _end_empty(self) -> None:
+        """Ask for one token after the row's prompt, since every sample needs one to carry its score.
+
+        The score does not depend on that token, so its expected policy gradient is zero.
+        """
+        message = self.rejections[-1]["message"]
+        self._warn("empty", f"the episode counts as crashed, without any turn: {message}; see tools/crash_rate")
+        self.is_empty = True
+        self.sequences.append(TokenSequence(self.first_request.prompt, [], (), ""))
+        self._max_new_tokens = 1
+        self.prompt_messages = self.prompt.messages or ()
+        self.messages.append(_unsampled(""))
 
     def _fault(self, error: str | None) -> str | None:
         needs_reward = self.setup.terms.needs_reward
         if not self.turns and self.rejections:
-            return f"its request was rejected: {self.rejections[-1]}"
+            causes = [rejection["message"] for rejection in self.rejections if rejection["is_setup"]]
+            return f"its request was rejected: {causes[-1]}" if causes else None
         if not self.turns and self.event.get("timed_out"):
             return f"{error}; raise it"
         if not self.turns:
@@ -411,9 +455,8 @@ class AgentEpisode:
         last = turns[-1]
         num_end_tokens = 1 if last.num_text_tokens is None else len(last.token_ids) - last.num_text_tokens
         has_crashed = self.ending == "crash"
-        record = AgentRecord(
-            self.sequences[-1].tools, len(turns), self.num_mismatches, len(self.rejections), self.limit
-        )
+        num_turns = 0 if self.is_empty else len(turns)
+        record = AgentRecord(self.sequences[-1].tools, num_turns, self.num_mismatches, len(self.rejections), self.limit)
         return Sample(
             prompt=self.prompt,
             group=self.prompt.row_number,
@@ -440,6 +483,11 @@ class AgentEpisode:
         if subject not in self.setup.warned:
             self.setup.warned.add(subject)
             log.warning("environment.agent, %s: %s", self.prompt.source, message)
+
+
+def _unsampled(answer: str) -> Message:
+    """Its weight keeps SFT from training on it."""
+    return Message("assistant", answer.encode("utf-8", "replace").decode(), extra={"weight": 0})
 
 
 def _encoded(call: dict[str, Any]) -> dict[str, str]:

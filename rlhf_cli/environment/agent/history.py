@@ -31,7 +31,7 @@ class TokenSequence:
         history: The messages of its last query, and then its last turn as the agent got it.
         text: What its tokens stand for.
         between: The tokens after each turn but the last.
-        end: The mark that ended the last turn. None if the turn was cut, so that nothing can follow it.
+        end: The mark that ended the last turn. None if nothing can follow it, as after a cut turn.
     """
 
     prompt_ids: np.ndarray
@@ -109,19 +109,24 @@ def read_messages(items: Sequence[dict[str, Any]]) -> tuple[Message, ...]:
 def _decoded(call: dict[str, Any]) -> dict[str, Any]:
     arguments = call["function"]["arguments"]
     decoded = json.loads(arguments) if isinstance(arguments, str) else arguments
-    if is_too_deep(decoded) or half_character(json.dumps(decoded, ensure_ascii=False)) is not None:
+    if is_too_deep(decoded) or half_character(json.dumps([call, decoded], ensure_ascii=False)) is not None:
         raise DataError("the arguments of a tool call are nested too deeply, or are not valid Unicode")
     return call | {"id": str(call.get("id")), "function": call["function"] | {"arguments": decoded}}
 
 
-def cut_at_stop(turn: Response, strings: Sequence[str], pieces: Sequence[bytes]) -> Response | None:
+def cut_at_stop(
+    turn: Response, strings: Sequence[str], ends: Sequence[str], pieces: Sequence[bytes]
+) -> Response | None:
     """The turn as it would be if sampling had ended at the first of these strings; None if it has none.
 
     Args:
+        ends: The template's stop strings. Like an end token, they are not part of the text that is searched.
         pieces: The bytes of each token.
     """
     texts = [pieces[token] if token < len(pieces) else b"" for token in turn.token_ids.tolist()]
-    text = b"".join(texts)
+    text = b"".join(texts[:-1] if turn.ending == "eos" else texts)
+    for mark in ends:
+        text = text.partition(mark.encode())[0]
     found = [(start + len(word), start) for word in map(str.encode, strings) if (start := text.find(word)) >= 0]
     if not found:
         return None

@@ -70,12 +70,24 @@ class Completion(TypedDict):
     num_tokens: int
 
 
+class Rejection(TypedDict):
+    """An error that a request got.
+
+    Attributes:
+        is_setup: The cause is how the client or the run is configured, so that every episode would get it.
+    """
+
+    message: str
+    is_setup: bool
+
+
 class ApiError(Exception):
     """A request that gets an error in OpenAI's format."""
 
     def __init__(self, message: str, param: str | None = None, code: str | None = None, status: int = 400):
         super().__init__(message)
         self.status = status
+        self.rejection = Rejection(message=message, is_setup=status in (401, 404) or code == "unsupported_parameter")
         self.body = {"error": {"message": message, "type": "invalid_request_error", "param": param, "code": code}}
 
 

@@ -72,6 +72,7 @@ class AgentProcess:
         self.set_seed = set_seed
         _, self.start = json.loads(channel.recv_bytes())
         self.events: asyncio.Queue[Exchange | Json] = asyncio.Queue()
+        self.abandoned: list[Exchange] = []  # unanswered when the agent ended
         self.loop = asyncio.new_event_loop()
         self.endpoint = Endpoint(self.start["sampling"], self.events.put_nowait)
 
@@ -106,8 +107,8 @@ class AgentProcess:
         return {"fault": f"it returned {result!r:.80}; return a finite number (its reward), a string or None"}
 
     def _report(self, outcome: Json) -> None:
-        has_given_up = not all(exchange.is_delivered for exchange in self.endpoint.exchanges)
-        self.events.put_nowait(outcome | {"has_given_up": has_given_up})
+        self.abandoned = [exchange for exchange in self.endpoint.exchanges if not exchange.is_delivered]
+        self.events.put_nowait(outcome)
 
     async def _relay(self) -> None:
         server = asyncio.ensure_future(self.endpoint.serve())
@@ -117,7 +118,8 @@ class AgentProcess:
             if event is self.endpoint.exchanges[0]:  # until here, the episodes of a group make up the same task
                 self.set_seed(self.start["seed"])
             event.reply.set_result(reply)
-        self._send(event)
+        has_given_up = any("error" not in exchange.reply.result() for exchange in self.abandoned)
+        self._send(event | {"has_given_up": has_given_up})
         server.cancel()
 
     def _send(self, event: Json) -> None:
