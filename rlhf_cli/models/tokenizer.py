@@ -169,9 +169,10 @@ def add_extra_tokens(tokenizer: PreTrainedTokenizerBase, extra_tokens: list[str]
     return int(added)
 
 
-def tokenizer_digest(tokenizer: PreTrainedTokenizerBase, with_pad: bool = True) -> str:
+def tokenizer_digest(tokenizer: PreTrainedTokenizerBase, with_pad: bool = True, with_roles: bool = True) -> str:
     """Hex digest, equal for tokenizers that encode every text the same and have the same special tokens.
-    with_pad=False: except for the pad token, which occurs in no text."""
+    with_pad=False: except for the pad token, which occurs in no text. with_roles=False: whichever of the special
+    tokens are EOS, BOS and so on."""
     backend = getattr(tokenizer, "backend_tokenizer", None)
     special = dict(tokenizer.special_tokens_map)
     if backend is None:
@@ -189,5 +190,5 @@ def tokenizer_digest(tokenizer: PreTrainedTokenizerBase, with_pad: bool = True) 
                 for token in core["added_tokens"]
                 if token["content"] != PAD and not _is_never_text(tokenizer, token["content"])
             ]
-    listed = sorted((k, str(v)) for k, v in special.items())
+    listed = sorted((k, str(v)) for k, v in special.items()) if with_roles else []
     return hashlib.sha256(json.dumps([core, listed], sort_keys=True).encode()).hexdigest()

@@ -36,10 +36,12 @@ class Target(NamedTuple):
         logprobs: Computes log p (C, V) for a slice of the N positions, as a tensor that may be overwritten.
         beta: 0 for KL(p ‖ q), 1 for KL(q ‖ p). In between, β KL(p ‖ m) + (1 − β) KL(q ‖ m) with m = β p + (1 − β) q,
             the generalized Jensen-Shannon divergence (Agarwal et al., arXiv 2306.13649, eq. 1).
+        merged: Tokens that count as one outcome, whose probability is the sum of theirs.
     """
 
     logprobs: Callable[[slice], Tensor]
     beta: float
+    merged: tuple[int, ...] = ()
 
 
 class Divergence(NamedTuple):
@@ -81,14 +83,17 @@ def linear_divergence(
     return Divergence(total, *columns)
 
 
-def logit_divergence(logits: Tensor, log_p: Tensor, beta: float) -> tuple[Tensor, Tensor]:
-    """Compare logits (C, V or more) with log_p (C, V), which is overwritten.
+def logit_divergence(logits: Tensor, log_p: Tensor, target: Target) -> tuple[Tensor, Tensor]:
+    """Compare logits (C, V or more) with the target's log_p (C, V), which is overwritten.
 
     Returns:
         The last three fields of `Divergence`, (3, C), and the divergence's gradient by the logits, in their shape.
     """
+    beta = target.beta
     num_padded = logits.shape[1] - log_p.shape[1]
     log_q = torch.log_softmax(logits[:, : log_p.shape[1]], -1, dtype=log_p.dtype)
+    if len(target.merged) > 1:
+        _split_like_student(log_p, log_q, list(target.merged))
     q = log_q.exp()
     entropy = -(q * log_q).sum(-1)
     if beta == REVERSE_KL:
@@ -125,6 +130,16 @@ def prefer_token(logits: Tensor, preferred: int, others: tuple[int, ...]) -> Ten
     return logits
 
 
+def _split_like_student(log_p: Tensor, log_q: Tensor, tokens: list[int]) -> None:
+    """Divide the teacher's total probability of some tokens among them in the student's proportions, in place.
+
+    Each divergence then equals the one in which these tokens are a single outcome. So does its gradient with p held
+    constant, because this split minimizes the divergence.
+    """
+    own = log_q[:, tokens]
+    log_p[:, tokens] = own + (log_p[:, tokens].logsumexp(-1, keepdim=True) - own.logsumexp(-1, keepdim=True))
+
+
 def _kl_and_gradient(q: Tensor, gap: Tensor) -> tuple[Tensor, Tensor]:
     """KL(q ‖ r) (C,) and its gradient q (gap − KL) by the logits of q, which overwrites gap = log q − log r (C, V)."""
     kl = gap.mul_(q).sum(-1)
@@ -153,7 +168,7 @@ class _LinearDivergence(torch.autograd.Function):
             chunk = slice(start, start + rows)
             log_p = target.logprobs(chunk)
             logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform)
-            columns[:, chunk], grad = logit_divergence(logits, log_p, target.beta)
+            columns[:, chunk], grad = logit_divergence(logits, log_p, target)
             if any(needs):
                 grads.add(transform_backward(grad, logits, transform), start, hidden, weight, replaced)
             del log_p, logits, grad  # before the next chunk's are made

@@ -17,8 +17,10 @@ from torch import Tensor
 from rlhf_cli.data.batches import IGNORED, Batch
 from rlhf_cli.data.images import Images
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
+from rlhf_cli.ops.divergence import prefer_token
 from rlhf_cli.rl.micro_batches import Batching, group_by_prompt, plan_micro_batches
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.model.end_tokens import EndTokens
 from rlhf_cli.runtime.distributed import Ranks, sum_over_batches
 
 CPU = torch.device("cpu")
@@ -205,6 +207,26 @@ def predict_tokens(
     return call(
         **inputs, targets=batch.targets, temperature=temperature, logprobs=True, entropy_gradient=entropy_gradient
     )
+
+
+def predict_outcomes(
+    call: Callable[..., Any], batch: ResponseBatch, temperature: float, ends: EndTokens, is_reference: bool
+) -> tuple[Tensor, Tensor]:
+    """Return the log-probabilities of the targets and of their outcomes, (N,) each. They differ only at end tokens.
+
+    Args:
+        is_reference: Give the probability of the reference's own end tokens to the policy's, as `TeacherHead` does.
+    """
+    table = call(**_model_inputs(batch), targets=batch.targets, temperature=temperature, alternatives=ends.ids)
+    of_tokens = table[:, 0]
+    of_ends = table[:, 1:]
+    num_merged = len(ends.policy)
+    if is_reference:
+        prefer_token(of_ends, 0, tuple(range(num_merged, len(ends.ids))))
+    of_ends[:, :num_merged] = of_ends[:, :num_merged].logsumexp(1, keepdim=True)
+    targets = batch.targets[batch.targets != IGNORED]
+    rows, columns = (targets[:, None] == targets.new_tensor(ends.ids)).nonzero(as_tuple=True)
+    return of_tokens, of_tokens.index_put((rows,), of_ends[rows, columns])
 
 
 def token_values(call: Callable[..., Any], batch: ResponseBatch) -> Tensor:

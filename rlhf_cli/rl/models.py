@@ -48,6 +48,7 @@ from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.model.end_tokens import find_end_tokens
 from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.run.model.start import Start, find_start, load_base, load_reference, make_trainable
 from rlhf_cli.run.model.untrained_tokens import warn_of_untrained_tokens
@@ -79,6 +80,7 @@ class Models:
     Attributes:
         bundle: The policy's tokenizer and template, which the reference and the critic share.
         reference: Frozen; call it inside its `gathered()`.
+        ends: The end tokens to reconcile when the policy is compared with the reference.
         rewards: The reward sources; use them inside `scoring()`.
         average: The moving average of the policy's weights, if there is one.
         positions: The shortest context length of the policy, the critic and the reference.
@@ -103,6 +105,7 @@ class Models:
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
         self._start = find_start(config.model.path, config.model.revision)
         self._policy_path, reference = find_paths(config, bundle)
+        self.ends = find_end_tokens(config, bundle, run.say)
         critic = find_critic(config, bundle, self._policy_path)
         self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
         self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
@@ -235,7 +238,7 @@ class Models:
         if config.lora.enabled:
             self._base = shared_copy(model)
         trained = make_trainable(model, config, start, self.run.say, num_tokens)
-        warn_of_untrained_tokens(trained, config, self.bundle, self.run)
+        warn_of_untrained_tokens(trained, config, self.bundle, self.run, self.ends.policy)
         prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
         continues = config.lora.enabled and start.adapter is not None
         self._initial_policy = frozen_snapshot(trained) if continues else self._base

@@ -9,10 +9,18 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from rlhf_cli.ops.kl import MIN_RESPONSES
-from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
+from rlhf_cli.rl.forward import (
+    ResponseBatch,
+    gather_tokens,
+    measure_tokens,
+    predict_outcomes,
+    predict_tokens,
+    response_batches,
+)
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import choose_batching, prepare_models
 from rlhf_cli.rollout.sample import Sample
@@ -41,12 +49,38 @@ class ForwardPasses:
     ) -> tuple[Tensor, Tensor]:
         """Log-probabilities under both, (R, T) each. temperature: None = that of the rollout. Raises StopRequested."""
         temperature = temperature or self.config.generation.temperature
-        logprobs = self.logprobs(self.models.policy.forward, samples, temperature)
-        self.run.raise_if_stop_requested()
-        with self.models.reference.gathered() as call:
-            ref_logprobs = self.logprobs(call, samples, temperature)
+        if self.models.ends.ids:
+            logprobs, ref_logprobs = self.with_merged_ends(samples, temperature, range(len(samples)))
+        else:
+            logprobs = self.logprobs(self.models.policy.forward, samples, temperature)
+            self.run.raise_if_stop_requested()
+            with self.models.reference.gathered() as call:
+                ref_logprobs = self.logprobs(call, samples, temperature)
         self.run.raise_if_stop_requested()
         return logprobs, ref_logprobs
+
+    @torch.no_grad()
+    def with_merged_ends(
+        self, samples: Sequence[Sample], temperature: float, rows: Sequence[int]
+    ) -> tuple[Tensor, Tensor]:
+        """Log-probabilities of the responses `rows` under the policy and the reference, (R, T) each.
+
+        The reference's probability of ending is divided among the end tokens in the policy's proportions. Their ratio
+        is thus that of ending at all, while the policy's values stay comparable with the generation engine's.
+        """
+        models = self.models
+        ranks = self.run.ranks
+
+        def measure(call: Callable[..., Any], read: Sequence[Sample], is_reference: bool) -> list[Tensor]:
+            call = partial(call, sequence_group=ranks.sequence)
+            batches = list(response_batches(read, rows, models.pad_id, self.batching, ranks))
+            results = [predict_outcomes(call, batch, temperature, models.ends, is_reference) for batch in batches]
+            return [gather_tokens(zip(batches, part, strict=True), read, ranks) for part in zip(*results, strict=True)]
+
+        logprobs, outcomes = measure(models.policy.forward, samples, is_reference=False)
+        with models.reference.gathered() as call:
+            _, ref_outcomes = measure(call, list(map(models.ends.for_reference, samples)), is_reference=True)
+        return logprobs, logprobs + (ref_outcomes - outcomes)
 
     def logprobs(
         self, call: Callable[..., Any], samples: Sequence[Sample], temperature: float, rows: Iterable[int] | None = None

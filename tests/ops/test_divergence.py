@@ -71,7 +71,7 @@ def with_bias(model):
     return model
 
 
-def compare(student, teacher, beta, temperature=1.0, num_targets=11):
+def compare(student, teacher, beta, temperature=1.0, num_targets=11, merged=()):
     """The divergence in chunks of four positions and the dense one, each with the student's gradient."""
     input_ids = torch.randint(3, 50, (2, 7), generator=torch.Generator().manual_seed(0))
     kept = (torch.arange(14) >= 14 - num_targets).view(2, 7)
@@ -82,10 +82,10 @@ def compare(student, teacher, beta, temperature=1.0, num_targets=11):
         return loss, torch.cat([gradient.flatten() for gradient in gradients]).float()
 
     logits = [model(input_ids=input_ids).logits[kept].float() / temperature for model in (student, teacher)]
-    expected = with_gradient(dense_divergence(logits[0], logits[1].detach(), beta).sum())
+    expected = with_gradient(dense_divergence(logits[0], logits[1].detach(), beta, merged).sum())
     enable_loss(student)
     transform = enable_loss(teacher).transform._replace(temperature=temperature)
-    teacher_head = TeacherHead(head(teacher), transform, min(values.shape[-1] for values in logits))
+    teacher_head = TeacherHead(head(teacher), transform, min(values.shape[-1] for values in logits), merged)
     hidden = backbone(teacher)(input_ids=input_ids).last_hidden_state[kept].detach()
     with mock.patch("rlhf_cli.ops.divergence.chunk_rows", return_value=8):
         target = teacher_head.target(hidden, beta)
@@ -114,6 +114,14 @@ def test_loss_and_gradient_equal_those_of_the_models_own_logits(pair, beta):
     assert (gradient - expected_gradient).norm() < 1e-4 * expected_gradient.norm()
 
 
+@pytest.mark.parametrize("beta", BETAS)
+@pytest.mark.parametrize("pair", ["softcap_from_scale", "head_adapter", "trained_rows"])
+def test_merged_tokens_are_one_outcome(pair, beta):
+    (loss, gradient), (expected_loss, expected_gradient) = compare(*PAIRS[pair](), beta, 0.7, merged=(7, 1, 40))
+    assert loss.item() == pytest.approx(expected_loss.item(), rel=1e-4)
+    assert (gradient - expected_gradient).norm() < 1e-4 * expected_gradient.norm()
+
+
 def test_bf16_heads_are_compared_in_fp32():
     student, teacher = (family_model(name).bfloat16() for name in ("llama", "qwen3"))
     (loss, gradient), (expected_loss, expected_gradient) = compare(student, teacher, REVERSE_KL)
@@ -131,7 +139,7 @@ def test_a_teacher_that_equals_the_student_gives_no_gradient(beta):
 
 @pytest.mark.parametrize("pair", ["biases", "head_adapter"])
 def test_a_batch_without_targets_has_a_gradient_of_zeros(pair):
-    (loss, gradient), _ = compare(*PAIRS[pair](), REVERSE_KL, num_targets=0)
+    (loss, gradient), _ = compare(*PAIRS[pair](), REVERSE_KL, num_targets=0, merged=(1, 2))
     assert loss.item() == 0
     assert not gradient.any()
 

@@ -23,24 +23,27 @@ class TeacherHead:
         module: The head, with unsharded weights.
         transform: What the teacher does to its logits, and the temperature.
         num_tokens: V.
-        end_id, other_end_ids: The token that ends the student's turn, and those that end only the teacher's.
+        end_ids: The tokens that end the student's turn, which count as one outcome.
+        other_end_ids: Those that end only the teacher's.
     """
 
     module: nn.Module
     transform: LogitTransform
     num_tokens: int
-    end_id: int = 0
+    end_ids: tuple[int, ...] = ()
     other_end_ids: tuple[int, ...] = ()
 
     @torch.no_grad()
     def logprobs(self, hidden: Tensor) -> Tensor:
         """(C, H) -> (C, V)."""
         logits = _transformed(self.module(hidden)[:, : self.num_tokens], self.transform)
-        return torch.log_softmax(prefer_token(logits, self.end_id, self.other_end_ids), -1)
+        if self.other_end_ids:
+            prefer_token(logits, self.end_ids[0], self.other_end_ids)
+        return torch.log_softmax(logits, -1)
 
     def target(self, hidden: Tensor, beta: float) -> Target:
         """For the teacher's hidden states (N, H)."""
-        return Target(lambda chunk: self.logprobs(hidden[chunk]), beta)
+        return Target(lambda chunk: self.logprobs(hidden[chunk]), beta, self.end_ids)
 
 
 def module_divergence(
@@ -50,7 +53,7 @@ def module_divergence(
 
     def of_chunk(states: Tensor, chunk: slice) -> tuple[Tensor, Tensor]:
         logits = _transformed(head(states), transform)
-        columns, grad = logit_divergence(logits.detach(), teacher.logprobs(chunk), teacher.beta)
+        columns, grad = logit_divergence(logits.detach(), teacher.logprobs(chunk), teacher)
         surrogate = (logits * grad).sum()  # has the divergence's gradient
         return columns[0].sum() + (surrogate - surrogate.detach()), columns
 

@@ -1,13 +1,15 @@
 """Token losses and log-probabilities of a causal LM without a (B, T, V) tensor of logits.
 
-`enable_loss(model)` adds three calls to a model's forward, and leaves every other as it was:
+`enable_loss(model)` adds four calls to a model's forward, and leaves every other as it was:
 
     loss_sum = model(input_ids=..., position_ids=..., attention_mask=..., targets=...)
     logprobs, entropy = model(input_ids=..., position_ids=..., targets=..., logprobs=True, temperature=τ)
+    table = model(input_ids=..., position_ids=..., targets=..., alternatives=(K token ids), temperature=τ)
     divergence = model(input_ids=..., position_ids=..., targets=..., teacher=Target(...), temperature=τ)
 
 Shapes: B sequences, T positions, N positions with a target, H width, V vocabulary. targets (B, T) are shifted already:
 targets[b, t] is the token that position t must predict, IGNORED where none is. loss_sum: of all tokens, fp32 scalar.
+table (N, 1 + K): the log-probability of each target and, where it is one of the alternatives, of all of them (else 0).
 With `sequence_group=`, the ranks of that group divide the positions (models/layout/sequence_shard.py). For `images=`,
 see models/vision/inputs.py.
 
@@ -165,6 +167,7 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         teacher: Target | None = None,
         sequence_group: SequenceGroup | None = None,
         entropy_gradient: bool = False,
+        alternatives: tuple[int, ...] = (),
         **kwargs: Any,
     ) -> Any:
         if targets is None:
@@ -195,15 +198,34 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
             if how.path == "fused":
                 return Divergence(*head(hidden, teacher=teacher, transform=transform))
             return module_divergence(head, hidden, teacher, transform, vocab_size(base))
-        if how.path == "fused":
-            out = head(
-                hidden, targets=targets[kept], transform=transform, logprobs=logprobs, entropy_gradient=entropy_gradient
+
+        def predict(states: Tensor, tokens: Tensor, logprobs: bool = True) -> Any:
+            if how.path != "fused":
+                return _through_module(head, states, tokens, transform, logprobs, vocab_size(base), entropy_gradient)
+            return head(
+                states, targets=tokens, transform=transform, logprobs=logprobs, entropy_gradient=entropy_gradient
             )
-        else:
-            out = _through_module(head, hidden, targets[kept], transform, logprobs, vocab_size(base), entropy_gradient)
+
+        if alternatives:
+            table = _with_alternatives(predict, hidden, targets[kept], alternatives)
+            return torch.stack([columns.join_marked(part, all_kept) for part in table.unbind(1)], 1)
+        out = predict(hidden, targets[kept], logprobs)
         return LogprobOutput(*(columns.join_marked(part, all_kept) for part in out)) if logprobs else columns.sum(out)
 
     return forward
+
+
+def _with_alternatives(
+    predict: Callable[[Tensor, Tensor], Any], hidden: Tensor, targets: Tensor, alternatives: tuple[int, ...]
+) -> Tensor:
+    """The table (N, 1 + K) of hidden (N, H) and targets (N,), from one call of the head with some rows repeated."""
+    ids = targets.new_tensor(alternatives)
+    (rows,) = torch.isin(targets, ids).nonzero(as_tuple=True)
+    repeated = hidden[rows.repeat_interleave(len(ids))]
+    logprobs, _ = predict(torch.cat([hidden, repeated]), torch.cat([targets, ids.repeat(len(rows))]))
+    table = F.pad(logprobs[: len(targets), None], (0, len(ids)))
+    table[rows, 1:] = logprobs[len(targets) :].view(len(rows), len(ids))
+    return table
 
 
 def _linear_forward(

@@ -73,14 +73,16 @@ def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, s
     reference = find_start(wanted, None)
     if config.models.has_teacher:  # see stages/distill/teacher.py
         return policy, reference.path
-    differs = token_mismatch(bundle, reference.adapter or reference.path, None, config.model.trust_remote_code)
+    # Its EOS may differ; see run/model/end_tokens.py.
+    path = reference.adapter or reference.path
+    differs = token_mismatch(bundle, path, None, config.model.trust_remote_code, with_roles=False)
     if differs:
         raise ModelError(f"{config.models.reference_key}: {wanted} {differs}; KL compares the two token by token")
     return policy, reference.path
 
 
 def token_mismatch(
-    bundle: TokenizerBundle | None, path: str, revision: str | None, trust_remote_code: bool
+    bundle: TokenizerBundle | None, path: str, revision: str | None, trust_remote_code: bool, with_roles: bool = True
 ) -> str | None:
     """What is wrong with tokenizer or template of a model that will read the policy's tokens; None = they are the same,
     as far as is known: a model without its run does not tell its template. bundle: the policy's, None = not known."""
@@ -92,7 +94,8 @@ def token_mismatch(
         template = resolve_template("auto", stored, theirs) if stored is not None else bundle.template
     except ModelError as error:
         return f"has no tokenizer to compare with the policy's ({error})"
-    if tokenizer_digest(theirs, with_pad=False) != tokenizer_digest(bundle.tokenizer, with_pad=False):
+    digests = {tokenizer_digest(each, with_pad=False, with_roles=with_roles) for each in (theirs, bundle.tokenizer)}
+    if len(digests) > 1:
         return "has a different tokenizer from the policy"
     if template.jinja != bundle.template.jinja:
         ours = bundle.template.name

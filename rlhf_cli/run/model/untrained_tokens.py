@@ -115,14 +115,22 @@ def train_untrained_tokens(
     run.update_manifest(**{MANIFEST_KEY: [{"id": i, "token": tokenizer.convert_ids_to_tokens(i)} for i in ids]})
 
 
-def warn_of_untrained_tokens(model: nn.Module, config: RlConfig, bundle: TokenizerBundle, run: Run) -> None:
+def warn_of_untrained_tokens(
+    model: nn.Module, config: RlConfig, bundle: TokenizerBundle, run: Run, end_ids: Sequence[int] = ()
+) -> None:
     """Warn if an RL policy's frozen head cannot tell apart the tokens that structure a response. All ranks call it.
 
     Their rows are not trained: the policy would rarely sample them, and the KL term would hold it to the reference.
+
+    Args:
+        end_ids: End tokens that count as one outcome, so that the policy needs only one of them.
     """
     if not _is_checked(config) or not _is_frozen(head(model)):
         return
-    if ids := _untrained_in(head(model), _response_marks(config, bundle)):
+    ids = _untrained_in(head(model), [*_response_marks(config, bundle), *end_ids])
+    if not set(end_ids) <= set(ids):
+        ids = [token for token in ids if token not in end_ids]
+    if ids:
         run.say(f"{_warning(ids, bundle.tokenizer)} Run `rlhf sft` first, which trains their rows")
 
 

@@ -34,7 +34,7 @@ from rlhf_cli.run.data.inputs import TokenizerBundle, load_rows, pretrained_toke
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.schema import DistillConfig, RlConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
-from rlhf_cli.stages.distill.teacher import EndTokens, check_teacher
+from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
@@ -60,12 +60,11 @@ class DistillLoop(IterationLoop[DistillState]):
         bundle: TokenizerBundle,
         prompts: PreparedPrompts,
         text: PreparedText | None,
-        ends: EndTokens,
         run: Run[RlConfig],
     ):
         super().__init__(config, bundle, prompts, DistillState(prompts.digest), run)
         self.text = text
-        self.distiller = Distiller(self.passes, config.distill, ends)
+        self.distiller = Distiller(self.passes, config.distill)
 
     def reference_metrics(self, samples: Sequence[Sample]) -> dict[str, float]:
         """The exact reverse KL along the student's responses, and the loss on held-out responses."""
@@ -92,7 +91,8 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         prompts = prompts_of(text, config, bundle)
         run.update_manifest(**bundle.template.manifest_entries, data=text.info)
         record_rows(text, run)
-    loop = DistillLoop(config, bundle, prompts, text, check_teacher(config, bundle, run.say), run)
+    check_teacher(config, bundle, run.say)
+    loop = DistillLoop(config, bundle, prompts, text, run)
     width = hidden_size(plain_model(loop.models.policy.module).config)
     default_lr = rate_for_size(*RL_RATE, width, config.lora.enabled)
     if config.optim.lr == 0:

@@ -9,6 +9,7 @@ from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.run.lengths import resolve_lengths
+from rlhf_cli.run.model.end_tokens import find_end_tokens
 from rlhf_cli.schema import DistillConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
@@ -19,6 +20,7 @@ def dry_run(config: DistillConfig, world_size: int) -> None:
     config = resolve_lengths(config)
     bundle = pretrained_tokenizer_bundle(config.model, config.data)
     check_teacher(config, bundle, print)
+    find_end_tokens(config, bundle, print)
     prompts = None
     if config.distill.responses == "data":
         text = prepare_rows(text_settings(config), bundle, print)

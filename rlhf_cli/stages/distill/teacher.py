@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
-
-from transformers import GenerationConfig
+from typing import Any
 
 from rlhf_cli.artifacts import at_key, find
 from rlhf_cli.data.render.renderer import TemplateRefusal
 from rlhf_cli.data.render.templates import Template, render, resolve_template
-from rlhf_cli.data.render.tokenize import make_encoder, response_end
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.tokenizer import PAD, tokenizer_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.run.model.start import Start, find_start, policy_config
+from rlhf_cli.run.model.start import find_start, policy_config
 from rlhf_cli.schema import DistillConfig
 
 TEACHER = "distill.teacher"
@@ -25,15 +22,8 @@ TEACHER = "distill.teacher"
 PROBE = (Message("system", "Be brief."), Message("user", "Hello"))
 
 
-class EndTokens(NamedTuple):
-    """student: the token that ends its turn. teacher_only: those that end the teacher's, but not the student's."""
-
-    student: int
-    teacher_only: tuple[int, ...]
-
-
-def check_teacher(config: DistillConfig, bundle: TokenizerBundle, say: Callable[[str], None]) -> EndTokens:
-    """Compare the two models, and report differences in their templates and end tokens.
+def check_teacher(config: DistillConfig, bundle: TokenizerBundle, say: Callable[[str], None]) -> None:
+    """Compare the two models, and report a difference in their templates.
 
     Raises:
         ModelError: Their vocabularies differ, or the teacher does something unknown to its logits.
@@ -62,18 +52,6 @@ def check_teacher(config: DistillConfig, bundle: TokenizerBundle, say: Callable[
             f" differs from its own ({template.name}), so it may predict poorly. Set data.template to the teacher's,"
             " by name or as a .jinja file"
         )
-    student = find_start(config.model.path, config.model.revision)
-    stopping = _end_ids(student, config, bundle.tokenizer, bundle.template)
-    closing = response_end(make_encoder(bundle.tokenizer), bundle.template, "sft").tolist()
-    end_id = next((token for token in closing if token in stopping), bundle.tokenizer.eos_token_id)
-    teacher_only = tuple(sorted(_end_ids(teacher, config, tokenizer, template) - stopping))
-    if teacher_only:
-        own, *others = bundle.tokenizer.convert_ids_to_tokens([end_id, *teacher_only])
-        say(
-            f"end of turn: the teacher also ends with {', '.join(others)}, which would not stop the student, so the"
-            f" student is trained to predict {own} there"
-        )
-    return EndTokens(end_id, teacher_only)
 
 
 def _vocabulary_difference(student: Any, teacher: Any) -> str | None:
@@ -93,15 +71,3 @@ def _rendered(template: Template, tokenizer: Any) -> str | None:
         except TemplateRefusal:
             continue
     return None
-
-
-def _end_ids(start: Start, config: DistillConfig, tokenizer: Any, template: Template) -> set[int]:
-    """The tokens at which a model's generation stops; see `rollout.stops.find_stops`."""
-    try:
-        generation = GenerationConfig.from_pretrained(start.path, revision=start.revision)
-    except OSError:  # the file is optional
-        generation = GenerationConfig.from_model_config(policy_config(start, config.model))
-    declared = generation.eos_token_id if isinstance(generation.eos_token_id, list) else [generation.eos_token_id]
-    added = tokenizer.get_added_vocab()
-    ids = {tokenizer.eos_token_id, *declared, *(added.get(text) for text in template.stop)}
-    return {token for token in ids if token is not None and 0 <= token < len(tokenizer)}

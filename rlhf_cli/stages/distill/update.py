@@ -7,7 +7,7 @@ while the student trains. Shapes: R responses, T trained tokens of the longest, 
 from __future__ import annotations
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -27,7 +27,6 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.schema import DistillMethodConfig
-from rlhf_cli.stages.distill.teacher import EndTokens
 
 STEP_MEANS = ("loss", "distill/reverse_kl", "policy/entropy_avg", router.METRIC)
 
@@ -49,9 +48,9 @@ class TeacherStates(NamedTuple):
 class Distiller:
     """The passes of a distillation run. All ranks call its methods together."""
 
-    def __init__(self, passes: ForwardPasses, settings: DistillMethodConfig, ends: EndTokens):
+    def __init__(self, passes: ForwardPasses, settings: DistillMethodConfig):
         self.settings = settings
-        self.ends = ends
+        self.ends = passes.models.ends
         self.batching = passes.batching
         self.run = passes.run
         self.pad_id = passes.models.pad_id
@@ -64,18 +63,19 @@ class Distiller:
     @torch.no_grad()
     def read(self, samples: Sequence[Sample], parts: Sequence[range]) -> list[TeacherStates]:
         """Run the teacher over each part of the responses. Raises StopRequested."""
+        for_teacher = [self.ends.for_reference(sample) for sample in samples]
         with self.teacher.gathered() as teacher:
             model = plain_model(teacher)
             module = model.get_output_embeddings()
             if self.teacher.placement != "keep":  # its weights are released when this block ends
                 module = copy.deepcopy(module)
-            head = TeacherHead(module, self.transform, self.num_tokens, *self.ends)
+            head = TeacherHead(module, self.transform, self.num_tokens, self.ends.policy, self.ends.reference_only)
             states = []
             for rows in parts:
                 batches = []
-                for batch in response_batches(samples, rows, self.pad_id, self.batching, self.run.ranks):
+                for batch, read in zip(self._batches(samples, rows), self._batches(for_teacher, rows), strict=True):
                     # The student can sample a row of its padding that the teacher does not have.
-                    input_ids = batch.input_ids.where(batch.input_ids < self.num_tokens, self.pad_id)
+                    input_ids = read.input_ids.where(read.input_ids < self.num_tokens, self.pad_id)
                     output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
                     batches.append((batch, output.last_hidden_state[batch.targets != IGNORED].cpu()))
                 num_tokens = sum(samples[row].num_sampled for row in rows)
@@ -117,6 +117,9 @@ class Distiller:
         divergence = gather_tokens([(batch, result.per_token) for batch, result in results], samples, self.run.ranks)
         reverse_kl = gather_tokens([(batch, result.reverse_kl) for batch, result in results], samples, self.run.ranks)
         return divergence.double().sum(1), reverse_kl.double().sum(1)
+
+    def _batches(self, samples: Sequence[Sample], rows: range) -> Iterator[ResponseBatch]:
+        return response_batches(samples, rows, self.pad_id, self.batching, self.run.ranks)
 
     def _compare(self, head: TeacherHead, batch: ResponseBatch, hidden: Tensor, temperature: float) -> Divergence:
         head = replace(head, transform=head.transform._replace(temperature=temperature))

@@ -7,6 +7,7 @@
 
 A user's loss gets the reference of all responses, as a penalty in the loss does, unless it declares that it needs none.
 Without a penalty, the old log-probabilities are the built-in engine's own where `reuses_logprobs` holds.
+Where end tokens are merged (run/model/end_tokens.py), the policy first reads every response that the reference reads.
 
 Shapes: R responses, T tokens of the longest.
 """
@@ -104,12 +105,18 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
     batch.has_reference = torch.from_numpy(np.isin(np.arange(len(samples)), reference_rows))
 
     other_rows = np.setdiff1d(np.concatenate([reference_rows, *later_rows]), first_rows)
+    if models.ends.ids:
+        logprobs, batch.ref_logprobs = passes.with_merged_ends(samples, temperature, reference_rows.tolist())
+        batch.add_logprobs(reference_rows, logprobs)
+        other_rows = np.setdiff1d(other_rows, reference_rows)
     if reuses_logprobs(models):
         other_rows = np.setdiff1d(np.arange(len(samples)), first_rows)
         batch.add_logprobs(other_rows, _per_token([sample.logprobs for sample in samples], batch.keep_mask))
     elif len(other_rows):
         batch.add_logprobs(other_rows, passes.logprobs(models.policy.forward, samples, temperature, other_rows))
 
+    if models.ends.ids:
+        return
     if not loss_reads_reference and iteration == 0 and config.ppo.ref is None:
         batch.ref_logprobs = batch.logprobs  # the same model; the first step fills in the rest of both
         return

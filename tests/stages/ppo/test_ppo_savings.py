@@ -16,6 +16,7 @@ from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.rl.generation import deal_requests
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.request import Request
+from rlhf_cli.run.model.end_tokens import EndTokens
 from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss
@@ -84,6 +85,7 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
         config=config,
         policy=engine_of(model, config, ranks),
         critic=None,
+        ends=EndTokens(),
         engine_name=config.generation.engine,
         dtype=torch.float32 if is_exact else torch.bfloat16,
         reference=FrozenModel(make_reference(kind), "keep", ranks),
