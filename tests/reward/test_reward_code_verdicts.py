@@ -14,7 +14,8 @@ import pytest
 
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.reward import open_reward
-from rlhf_cli.reward.code.outputs import same_text
+from rlhf_cli.reward.code.cases import Cases
+from rlhf_cli.reward.code.outputs import is_correct, same_text
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import RewardSourceConfig
@@ -294,6 +295,37 @@ def test_output_comparison():
     same = [("1 2 \r\n\n", "1\n2"), ("Yes", "YES"), ("0.3333333", "0.333333333"), ("5.0", "5"), ("2", "2.000")]
     different = [("", "0"), ("007", "7"), ("50", "5"), ("a", "A"), ("nan", "0.5"), ("10000000001", "10000000000")]
     assert [same_text(*pair) for pair in same + different] == [True] * len(same) + [False] * len(different)
+
+
+@pytest.mark.parametrize(
+    ("output", "expected", "other_case", "passes"),
+    [
+        ("2.0000000000000004", "2", "0.5", True),
+        ("-1e-17", "0", "0.5", True),
+        ("-0.000", "0", "0.5", True),
+        ("2.0000000000000004", "2", "3", False),
+        ("2.0000000000000004", "2", '"v1.5"', False),
+        ("2.0000000000000004", "2", "Infinity", False),
+        ("2.00001", "2", "0.5", False),
+        ("1000000008", "1000000007", "0.5", False),
+        ("1000000008.0", "1000000007", "0.5", False),
+        ("1e+999", "9" * 400, "0.5", False),
+    ],
+)
+def test_a_whole_number_has_a_tolerance_only_in_a_problem_with_real_answers(output, expected, other_case, passes):
+    assert is_correct(Cases("", [], [expected, other_case]), 0, output.encode()) == passes
+    returned = [[{"x": json.loads(text)}] for text in (expected, other_case)]
+    assert is_correct(Cases("f", [], returned, is_wrapped=True), 0, f'{{"x": {output}}}'.encode()) == passes
+
+
+def test_tests_are_found_in_verls_ground_truth():
+    cases = {"inputs": [[2, 3]], "outputs": [5], "fn_name": "add"}
+    for tests in (cases, json.dumps(cases), json.dumps(ADD["tests"])):
+        assert score([RIGHT, WRONG], {"reward_model": {"ground_truth": tests}}) == [1, 0]
+    answer = {"reward_model": {"ground_truth": "18"}}
+    assert score([RIGHT], ADD | answer) == [1]
+    with pytest.raises(DataError):
+        score([RIGHT], answer)
 
 
 def open_source(**options):

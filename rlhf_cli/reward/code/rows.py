@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import textwrap
-from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -11,6 +10,7 @@ from rlhf_cli.reward.code.cases import Cases, decode, load_json, read_cases
 from rlhf_cli.reward.code.program import Given, Program, function_program, read_prompt, stdin_program
 from rlhf_cli.reward.code.script import Script, prepare_script
 from rlhf_cli.reward.code.syntax import BadTests
+from rlhf_cli.reward.columns import VERL_REFERENCE, column_of
 from rlhf_cli.reward.source import ScoredText
 
 # The first group that a row has is used, with all its columns.
@@ -21,6 +21,7 @@ TEST_COLUMNS = (
     ("input_output",),  # APPS, TACO
     ("public_tests", "private_tests", "generated_tests"),  # CodeContests
     ("public_test_cases", "private_test_cases"),  # LiveCodeBench
+    (VERL_REFERENCE,),
 )
 SETUP_COLUMNS = ("test_imports", "test_setup_code")  # MBPP
 
@@ -41,7 +42,7 @@ class Task(NamedTuple):
 
 def read_task(text: ScoredText, has_scratch: bool) -> Task:
     """Raises BadTests for a row whose tests are missing or cannot be run."""
-    values = _test_columns(text.columns)
+    values = _test_columns(text)
     if isinstance(text.prompt, str):
         prompt = text.prompt
     else:
@@ -50,7 +51,7 @@ def read_task(text: ScoredText, has_scratch: bool) -> Task:
     if all(group is not None for group in groups.values()):
         cases = read_cases(list(groups.values()), text.columns)
         return Task(cases, _given(text, prompt) if cases.function else read_prompt(""))
-    if not values.keys() <= {"tests", "test", "test_list"}:
+    if not values.keys() <= {"tests", "test", "test_list", VERL_REFERENCE}:
         name = next(name for name, group in groups.items() if group is None)
         raise BadTests(f"its column {name} does not hold input/output cases: {values[name]!r:.60}")
     parts = [*(text.columns.get(name) or "" for name in SETUP_COLUMNS), *values.values()]
@@ -69,16 +70,17 @@ def _given(text: ScoredText, prompt: str) -> Given:
     return Given(given.definitions + prefill.definitions, prefill.start) if prefill.start else given
 
 
-def _test_columns(columns: Mapping[str, Any]) -> dict[str, Any]:
+def _test_columns(text: ScoredText) -> dict[str, Any]:
+    columns = text.columns
     for group in TEST_COLUMNS:
-        values = {name: columns.get(name) for name in group}
+        values = {name: column_of(text, name) if name == VERL_REFERENCE else columns.get(name) for name in group}
         if values := {
             name: value for name, value in values.items() if (value.strip() if type(value) is str else value)
         }:
             return values
     raise BadTests(
         "it needs a column `tests` with Python tests or input/output cases, or the columns of HumanEval, MBPP, APPS,"
-        f" CodeContests or LiveCodeBench; the extra columns are {', '.join(columns) or '(none)'}. Map one with"
+        f" CodeContests, LiveCodeBench or verl; the extra columns are {', '.join(columns) or '(none)'}. Map one with"
         " data.columns={tests: ...}"
     )
 
