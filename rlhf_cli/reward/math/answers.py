@@ -21,6 +21,10 @@ from rlhf_cli.reward.math.numbers import as_number
 
 SPECIAL_TOKEN = re.compile(r"<\|\w+\|>|</s>")
 BOX = re.compile(r"\\(?:boxed|fbox)\s*\{")
+BLANK = r"(?:[\s~]|\\[ ,;:!]|\\q?quad|(?:\\text)?\{\s*\})*"
+EMPTY = rf"{BOX.pattern}{BLANK}\}}"
+# With the math delimiters around it, if they hold nothing else
+EMPTY_BOX = re.compile(rf"(?<!\S)(\$\$?)\s*{EMPTY}\s*\1|\\[(\[]\s*{EMPTY}\s*\\[)\]]|{EMPTY}")
 BRACE = re.compile(r"\\.|[{}]", re.DOTALL)
 # What stands between the boxes of one answer with several values: `\boxed{1}$ or $x = \boxed{2}`
 BETWEEN_BOXES = re.compile(r"(?:[ $,]|\\[()]|\\q?quad|\band\b|\bor\b|\\text\{ *(?:and|or) *\}|\w(?:_\d)? ?=)*")
@@ -76,12 +80,17 @@ def find_answer(text: str) -> Answer | None:
     r"""The final answer in a response or a reference. None if there is none, or if its box or tag is cut off.
 
     In order: the last `\boxed{}`, the last `<answer>` tag, the last `####` line, "the answer is ..." at the very end.
+    An empty box, as in a repeated instruction, is skipped unless it opens a text that has no other box.
     """
     text = normalize(SPECIAL_TOKEN.sub("", text)).strip()
     if text.endswith("\\boxed"):
         return None
+    starts_empty = EMPTY_BOX.match(text)
+    text = EMPTY_BOX.sub(" ", text).strip()
     if BOX.search(text):
         return _last_boxes(text)
+    if starts_empty:
+        return None
     if "<answer>" in text:
         tags = ANSWER_TAG.findall(text[text.rindex("<answer>") :])
         return find_answer(tags[0]) if tags else None
