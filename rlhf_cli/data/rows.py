@@ -24,6 +24,7 @@ GENERATED_LINES = 5
 TOOLS = "tools"
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
 PROMPT_ROW = "prompt_row"  # in files of responses: the number of the prompt's row, which identifies the problem
+MAX_NESTING = 128  # code that walks a row takes several of Python's 1,000 stack frames per level
 NO_FILTERS = FilterConfig()
 
 ImageReader = Callable[[Mapping[str, Any]], ImageRef]  # from a content part to its image
@@ -335,6 +336,17 @@ def with_columns(line: dict[str, Any], columns: Mapping[str, Any], taken: Sequen
             key = f"data_{key}"
         line[key] = value
     return line
+
+
+def is_too_deep(value: Any) -> bool:
+    """Whether a value has more than MAX_NESTING levels of lists and objects."""
+    level = [value]
+    for _ in range(MAX_NESTING + 1):
+        holders = [item for item in level if isinstance(item, (dict, list, tuple))]
+        if not holders:
+            return False
+        level = [item for holder in holders for item in (holder.values() if isinstance(holder, dict) else holder)]
+    return True
 
 
 def half_character(text: str) -> int | None:

@@ -62,6 +62,19 @@ def test_images_in_a_form_that_is_not_read_are_bad_rows(read, cell):
         read(QA | {"image": cell})
 
 
+DEEP = '{"image": ' * 400 + '"0.png"' + "}" * 400
+
+
+@pytest.mark.parametrize("value", [json.loads(DEEP), DEEP, "~\0.png", "~%00.png", "~\ud800.png"], ids=range(5))
+def test_deep_nesting_and_impossible_paths_are_bad_rows(read, value):
+    question = {"role": "user", "content": "q", "image_url": value}
+    in_message = {"messages": [question, {"role": "assistant", "content": "a"}], "images": ["1.png"]}
+    for row in (QA | {"images": value}, in_message):
+        with pytest.raises(DataError, match=r"rows.jsonl:1: .*data.on_bad_row"):
+            read(row)
+        assert read(row, on_bad_row="skip") == []
+
+
 def test_an_object_that_only_mentions_images_is_an_ordinary_column(read):
     cell = [{"thumbnail": "small/7.jpg", "kind": "photo"}]
     (row,) = read(QA | {"images": cell})

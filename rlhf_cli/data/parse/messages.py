@@ -10,7 +10,7 @@ from typing import Any
 
 from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
-from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError
+from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError, is_too_deep
 
 ROLES = {
     "user": "user",
@@ -136,6 +136,13 @@ def parse_flag(value: Any) -> bool | None:
 
 def parse_literal(text: str) -> Any:
     """The value of JSON text, or of a list or dict as Python prints it. Raises ValueError."""
+    value = _literal(text)
+    if is_too_deep(value):
+        raise ValueError("nested too deeply")
+    return value
+
+
+def _literal(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):

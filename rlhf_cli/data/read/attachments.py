@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from rlhf_cli.data.images import BadImage, ImageRef, Images, load_image
-from rlhf_cli.data.read.image_files import ImageFiles
+from rlhf_cli.data.read.image_files import ImageFiles, expand_home
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import SourceConfig
@@ -31,7 +31,7 @@ def typed_path(text: str) -> str:
 
 def read_image(path: str) -> ImageRef:
     """Raises DataError unless the file is a valid image."""
-    file = os.path.abspath(os.path.expanduser(path))
+    file = os.path.abspath(expand_home(path))
     if not os.path.isfile(file):
         raise DataError(f"{path}: no such image file; give one path for each /image")
     try:

@@ -84,7 +84,7 @@ class ImageFiles:
         written = (source, source.replace("\\", "/"), unquote(source))
         normalized = (unicodedata.normalize(form, name) for name in written for form in ("NFC", "NFD"))  # macOS
         spellings = dict.fromkeys((*written, *normalized))
-        paths = [str(Path(root, os.path.expanduser(spelling)).absolute()) for spelling in spellings]
+        paths = [str(Path(root, expand_home(spelling)).absolute()) for spelling in spellings]
         if copy := RUN_COPY.search(source):  # the run may have been moved; its rows are up to two folders deep
             home = folder.absolute()
             paths += [str(run_dir / copy[1]) for run_dir in (home, *home.parents[:2])]
@@ -157,6 +157,13 @@ class ImageFiles:
         image = self._extracted(content, shown_url(url))
         _write(note, json.dumps({"file": os.path.relpath(image.path, self._store)}).encode())
         return image
+
+
+def expand_home(path: str) -> str:
+    """`os.path.expanduser`, which raises for a user name with a NUL or half a character."""
+    with suppress(ValueError):
+        return os.path.expanduser(path)
+    return path
 
 
 def _from_base64(text: str) -> bytes:

@@ -24,7 +24,7 @@ from rlhf_cli.data.read.json_files import read_json
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
 from rlhf_cli.data.read.tables import ARROW_BATCH_ROWS, count_parquet_rows, read_delimited, read_parquet, rows_that_fit
 from rlhf_cli.data.read.workbooks import read_workbook
-from rlhf_cli.data.rows import Row, RowError
+from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.schema.data import LearningSourceConfig
@@ -409,7 +409,10 @@ def _checked(rows: Rows, name: str, columns: Mapping[str, str], folder: Path, fi
     is_first = True
     try:
         for row in rows:
-            if isinstance(row, Row):
+            if isinstance(row, Row) and is_too_deep(row.values):
+                column = next(column for column, value in row.values.items() if is_too_deep([value]))
+                yield RowError(row.source, "nested too deeply", f"{column!r} has {MAX_NESTING} levels or more")
+            elif isinstance(row, Row):
                 renamed = _rename_columns(row, columns, is_first) if columns else row
                 yield renamed._replace(folder=folder, file_name=file_name)
                 is_first = False
