@@ -47,7 +47,7 @@ from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.unused_tensors import check_all_used
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import adapted_layers
-from rlhf_cli.models.lora.plan import peft_targets, plan_lora
+from rlhf_cli.models.lora.plan import peft_targets, plan_lora, reinterpret_names
 from rlhf_cli.models.lora.rows import restore_rows, row_tensors, take_rows
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_settings, adapter_shapes
 from rlhf_cli.models.save import save_tokenizer
@@ -237,6 +237,8 @@ def add_lora(
         bias="none",
         **({"target_modules": _legacy_names(plan.modules, modules)} if is_legacy else peft_targets(model, plan)),
     )
+    if is_legacy:
+        reinterpret_names(config, model)
     with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Model has `tie_word_embeddings=True`")  # see _tie_trained_copies
         torch.default_generator.manual_seed(seed)  # torch.manual_seed would seed every rank's GPU alike

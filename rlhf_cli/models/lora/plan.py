@@ -237,11 +237,22 @@ def _is_forbidden(model: PreTrainedModel, name: str) -> bool:
     return False
 
 
+def reinterpret_names(config: PeftLoraConfig, model: PreTrainedModel) -> None:
+    """Turn the module names that PEFT takes for stacked parameters into `target_parameters`, in place.
+
+    PEFT sees only the model's type. From 0.22 it would also look at the layers and keep some of these names, so an
+    adapter's tensors would depend on its version, and a run would not resume after an upgrade.
+    """
+    without_layers: Any = nn.Module()
+    without_layers.config = model.config
+    convert_peft_config_for_transformers(config, without_layers, None)
+
+
 def _is_reinterpreted(model: PreTrainedModel, leaf: str) -> bool:
     """Whether PEFT takes this module name for the name of a stacked parameter."""
     trial = PeftLoraConfig(target_modules=[leaf])
     try:
-        convert_peft_config_for_transformers(trial, model, None)
+        reinterpret_names(trial, model)
     except ValueError:  # one half of a fused parameter
         return True
     return leaf not in trial.target_modules
