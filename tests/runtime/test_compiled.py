@@ -1,6 +1,7 @@
 """model.compile gives the results of the plain model, compiles each kernel once, and falls back if it cannot."""
 
 import copy
+import functools
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager
 from unittest import mock
@@ -144,6 +145,25 @@ def test_modules_that_compute_something_else_keep_their_code(kind, settings, par
         assert compile_alone(model) == f"model: compiled {parts}, softmax"
 
 
+def test_rope_is_compiled_inside_a_decorator_which_still_runs(monkeypatch):
+    model = build()
+    attention = type(model.model.layers[0].self_attn)
+    forward = attention.forward
+
+    @functools.wraps(forward)
+    def doubled(*args, **kwargs):
+        output, weights = forward(*args, **kwargs)
+        return 2 * output, weights
+
+    monkeypatch.setattr(attention, "forward", doubled)
+    expected = loss_and_gradients(model)
+    with counting_kernels() as calls:
+        compile_alone(model)
+        calls.clear()
+        assert_close(loss_and_gradients(model), expected)
+    assert "_rotation_gradient" in calls
+
+
 def test_adapters_tiles_and_checkpointing_keep_their_gradients():
     model = noisy(add_lora(family_model("qwen3", use_cache=False), LoraConfig(enabled=True, r=2))).train()
     enable_gradient_checkpointing(plain_model(model))
@@ -163,6 +183,7 @@ def test_products_through_onednn_keep_the_gradients(has_adapter, monkeypatch):
     monkeypatch.setattr(onednn, "_is_amd_with_avx512", lambda: True)
     monkeypatch.setattr(onednn, "MIN_WIDTH", 16)
     model = family_model("qwen2")  # some of its layers have a bias
+    model.set_attn_implementation("eager")  # for a single token, SDPA's gradient of the queries is rounding noise
     if has_adapter:
         model = noisy(add_lora(model, LoraConfig(enabled=True, r=2)))
     enable_loss(model.train())

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from types import FunctionType
+from types import CellType, FunctionType
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
@@ -88,9 +88,17 @@ def experts_gate(activation: fused.Activation) -> Method:
 
 
 def with_rope(forward: Any, rope: Method) -> Method:
-    """A copy of an attention class's forward that calls `rope` instead of its module's function."""
-    names = forward.__globals__ | {ROPE: rope}
-    copy = FunctionType(forward.__code__, names, forward.__name__, forward.__defaults__, forward.__closure__)
+    """A copy of an attention class's forward that calls `rope` instead of its module's function.
+
+    Decorators are copied too. One that does not keep the forward in its closure still calls the original.
+    """
+    names = forward.__globals__
+    closure = forward.__closure__ or ()
+    if (inner := getattr(forward, "__wrapped__", None)) is None:
+        names = names | {ROPE: rope}
+    else:
+        closure = tuple(CellType(with_rope(inner, rope)) if cell == CellType(inner) else cell for cell in closure)
+    copy = FunctionType(forward.__code__, names, forward.__name__, forward.__defaults__, closure)
     copy.__kwdefaults__ = forward.__kwdefaults__
     return copy
 

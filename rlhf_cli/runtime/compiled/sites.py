@@ -249,13 +249,18 @@ def _gate_check(activation: fused.Activation, width: int, dtype: torch.dtype, in
 
 def _calls_rope(module: nn.Module) -> bool:
     forward = type(module).forward
-    return inspect.isfunction(forward) and ROPE in forward.__code__.co_names and ROPE in forward.__globals__
+    inner = inspect.unwrap(forward, stop=lambda wrapper: not inspect.isfunction(wrapper))
+    return inspect.isfunction(inner) and ROPE in inner.__code__.co_names and ROPE in inner.__globals__
+
+
+def _own_rope(forward: Method) -> Method:
+    return inspect.unwrap(forward).__globals__[ROPE]
 
 
 def _recording_rope(forward: Any, calls: list[RopeCall | None]) -> Method:
     def record(*args: Any, **kwargs: Any) -> Any:
         calls.append(_describe_rope(args, kwargs))
-        return forward.__globals__[ROPE](*args, **kwargs)
+        return _own_rope(forward)(*args, **kwargs)
 
     return forwards.with_rope(forward, record)
 
@@ -285,7 +290,7 @@ def _rope_site(attention: nn.Module, calls: Sequence[RopeCall | None]) -> Site |
         if call is None:
             return None
         options = dict(call.options)
-        plain = partial(forward.__globals__[ROPE], **options)
+        plain = partial(_own_rope(forward), **options)
         sample = list(_samples(call.inputs))
         found = forwards.apply_rope(*sample, **options, rotate=fused.rotation_formula)
         if not all(map(_is_same, as_list(found), as_list(plain(*sample)))):
