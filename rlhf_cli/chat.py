@@ -13,6 +13,7 @@ import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
+from functools import cached_property
 from itertools import dropwhile
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.attachments import read_image, typed_path, user_message
 from rlhf_cli.data.render.renderer import renderer_for
+from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import Encoder, make_encoder, tokenize_rows
 from rlhf_cli.data.render.turns import generated_message
 from rlhf_cli.data.rows import TOOLS, DialogueRow, Message, RowError, images_in
@@ -33,9 +35,9 @@ from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
 from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError, tell
 from rlhf_cli.models.load import num_positions
-from rlhf_cli.models.policy import Policy, open_policy, open_processor
+from rlhf_cli.models.policy import Policy, open_policy, open_processor, open_tokenizer
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.models.vision.processor import IMAGE_MODELS, Processor
+from rlhf_cli.models.vision.processor import TESTED_MODELS, Processor
 from rlhf_cli.reward.model.image_inputs import ordinary_message, reserved_texts
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Scorer, open_reward
@@ -104,6 +106,8 @@ class Speaker:
     encoder: Encoder
     lead: str
     processor: Processor
+    settings: ReadModelConfig
+    config: ChatConfig
     dialogue: tuple[Message, ...] = ()
     earlier: tuple[Message, ...] = ()
     has_forgotten: bool = False
@@ -116,14 +120,19 @@ class Speaker:
         """Whether it knows no dialogues."""
         return self.policy.template.name == "none"
 
+    @cached_property
+    def image_template(self) -> Template:
+        """The template from the first image on, which may be the processor's."""
+        return open_tokenizer(self.settings, self.config, expects_images=True)[1]
+
     def check_reads_images(self) -> None:
         """Raise ModelError unless the model and its template take images."""
         if not self.processor.reads_images:
             raise ModelError(
                 f"{self.name} ({self.processor.config.model_type}) cannot read images; use a model of type"
-                f" {', '.join(IMAGE_MODELS)}"
+                f" {', '.join(TESTED_MODELS)}"
             )
-        renderer = renderer_for(self.policy.template, self.policy.tokenizer.special_tokens_map)
+        renderer = renderer_for(self.image_template, self.policy.tokenizer.special_tokens_map)
         if self.processor.placeholder not in renderer.image_text:
             raise ModelError(
                 f"{self.name}: its chat template ({self.policy.template.name}) does not render images; use"
@@ -134,6 +143,8 @@ class Speaker:
         """From the first image on, the model never samples an image token. Raises ModelError."""
         if self.encoder.processor is None:
             enable_images(self.policy.model, self.processor, is_sampled=True)
+            self.policy = self.policy._replace(template=self.image_template)
+            self.lead = response_format(self.policy.tokenizer, self.image_template).lead
             self.encoder = make_encoder(self.policy.tokenizer, self.processor)
 
     def prompt(self, system: str | None, question: str, max_new_tokens: int, images: Images = ()) -> np.ndarray:
@@ -198,7 +209,8 @@ def open_all(config: ChatConfig, places: Sequence[str]) -> tuple[list[Speaker], 
         )
         policy = open_policy(settings, config, device)
         encoder, lead = make_encoder(policy.tokenizer), response_format(policy.tokenizer, policy.template).lead
-        speaker = Speaker(name, COLOURS[number % len(COLOURS)], policy, encoder, lead, open_processor(settings))
+        colour = COLOURS[number % len(COLOURS)]
+        speaker = Speaker(name, colour, policy, encoder, lead, open_processor(settings), settings, config)
         speaker.episodes = open_episodes(config.environment, policy.tokenizer, policy.template, config.seed)
         if speaker.episodes is not None:
             speaker.columns = {TOOLS: speaker.episodes.toolbox.tools_of({}, "rlhf chat")}

@@ -3,6 +3,7 @@
 import io
 import shutil
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -15,7 +16,7 @@ from rlhf_cli.data.rows import Message, images_in
 from rlhf_cli.errors import visible
 from rlhf_cli.reward.source import ScoredText
 from tests.support.data_tokenizers import chat_bpe
-from tests.support.image_families import write_image
+from tests.support.image_families import plain_processor, write_image, write_old_checkpoint
 from tests.support.image_reward_models import Family
 from tests.support.reward_models import write_decoder
 from tests.support.tiny_models import write_chat_model
@@ -69,6 +70,15 @@ def test_images_stay_in_the_conversation_until_it_is_reset(talk, family, tmp_pat
     lines = [f"/image '{spaced}'", "What?", "/again", "Why?", "/reset", f"/image {spaced}", "What?"]
     out, _ = talk([*lines, f"/image {a.path}", "/reset", "What?"], family.policy, f"image={a.path}")
     assert out == "".join(map(shown, (one, one, two, three, four)))
+
+
+def test_an_image_brings_the_template_of_the_processor(talk, tmp_path):
+    policy = write_old_checkpoint(tmp_path / "llava", "llava")
+    processor = plain_processor(policy, "llava")
+    processor.tokenizer.chat_template = processor.chat_template
+    image = write_image(tmp_path, 0)
+    expected = response(SimpleNamespace(policy=policy, processor=processor), user_message("What?", (image,)))
+    assert talk([f"/image {image.path}", "What?"], policy).out == shown(expected)
 
 
 def test_every_policy_and_the_reward_model_get_the_image(talk, family, tmp_path):

@@ -76,6 +76,8 @@ def read_config(path: Path | str, revision: str | None = None, trust_remote_code
         config: PretrainedConfig = transformers.AutoConfig.from_pretrained(
             str(path), revision=revision, trust_remote_code=trust_remote_code
         )
+        if config.model_type == "glm4v":
+            config = _with_nested_text_config(config, revision)
         if not all(isinstance(name, str) for name in config.architectures or []):
             raise ValueError(f"architectures is {config.architectures}; allowed: names")
     except Exception as error:
@@ -85,6 +87,16 @@ def read_config(path: Path | str, revision: str | None = None, trust_remote_code
         if isinstance(cached, str):  # .../snapshots/COMMIT/config.json
             config._commit_hash = Path(cached).parent.name  # for save_adapter; never written to config.json
     return config
+
+
+def _with_nested_text_config(config: PretrainedConfig, revision: str | None) -> PretrainedConfig:
+    """GLM-4.1V's older configs have the language model's settings at the top, where transformers ignores them."""
+    stored, _ = PretrainedConfig.get_config_dict(config.name_or_path, revision=revision)
+    if stored.get("text_config"):
+        return config
+    outer = type(config)().to_dict().keys() | {"torch_dtype", "quantization_config", "_commit_hash"}
+    text = {key: stored.pop(key) for key in list(stored) if key not in outer}
+    return type(config).from_dict(stored | {"text_config": text}, name_or_path=config.name_or_path)
 
 
 def local_folder(path: Path | str, revision: str | None) -> Path | None:

@@ -10,12 +10,13 @@ import torch
 from torch import nn
 
 from rlhf_cli.artifacts import find_readable
-from rlhf_cli.data.render.templates import Template, TemplateChoice, resolve_template
+from rlhf_cli.data.render.templates import Template, TemplateChoice
 from rlhf_cli.models.load import load_config, load_policy, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.merge import merge_adapter
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.schema import ReadModelConfig
 
 
@@ -27,14 +28,18 @@ class Policy(NamedTuple):
     template: Template
 
 
-def open_tokenizer(settings: ReadModelConfig, template: TemplateChoice) -> tuple[Any, Template]:
+def open_tokenizer(
+    settings: ReadModelConfig, template: TemplateChoice, expects_images: bool = False
+) -> tuple[Any, Template]:
     """Tokenizer and template of the policy at settings.path, as `open_policy` has them."""
     found = find_readable(str(settings.path), "policy", weights=False)
     if not found.is_local:  # else an encoder is refused for its tokenizer
         load_config(found.path, settings.revision, settings.trust_remote_code)
     tokenizer = tokenizer_of(found, settings.revision, settings.trust_remote_code)
     is_run = Path(found.path) != Path(found.named).expanduser()  # and not its model/ alone
-    return tokenizer, resolve_template(template, found.manifest if is_run else None, tokenizer)
+    manifest = found.manifest if is_run else None
+    processor = Processor(found, settings.revision, settings)
+    return tokenizer, resolve_model_template(template, manifest, tokenizer, processor, expects_images)
 
 
 def open_processor(settings: ReadModelConfig) -> Processor:
@@ -42,12 +47,14 @@ def open_processor(settings: ReadModelConfig) -> Processor:
     return Processor(find_readable(str(settings.path), "policy", weights=False), settings.revision, settings)
 
 
-def open_policy(settings: ReadModelConfig, template: TemplateChoice, device: torch.device) -> Policy:
+def open_policy(
+    settings: ReadModelConfig, template: TemplateChoice, device: torch.device, expects_images: bool = False
+) -> Policy:
     """The policy at settings.path: a run directory, a model directory, an adapter whose base is there, or a hub id.
 
     Raises ModelError for everything else.
     """
-    tokenizer, resolved = open_tokenizer(settings, template)
+    tokenizer, resolved = open_tokenizer(settings, template, expects_images)
     found = find_readable(str(settings.path), "policy", weights=False)
     weights_at, revision = found.weights(settings.revision)
     settings = replace(settings, revision=revision)

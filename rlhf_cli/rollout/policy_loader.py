@@ -45,7 +45,7 @@ class PolicyLoader:
 
     @cached_property
     def _tokenizer_and_template(self) -> tuple[Any, Any]:
-        return open_tokenizer(self.settings, self.template_name)
+        return open_tokenizer(self.settings, self.template_name, self.processor is not None)
 
     @property
     def tokenizer(self) -> Any:
@@ -87,6 +87,6 @@ class PolicyLoader:
             torch.cuda.empty_cache()
 
     def _load(self, device: torch.device) -> nn.Module:
-        model = open_policy(self.settings, self.template_name, device).model
+        model = open_policy(self.settings, self.template_name, device, self.processor is not None).model
         enable_images(model, self.processor, is_sampled=True)
         return model

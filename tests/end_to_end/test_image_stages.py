@@ -14,7 +14,7 @@ from transformers import AutoModelForImageTextToText, AutoProcessor
 
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.errors import RlhfError
+from rlhf_cli.errors import ConfigError, RlhfError
 from rlhf_cli.files import read_rows
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.vision.features import run_tower
@@ -29,6 +29,7 @@ from tests.support.image_families import (
     drawn_image,
     our_processor,
     write_image_model,
+    write_old_checkpoint,
 )
 from tests.support.image_runs import ROWS, Runs
 from tests.support.saved_bytes import saved_bytes
@@ -80,6 +81,24 @@ def test_sft_on_two_ranks_has_the_loss_and_gradient_of_the_plain_model(qwen, tmp
     assert metrics["eval_loss"] == pytest.approx(qwen.loss(qwen.plain(tmp_path / "model")).item(), rel=1e-5)
     samples, _ = read_rows(tmp_path / "samples/step_00000003.jsonl", bool)
     assert [len(row.get("images", ())) for row in samples] == [1, 1, 0, 2]
+
+
+def test_llava_as_published_trains_a_tower_whose_last_block_is_unused(tmp_path, run_on_ranks):
+    llava = Runs("llava", tmp_path, run_on_ranks, write_old_checkpoint)
+    run_dir = tmp_path / "run"
+    llava.run(run_dir, "sft", "model.train_vision=all", "generation.num_prompts=0", *ZERO3, ranks=2)
+    model = llava.plain()
+    loss = llava.loss(model)
+    loss.backward()
+    norm = torch.cat([p.grad.flatten() for p in model.parameters() if p.grad is not None]).norm()
+    assert logged(run_dir, "loss")[0] == pytest.approx(loss.item(), rel=1e-5)
+    assert logged(run_dir, "grad_norm")[0] == pytest.approx(norm.item(), rel=1e-4)
+    assert tensors(run_dir / "model").keys() == tensors(llava.source).keys()
+
+
+def test_the_tower_of_an_untested_family_is_not_trained(tmp_path):
+    with pytest.raises(ConfigError, match=r"model\.train_vision.*llava_next"):
+        Runs("llava_next", tmp_path, None).dry_run("sft", "model.train_vision=connector")
 
 
 def test_a_rank_without_images_runs_the_same_backward_pass_behind_frozen_embeddings(smol, tmp_path):
@@ -261,7 +280,7 @@ def test_the_planned_activations_of_a_trained_tower_are_near_what_autograd_keeps
     config = type(AutoModelForImageTextToText.from_pretrained(folder).config).from_pretrained(folder)
     config.vision_config.intermediate_size = 256
     config.vision_config.hidden_size = 64
-    for setting, value in {"depth": 8, "num_hidden_layers": 8, "head_dim": 32}.items():
+    for setting, value in {"depth": 8, "num_hidden_layers": 8, "head_dim": 32, "embed_dim": 64}.items():
         setattr(config.vision_config, setting, value)
     model = AutoModelForImageTextToText.from_config(config).train()
     with saved_bytes(model.parameters()) as sizes:

@@ -27,7 +27,7 @@ from rlhf_cli.models.trainable import apply_trainable
 from rlhf_cli.models.vision import features as image_features
 from rlhf_cli.models.vision.features import probe_image
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.models.vision.processor import IMAGE_MODELS
+from rlhf_cli.models.vision.processor import TESTED_MODELS
 from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rollout.builtin import decoder, kernels, sampler
 from rlhf_cli.rollout.generation import Demand
@@ -95,13 +95,13 @@ class Family:
         return logits.log_softmax(-1).gather(1, response.T)[:, 0]
 
 
-@pytest.fixture(scope="module", params=IMAGE_MODELS)
+@pytest.fixture(scope="module", params=[*TESTED_MODELS, "llava_next"])
 def family(request, tmp_path_factory):
     return Family(request.param, tmp_path_factory.mktemp(request.param))
 
 
 def test_every_supported_family_has_a_tiny_model():
-    assert set(IMAGE_FAMILIES) == set(IMAGE_MODELS)
+    assert set(IMAGE_FAMILIES) == set(TESTED_MODELS)
 
 
 @pytest.mark.parametrize("trains_tower", [False, True])
@@ -117,7 +117,7 @@ def test_logprobs_and_gradients_are_those_of_the_plain_model(family, trains_towe
     rows = range(len(samples))
     batches = [collate_responses(samples, rows, pad_id=0)]
     obstacle = why_not_shared(model, model, CPU)
-    assert (obstacle is None) == (family.name in ("idefics3", "mistral3", "qwen3_vl", "qwen3_vl_moe"))
+    assert (obstacle is None) == (not family.name.startswith(("gemma", "qwen3_5")))
     if obstacle is None:
         batches.append(collate_shared(samples, rows))
     for batch in batches:
@@ -254,6 +254,8 @@ def test_a_saved_size_is_not_hidden_by_the_pixel_limits_of_the_base(tmp_path):
     ("name", "settings"),
     [
         ("gemma3", {"do_pan_and_scan": True}),
+        ("llava", {"crop_size": 8}),
+        ("llava_next", {"do_pad": False}),
         ("qwen3_vl", {"patch_size": 8}),
         ("qwen3_vl", {"size": {"longest_edge": 9}}),
     ],

@@ -8,10 +8,15 @@ from tests.support.vllm_cases import REAL_VLLM
 
 WIDE_HEADS = {"head_dim": 64, "num_attention_heads": 2}  # vLLM's CPU kernels have no narrower ones
 QWEN = {"rope_parameters": QWEN_ROPE | {"mrope_section": [12, 10, 10], "mrope_interleaved": True}}
+QWEN2 = {"hidden_size": 128, "rope_parameters": QWEN_ROPE | {"mrope_section": [12, 10, 10]}}
 DELTA_NET = {"linear_key_head_dim": 128, "linear_value_head_dim": 128}
 TEXT_CHANGES = {
     "idefics3": {},
+    "llava": {},
     "mistral3": {},
+    "glm4v": QWEN2 | {"rope_parameters": QWEN_ROPE | {"mrope_section": [4, 6, 6], "partial_rotary_factor": 0.5}},
+    "qwen2_vl": QWEN2,
+    "qwen2_5_vl": QWEN2,
     "gemma4": {"global_head_dim": 64, "use_bidirectional_attention": None, "num_experts": None},
     "qwen3_vl": QWEN,
     "qwen3_vl_moe": QWEN | {"moe_intermediate_size": 128},

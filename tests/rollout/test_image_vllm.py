@@ -135,7 +135,7 @@ def test_other_image_tokens_than_ours_end_the_run(num_tokens, policy, run_on_ran
     assert "32x16" in error
 
 
-@pytest.mark.parametrize("family", ["qwen3_vl_moe", "gemma3", "gemma4", "mistral3"])
+@pytest.mark.parametrize("family", ["qwen3_vl_moe", "gemma3", "gemma4", "mistral3", "qwen2_5_vl", "llava"])
 def test_with_images_the_weights_are_those_of_the_published_class(family, tmp_path):
     model = load_policy(ReadModelConfig(), write_image_model(tmp_path / "base", family), torch.float32)
     model = noisy(add_lora(model, LoraConfig(enabled=True, r=4)), seed=1)
@@ -147,8 +147,8 @@ def test_with_images_the_weights_are_those_of_the_published_class(family, tmp_pa
         del sent[tied_head]
     model.merge_and_unload().save_pretrained(tmp_path / "saved")
     saved = load_file(tmp_path / "saved" / "model.safetensors")
-    # transformers saves Gemma 3's tower and Qwen3-VL's experts as it holds them, and not as they are published.
-    if family == "gemma3":
+    # transformers saves CLIP and SigLIP towers and Qwen3-VL's experts as it holds them, and not as they are published.
+    if family in ("gemma3", "llava"):
         saved = {name.replace("vision_tower.", "vision_tower.vision_model."): tensor for name, tensor in saved.items()}
     saved |= {name: tensor.mT for name, tensor in saved.items() if ".experts." in name}
     torch.testing.assert_close(sent, saved)
@@ -217,6 +217,7 @@ def python_that_exits(path, code):
         ("gemma3", {}, True, True, None),
         ("idefics3", {}, False, False, None),
         ("gemma4", {}, False, True, "CPU"),
+        ("llava_next", {}, True, True, "llava_next"),
         ("idefics3", {"max_image_size": {"longest_edge": 8}}, True, True, "max_image_size is 8"),
     ],
 )

@@ -10,6 +10,8 @@ import numpy as np
 import torch
 import transformers
 from PIL import Image
+from safetensors.torch import load_file, save_file
+from tokenizers.processors import TemplateProcessing
 from transformers import CONFIG_MAPPING, AutoTokenizer, ProcessorMixin
 from transformers.models.auto.image_processing_auto import AutoImageProcessor
 
@@ -26,6 +28,14 @@ TEMPLATE = (
     "{% if message.content is string %}{{ message.content }}{% else %}"
     "{% for part in message.content %}{{ 'PLACEHOLDER' if part.type == 'image' else part.text }}{% endfor %}"
     "{% endif %}{{ eos_token }}{% endfor %}{% if add_generation_prompt %}a:{% endif %}"
+)
+TEXT_TEMPLATE = "{% for message in messages %}{{ '#' + message.content }}{% endfor %}"
+# Like LLaVA's, it takes only lists of parts, moves images to the front, and has neither BOS nor EOS.
+IMAGES_FIRST = (
+    "{% for message in messages %}{{ message.role[0] }}:"
+    "{% for part in message.content if part.type == 'image' %}PLACEHOLDER{{ '\\n' }}{% endfor %}"
+    "{% for part in message.content if part.type == 'text' %}{{ part.text }}{% endfor %}"
+    "{% endfor %}{% if add_generation_prompt %}a:{% endif %}"
 )
 QWEN = {
     "tokens": {
@@ -56,6 +66,19 @@ QWEN_VL = QWEN | {
     "vision": QWEN["vision"] | {"deepstack_visual_indexes": [0]},
 }
 QWEN_HYBRID = QWEN | {"text": DELTA_NET | {"rope_parameters": QWEN_ROPE}}
+QWEN2 = QWEN | {"text": {"rope_parameters": {"rope_type": "default", "rope_theta": 1e4, "mrope_section": [2, 1, 1]}}}
+GRID_TOWER = {key: value for key, value in QWEN["vision"].items() if key != "num_position_embeddings"}
+CLIP_TOKENS = {"patch_size": 4, "vision_feature_select_strategy": "default", "num_additional_image_tokens": 1}
+CLIP_SIZES = {"size": {"shortest_edge": 12}, "crop_size": {"height": 12, "width": 12}}
+LLAVA = {
+    "class": "LlavaForConditionalGeneration",
+    "tokens": {"image_token": "<image>"},
+    "placeholder": "<image>",
+    "text": {"model_type": "llama"},
+    "vision": VISION | {"model_type": "clip_vision_model", "image_size": 12, "num_hidden_layers": 2},
+    "processor": ("LlavaProcessor", CLIP_TOKENS),
+    "images": CLIP_SIZES | {"image_processor_type": "CLIPImageProcessor"},
+}
 GEMMA_TOKENS = {"image_token": "<soft>", "boi_token": "<boi>", "eoi_token": "<eoi>"}
 IMAGE_FAMILIES = {
     "idefics3": {
@@ -73,6 +96,39 @@ IMAGE_FAMILIES = {
             "size": {"longest_edge": 32},
             "max_image_size": {"longest_edge": 16},
         },
+    },
+    "llava": LLAVA,
+    "glm4v": {
+        "class": "Glm4vForConditionalGeneration",
+        "tokens": {
+            "image_token": "<|image|>",
+            "video_token": "<|video|>",
+            "image_start_token": "<|begin_of_image|>",
+            "image_end_token": "<|end_of_image|>",
+            "video_start_token": "<|begin_of_video|>",
+            "video_end_token": "<|end_of_video|>",
+        },
+        "placeholder": "<|begin_of_image|><|image|><|end_of_image|>",
+        "text": {"rope_parameters": QWEN_ROPE},
+        "vision": GRID_TOWER | {"image_size": 16},
+        "processor": ("Glm4vProcessor", {}),
+        "images": {
+            "image_processor_type": "Glm4vImageProcessor",
+            "patch_size": 4,
+            "size": {"shortest_edge": 512, "longest_edge": 1536},
+        },
+    },
+    "qwen2_vl": {
+        **QWEN2,
+        "class": "Qwen2VLForConditionalGeneration",
+        "vision": {"depth": 2, "embed_dim": 16, "hidden_size": 32, "num_heads": 2, "patch_size": 4},
+        "processor": ("Qwen2VLProcessor", {}),
+    },
+    "qwen2_5_vl": {
+        **QWEN2,
+        "class": "Qwen2_5_VLForConditionalGeneration",
+        "vision": GRID_TOWER | {"window_size": 16, "fullatt_block_indexes": [1]},
+        "processor": ("Qwen2_5_VLProcessor", {}),
     },
     "qwen3_vl": QWEN_VL | {"class": "Qwen3VLForConditionalGeneration"},
     "qwen3_vl_moe": QWEN_VL | {"class": "Qwen3VLMoeForConditionalGeneration"},
@@ -115,11 +171,30 @@ IMAGE_FAMILIES = {
         "images": {"image_processor_type": "PixtralImageProcessor", "patch_size": 4, "size": {"longest_edge": 24}},
     },
 }
+TILES = {"image_grid_pinpoints": [[12, 24], [24, 12]]}
+# Families that the package does not name. Its probes accept the first and reject the second.
+PROBED_FAMILIES = {
+    "llava_next": {
+        **LLAVA,
+        "class": "LlavaNextForConditionalGeneration",
+        "config": TILES,
+        "processor": ("LlavaNextProcessor", CLIP_TOKENS),
+        "images": CLIP_SIZES | TILES | {"image_processor_type": "LlavaNextImageProcessor"},
+    },
+    "llava_onevision": {
+        **LLAVA,
+        "class": "LlavaOnevisionForConditionalGeneration",
+        "vision": VISION | {"image_size": 12},
+        "config": TILES,
+        "processor": ("LlavaOnevisionProcessor", {"num_image_tokens": 9}),
+        "images": TILES | {"image_processor_type": "LlavaOnevisionImageProcessor", "size": CLIP_SIZES["crop_size"]},
+    },
+}
 
 
 def write_image_model(folder: Path, name: str = "idefics3", seed: int = 0, tokenizer=None, **text_changes) -> Path:
     """Weights, config, processor settings and a tokenizer, by default with a template that renders image parts."""
-    family = IMAGE_FAMILIES[name]
+    family = (IMAGE_FAMILIES | PROBED_FAMILIES)[name]
     tokenizer = tokenizer or tiny_tokenizer("bpe")
     tokenizer.add_tokens([*family["tokens"].values(), *family.get("more_tokens", [])], special_tokens=True)
     tokenizer.chat_template = (tokenizer.chat_template or TEMPLATE).replace("PLACEHOLDER", family["placeholder"])
@@ -136,9 +211,13 @@ def write_image_model(folder: Path, name: str = "idefics3", seed: int = 0, token
     text |= {"vocab_size": max(VOCABULARY, len(tokenizer)), "max_position_embeddings": 512, "bos_token_id": None}
     text |= {"pad_token_id": tokenizer.pad_token_id, "eos_token_id": tokenizer.eos_token_id}
     text |= family["text"] | text_changes
+    vision = dict(family["vision"])
+    output_width = "hidden_size" if name == "qwen2_vl" else "out_hidden_size"
+    if output_width in vision:
+        vision[output_width] = text["hidden_size"]
     config = outer(
         text_config=text,
-        vision_config=dict(family["vision"]),
+        vision_config=vision,
         tie_word_embeddings=text.get("tie_word_embeddings", getattr(inner(), "tie_word_embeddings", False)),
         **family.get("config", {}),
     )
@@ -148,6 +227,37 @@ def write_image_model(folder: Path, name: str = "idefics3", seed: int = 0, token
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         noisy(getattr(transformers, family["class"])(config), seed, scale=0.1).save_pretrained(folder)
+    return folder
+
+
+def write_old_checkpoint(folder: Path, name: str) -> Path:
+    """Only the processor has the template for images. LLaVA has its old tensor names, the others a flat config."""
+    tokenizer = tiny_tokenizer("bpe")
+    if name == "llava":
+        tokenizer.add_special_tokens({"bos_token": "<s>"})
+        adds_bos = TemplateProcessing(single="<s> $A", special_tokens=[("<s>", tokenizer.bos_token_id)])
+        tokenizer.backend_tokenizer.post_processor = adds_bos
+        tokenizer.chat_template = IMAGES_FIRST
+    write_image_model(folder, name, tokenizer=tokenizer)
+    _update(folder / "chat_template.json", {"chat_template": tokenizer.chat_template})
+    (folder / "chat_template.jinja").unlink()
+    if name == "llava":
+        stored = load_file(folder / "model.safetensors")
+        stored = {key.replace("vision_tower.", "vision_tower.vision_model."): stored[key].clone() for key in stored}
+        save_file(stored, folder / "model.safetensors", {"format": "pt"})
+        return folder
+    _update(folder / "tokenizer_config.json", {"chat_template": TEXT_TEMPLATE})
+    is_qwen = name.startswith("qwen")
+    if is_qwen:
+        limits = {"min_pixels": 256, "max_pixels": 768}
+        _update(folder / "preprocessor_config.json", limits | {"size": limits})
+    config = json.loads((folder / "config.json").read_text())
+    flat = config.pop("text_config") | config
+    rope = flat.pop("rope_parameters")
+    flat["rope_theta"] = rope["rope_theta"]
+    flat["rope_scaling"] = {"type": "mrope" if is_qwen else "default", "mrope_section": rope["mrope_section"]}
+    del flat["vision_config"]["model_type"]
+    (folder / "config.json").write_text(json.dumps(flat))
     return folder
 
 
@@ -163,8 +273,9 @@ def plain_processor(folder: Path, name: str):
     parts = dict.fromkeys(kind.get_attributes())
     parts |= {"tokenizer": tokenizer, "image_processor": AutoImageProcessor.from_pretrained(folder)}
     settings = {key: value for key, value in settings.items() if key not in (*parts, "processor_class")}
+    template = kind.get_processor_dict(folder)[0].get("chat_template")
     with mock.patch.object(ProcessorMixin, "check_argument_for_proper_class"):
-        return kind(**parts, **settings, chat_template=tokenizer.chat_template)
+        return kind(**parts, **settings, chat_template=template)
 
 
 def drawn_image(seed: int) -> Image.Image:

@@ -31,10 +31,10 @@ PPO = ("ppo.num_iterations=2", "ppo.rollout_batch_size=8", "ppo.samples_per_prom
 
 
 class Runs:
-    def __init__(self, name, folder, run_on_ranks):
+    def __init__(self, name, folder, run_on_ranks, write_model=write_image_model):
         self.folder = folder
         self.run_on_ranks = run_on_ranks
-        self.source = write_image_model(folder / "source", name)
+        self.source = write_model(folder / "source", name)
         self.processor = plain_processor(self.source, name)
         rows = [
             {"prompt": question, "images": [write_image(folder, seed).path for seed in seeds]}
@@ -82,6 +82,10 @@ class Runs:
     def logprobs(self, model, row, response, processor=None):
         start = self.inputs(row, None, processor)["input_ids"].shape[1]
         inputs = self.inputs(row, response, processor)
+        eos_id = self.processor.tokenizer.eos_token_id
+        if inputs["input_ids"][0, -1] != eos_id:  # the template has none
+            inputs["input_ids"] = F.pad(inputs["input_ids"], (0, 1), value=eos_id)
+            del inputs["attention_mask"]
         logits = model(**inputs).logits[0, start - 1 : -1]
         return -F.cross_entropy(logits, inputs["input_ids"][0, start:], reduction="none")
 

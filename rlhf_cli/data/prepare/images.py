@@ -21,9 +21,9 @@ from rlhf_cli.data.images import ImageRef, Images, ImageTokens
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import parsed_rows
-from rlhf_cli.data.read.sources import Source
+from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema.data import TokenSourceConfig
+from rlhf_cli.schema.data import LearningSourceConfig, SourceConfig, TokenSourceConfig
 
 DIGEST = np.dtype("S32")  # hexadecimal
 COLUMNS = ("image_digests", "image_offsets")
@@ -60,6 +60,23 @@ def watching(sources: Sequence[Source], on_media: Callable[[Source, Images, str]
 
 def raise_found_media(source: Source, images: Images, fault: str) -> None:
     raise FoundMedia
+
+
+def has_media(data: SourceConfig) -> bool:
+    """Whether any row refers to an image, a video or audio. The rows after it are not read."""
+    if data.images != "auto":
+        return False
+    try:
+        held_out = open_eval_sources(data) if isinstance(data, LearningSourceConfig) else []
+        for sources in (open_sources(data, data.path), held_out):
+            with watching(sources, raise_found_media):
+                for _ in parsed_rows(data, sources, getattr(data, "row_format", None)):
+                    pass
+    except FoundMedia:
+        return True
+    except DataError:  # it is reported when the data is prepared
+        return False
+    return False
 
 
 def mark_text_only(entry: Path, infos: Sequence[dict[str, Any]]) -> None:

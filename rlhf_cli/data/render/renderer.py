@@ -233,10 +233,12 @@ class Renderer:
 
     @cached_property
     def image_text(self) -> str:
-        """What the template renders for an image between two texts, or the whole probe if it moves the image."""
+        """What the template renders for an image between two texts, or the whole probe if it cannot be told apart."""
         message = Message("user", QUESTION + ANSWER, images=(PlacedImage(len(QUESTION), ImageRef("", "")),))
         text = self._try(self._chat([message]))
-        return text.partition(QUESTION)[2].partition(ANSWER)[0].strip() or text
+        before, _, after = text.partition(QUESTION)
+        in_front = before.removeprefix(self.frame.start) if before.startswith(self.frame.start) else ""  # LLaVA
+        return after.partition(ANSWER)[0].strip() or in_front.strip() or text
 
     @cached_property
     def call_style(self) -> CallStyle | None:

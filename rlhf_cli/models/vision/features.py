@@ -11,17 +11,15 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor
 
 from rlhf_cli.data.images import ImageRef, Images, load_image
-from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.processor import Processor, probe_images
 
 GRID = "image_grid_thw"
 CACHE_BYTES = 2 << 30  # of CPU memory on each rank
-PROBE_SIZE = (64, 96)  # pixels; not square, so that rows and columns cannot be confused
 
 
 class Features(NamedTuple):
@@ -39,7 +37,7 @@ class Features(NamedTuple):
 
 
 def probe_image() -> Image.Image:
-    return Image.fromarray(np.random.default_rng(0).integers(0, 256, (*PROBE_SIZE, 3), np.uint8))
+    return probe_images()[0]
 
 
 def run_tower(body: Any, processor: Processor, images: Sequence[Image.Image]) -> list[Features]:
@@ -56,7 +54,7 @@ def run_tower(body: Any, processor: Processor, images: Sequence[Image.Image]) ->
     values = torch.stack([torch.cat([part.reshape(-1, part.shape[-1]) for part in layer]) for layer in layers])
     counts = [processor.num_tokens(pixels) for pixels in images]
     processor.check_count(sum(counts), values.shape[1])
-    grids = inputs[GRID] if GRID in inputs else [None] * len(images)
+    grids = inputs[GRID] if GRID in inputs and hasattr(body, "get_rope_index") else [None] * len(images)
     is_listed = not isinstance(output.pooler_output, Tensor)
     return [Features(part, grid, is_listed) for part, grid in zip(values.split(counts, 1), grids, strict=True)]
 

@@ -23,12 +23,11 @@ from rlhf_cli.data.images import Images, load_image
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import architecture
 from rlhf_cli.models.vision.features import Features, FrozenTower, probe_image, run_tower
-from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.processor import ENCODED, Processor
 
 ATTRIBUTE = "rlhf_vision"
 IMAGES = "images"
 FEATURES = "image_features"  # in place of IMAGES, from a caller that has computed them
-ENCODED = "mm_encoder_outputs"
 TOKEN_TYPES = ("token_type_ids", "mm_token_type_ids")
 
 
@@ -47,6 +46,7 @@ class Vision:
         frozen: None if the tower or the connector is trained.
         reserved: The tokens that stand for images, video and audio. Generation never samples them.
         suppressed: The tokens that losses and log-probabilities exclude from the softmax.
+        is_checked: It has passed `probe.check_untested_model`.
     """
 
     def __init__(self, model: nn.Module, processor: Processor, trains_tower: bool, is_sampled: bool):
@@ -54,6 +54,7 @@ class Vision:
         self.frozen = None if trains_tower else FrozenTower(processor)
         self.reserved = tuple(token for token in processor.reserved_ids() if token < architecture.vocab_size(model))
         self.suppressed = self.reserved if is_sampled else ()
+        self.is_checked = False
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Vision:
         return self

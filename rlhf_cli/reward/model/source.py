@@ -47,7 +47,9 @@ from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.inputs import ImagesTooLong, Inputs, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.source import Progress, ScoredText, describe_text
@@ -233,13 +235,20 @@ class ModelSource:
         with source_errors(self.info.key):
             if not self.reads_last_token:
                 raise ModelError(f"the prompts have images, but {self.config.path} does not score at its last token")
-            enable_images(self.model, self.info.processor)
+            info = self.info
+            enable_images(self.model, info.processor)
+            template = resolve_model_template(
+                self.config.template, info.found.manifest, info.tokenizer, info.processor, expects_images=True
+            )
+        is_published = _reads_template_as_rendered(self.config, info._replace(template=template))
+        self.encode = partial(self.encode, template=template, is_published=is_published)
         self.image_encoder = make_encoder(self.info.tokenizer, self.info.processor)
 
     @torch.no_grad()
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         """In batches of texts of similar length; the score of a text does not depend on what it is padded with."""
         inputs = self._inputs(texts)
+        check_untested_model(self.model)
         scores = [0.0] * len(texts)
         order = sorted(range(len(texts)), key=lambda i: -len(inputs.token_ids[i]))  # so memory runs out early or never
         for start in range(0, len(texts), self.batch_size):

@@ -24,6 +24,7 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.vision.inputs import vision_of
+from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
 from rlhf_cli.rollout.builtin.rows import RunningRows
@@ -102,6 +103,7 @@ def open_slots(
     max_kept_tokens = max_rows * num_columns if has_turns else 0
     shape = max_rows, max((request.max_new_tokens for request in requests), default=0)
     stops = find_stops(base, tokenizer, (*stop, *sampling.stop))
+    check_untested_model(base)
     vision = vision_of(base)
     suppressed = () if vision is None else vision.reserved
     if refill:

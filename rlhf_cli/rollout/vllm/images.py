@@ -26,6 +26,8 @@ def why_no_images(settings: VllmConfig, processor: Processor, on_gpu: bool) -> s
     """Why the installed vLLM cannot read images as the policy does, or None if it can."""
     config = processor.config
     kind = config.model_type
+    if not processor.is_tested:
+        return f"vLLM has its own code for the images of {kind} models, which has not been compared with the policy's"
     if not on_gpu and _attends_ahead(config):
         return f"the image tokens of this {kind} model attend in both directions, which vLLM cannot do on a CPU"
     if kind == "idefics3":

@@ -16,7 +16,7 @@ from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.models.memory.tower_sizes import patches_per_token
+from rlhf_cli.models.memory.tower_sizes import block_widths, patches_per_token
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema.generation import VllmConfig
 
@@ -171,7 +171,7 @@ def gpu_arguments(
 
 def _tower_activations(config: Any) -> int:
     """The values that a block of the vision tower holds at once for the images of one step, and their features."""
-    vision = config.vision_config
+    width, mlp_width = block_widths(config.vision_config)
     patches = max(STEP_TOKENS * patches_per_token(config), LARGEST_IMAGE_PATCHES)
-    per_patch = 4 * vision.hidden_size + 2 * vision.intermediate_size
+    per_patch = 4 * width + 2 * mlp_width
     return int(patches * per_patch + STEP_TOKENS * architecture.hidden_size(config))

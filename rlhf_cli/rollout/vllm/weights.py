@@ -93,8 +93,8 @@ def checkpoint_weights(shell: Any, weights: dict[str, Tensor]) -> dict[str, Tens
         shell: The `served_model`.
     """
     converted = revert_weight_conversion(shell, {name: tensor.cpu() for name, tensor in weights.items()})
-    # vLLM reads only the published layout, which transformers does not restore for these two.
-    if shell.config.model_type == "gemma3":
+    # vLLM reads only the published layout, which transformers does not restore for these.
+    if shell.config.model_type in ("gemma3", "llava") and shell.config.vision_config.model_type != "pixtral":
         converted = {SIGLIP_NAME.sub("vision_tower.vision_model.", name): tensor for name, tensor in converted.items()}
     if shell.config.model_type == "qwen3_vl_moe":
         converted |= {name: tensor.cpu().mT for name, tensor in weights.items() if ".experts." in name}

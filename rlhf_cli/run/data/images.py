@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 import heapq
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
+from functools import partial
 
 import numpy as np
-import torch
-import transformers
 from torch import nn
 
 from rlhf_cli.artifacts import find
-from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
-from rlhf_cli.models.vision.features import CACHE_BYTES, probe_image
-from rlhf_cli.models.vision.inputs import IMAGES, vision_of
+from rlhf_cli.models.vision.features import CACHE_BYTES
+from rlhf_cli.models.vision.inputs import vision_of
+from rlhf_cli.models.vision.probe import image_input_error
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_rows, prepare_rows
 from rlhf_cli.run.data.record import Role
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.distributed import Ranks, any_rank
+from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.layout_probes import Call, decoder_output
 from rlhf_cli.schema import DataConfig, LoadedModelConfig, RlConfig, SupervisedConfig
 
@@ -33,10 +30,6 @@ TRAINED_PARTS = {
     "connector": "the connector is trained, the vision tower is frozen",
     "all": "vision tower and connector are trained",
 }
-PROBE_TEXT = "Look: {} What is this?"
-# Of the hidden states' norm. Both paths run the same kernels, unless one of them builds an attention mask.
-TOLERANCE = 1e-3
-LOW_PRECISION_TOLERANCE = 0.1
 
 
 def has_images(data: Dataset | PreparedPrompts) -> bool:
@@ -77,6 +70,9 @@ def for_data(
     if not found:
         return bundle
     assert bundle.processor is not None, "it has tokenized them"
+    if config.model.train_vision != "none" and not bundle.processor.is_tested:  # the probe compares no gradients
+        kind = bundle.processor.config.model_type
+        raise ConfigError(Problem("model.train_vision", f"is not supported with {kind} models; set it to none"))
     return bundle._replace(has_images=True, image_tokens=most_image_tokens(data, bundle.processor.token_id))
 
 
@@ -130,30 +126,11 @@ def image_mismatch(bundle: TokenizerBundle, path: str, revision: str | None) -> 
 def check_image_inputs(model: nn.Module, call: Call, ranks: Ranks) -> None:
     """Check that a model computes the same from our image inputs as from its processor's. All ranks call it.
 
-    transformers ignores arguments that it does not know, so another version could drop the images without an error.
-
     Raises:
         ModelError: The hidden states differ.
     """
     if (vision := vision_of(model)) is None:
         return
-    processor = vision.processor
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder) / "probe.png"
-        probe_image().save(path)
-        theirs = processor.prompt_inputs(probe_image(), PROBE_TEXT)
-        theirs = {name: tensor.to(ranks.device) for name, tensor in theirs.items() if name != "attention_mask"}
-        input_ids = theirs.pop("input_ids")
-        positions = torch.arange(input_ids.shape[1], device=ranks.device)[None]
-        found = decoder_output(
-            model, call, {"input_ids": input_ids, "position_ids": positions, IMAGES: (image_ref(path),)}
-        )
-    dtype = found.dtype
-    theirs["pixel_values"] = theirs["pixel_values"].to(dtype)
-    expected = decoder_output(model, call, {"input_ids": input_ids, **theirs}).float()
-    error = ((found.float() - expected).norm() / expected.norm()).item()
-    if any_rank(not error < (TOLERANCE if dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE)):
-        raise ModelError(
-            f"{processor.name}: with transformers {transformers.__version__}, the model's output for an image differs"
-            f" by {error:.1%} from that for its processor's inputs; install the version in scripts/tested-versions.txt"
-        )
+    own = image_input_error(model, vision.processor, partial(decoder_output, model, call), ranks.device)
+    if error := next(filter(None, gather_objects(own)), None):
+        raise ModelError(error)

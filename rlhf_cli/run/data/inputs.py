@@ -32,6 +32,7 @@ from rlhf_cli.models.tokenizer import (
     train_tokenizer,
 )
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.run.data.leakage import eval_rows_seen
 from rlhf_cli.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.run.session import Run
@@ -110,7 +111,8 @@ def pretrained_tokenizer_bundle(
     processor = None
     if model.path:
         processor = Processor(find(model.path, "policy", "reward") if settings.path else found, model.revision, model)
-    return TokenizerBundle(tokenizer, resolve_template(template, stored, tokenizer), new_tokens, processor)
+    resolved = resolve_model_template(template, stored, tokenizer, processor)
+    return TokenizerBundle(tokenizer, resolved, new_tokens, processor)
 
 
 def prepare_rows(
