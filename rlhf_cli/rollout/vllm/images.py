@@ -73,6 +73,9 @@ def adapt_config(config: Any, processor: Processor | None) -> None:
     """Write into the config for vLLM what vLLM reads there and transformers does not."""
     if config.model_type == "gemma4" and processor is not None:
         config.vision_config.default_output_length = processor.inner.image_processor.max_soft_tokens
+    if config.model_type == "glm4v":
+        config.text_config.attention_bias = True  # transformers always has these biases; vLLM would skip them
+        config.text_config.rope_parameters.setdefault("partial_rotary_factor", 1.0)  # vLLM's default is 0.5
     if config.model_type == "qwen3_vl_moe":
         config.text_config.norm_topk_prob = True  # transformers always normalizes, and has no such setting
 
