@@ -7,6 +7,7 @@ import json
 import os
 import time
 from textwrap import dedent
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -32,6 +33,7 @@ from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.storage import response_line, sample_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.runtime.output.metrics import ShownWarnings
 from rlhf_cli.schema import ArchConfig, SourceConfig
 from rlhf_cli.stages.raft.algorithm import training_rows
 from rlhf_cli.stages.score.rows import first_of_each_row
@@ -295,7 +297,7 @@ def test_a_client_with_another_key_is_counted(agents, caplog):
     assert "base_url" in caplog.text
 
 
-def test_what_a_request_asks_for_in_vain_is_logged(agents, caplog):
+def test_what_a_request_asks_for_in_vain_is_shown(agents, caplog):
     """By default, smolagents sends tool_choice=required, and the Agents SDK strict tools."""
     code = """
         tool = {"type": "function", "function": {"name": "add", "strict": True}}
@@ -303,8 +305,12 @@ def test_what_a_request_asks_for_in_vain_is_logged(agents, caplog):
     """
     template = "{% set messages = messages | rejectattr('role', 'eq', 'system') | list %}" + CHATML_TOOLS
     run(agents, (code, ["One."]), tokenizer=chat_templates.with_template(template))
+    shown = []
+    handler = ShownWarnings(SimpleNamespace(say=shown.append))
+    for record in caplog.records:
+        handler.emit(record)
     for subject in ("tool_choice=required", "strict=true", "system message"):
-        assert subject in caplog.text
+        assert subject in " ".join(shown)
 
 
 def test_each_episode_imports_a_package_without_an_init_file_again(tmp_path):

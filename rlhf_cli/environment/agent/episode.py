@@ -432,7 +432,8 @@ class AgentEpisode:
         if not self.turns:
             return (
                 f"it never called the policy ({error or 'it returned'}). Its client must take the address and the key"
-                " from OPENAI_BASE_URL and OPENAI_API_KEY"
+                " from OPENAI_BASE_URL and OPENAI_API_KEY. They change with each episode, so an installed package"
+                " must not create the client on import"
             )
         if needs_reward and self.event.get("answer") is not None:
             return "it returned a string where its reward is needed; return a number, or list other reward.sources"
@@ -482,7 +483,8 @@ class AgentEpisode:
     def _warn(self, subject: str, message: str) -> None:
         if subject not in self.setup.warned:
             self.setup.warned.add(subject)
-            log.warning("environment.agent, %s: %s", self.prompt.source, message)
+            # The terminal shows only one warning a minute for each format string.
+            log.warning(f"environment.agent, {self.prompt.source}: {message}")
 
 
 def _unsampled(answer: str) -> Message:
