@@ -35,6 +35,11 @@ def text_config(source: nn.Module | PretrainedConfig) -> PretrainedConfig:
     return config.get_text_config()
 
 
+def caps_attention(source: nn.Module | PretrainedConfig) -> bool:
+    """Whether attention scores are soft-capped. SDPA omits that, and transformers 5.20 still chooses it."""
+    return bool(getattr(text_config(source), "attn_logit_softcapping", None))
+
+
 def is_wrapper(source: nn.Module | PretrainedConfig) -> bool:
     """Whether the language model is nested in a multimodal model."""
     config = plain_model(source).config if isinstance(source, nn.Module) else source

@@ -34,7 +34,7 @@ from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, cached_file
 
 from rlhf_cli.artifacts import CONFIG, at_key, check_weights, is_hub_id
 from rlhf_cli.errors import ModelError, install_hint
-from rlhf_cli.models.architecture import context_length, plain_model
+from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
 from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.models.trainable import find_blocks
@@ -134,6 +134,8 @@ def num_positions(config: PretrainedConfig) -> int:
 
 def model_from_config(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
     """The model that a config describes, with random weights. Raises ModelError where transformers cannot make it."""
+    if caps_attention(config) and not options.get("attn_implementation"):
+        options["attn_implementation"] = "eager"
     try:
         return auto_class(config).from_config(config, **options)
     except Exception as error:
@@ -221,6 +223,8 @@ def load_weights(
         options["quantization_config"] = _quantization(dtype, device, full_precision)
     if model.attn_implementation != "auto":
         options["attn_implementation"] = model.attn_implementation
+    elif caps_attention(config):
+        options["attn_implementation"] = "eager"
     if dequantize and is_dequantizable(config):
         config.quantization_config["dequantize"] = True
     if is_classifier(config) and any(map(BACKBONE.match, _stored_names(path, model.revision))):

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
+import transformers
 from torch import Tensor, nn
 
 from rlhf_cli.artifacts import read_manifest
@@ -100,7 +101,7 @@ def _cache_entry(
     content += [rows.digest for rows in mismatches.values()]
     # Kernels round differently, which would count as a reward. Older runs resume with the entry that they began with.
     if not broadcast_object(started_before(run.run_dir, "0.5.0") if run.ranks.is_main else None):
-        content.append(settings.attn_implementation)
+        content += [settings.attn_implementation, transformers.__version__]
     if wants_compiling(settings.compile, run.ranks.device):
         content.append("compiled")
     if settings.varlen_attention and dtype.itemsize < 4:

@@ -32,6 +32,7 @@ from rlhf_cli.models.load import (
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.save import save_model
 from rlhf_cli.schema import LoraConfig, ModelConfig
+from tests.support.families import write_family
 from tests.support.tiny_models import ARCHS, noisy, small_config, tiny_config, tiny_model, tiny_tokenizer
 
 FP32 = torch.float32
@@ -231,3 +232,12 @@ def test_training_passes_are_those_of_evaluation_mode(kind: str) -> None:
     assert all(all(map(torch.equal, compute(), expected)) for _ in range(3))
     assert len(calls) == 3 * 2
     assert {name: getattr(before, name) for name in random} == random
+
+
+def test_the_default_attention_applies_a_soft_cap(tmp_path):
+    folder = write_family(tmp_path, "gemma2", attn_logit_softcapping=0.01)
+    reference = AutoModelForCausalLM.from_pretrained(folder, attn_implementation="eager")
+    made = new_model(load_config(folder), FP32, seed=0)
+    made.load_state_dict(reference.state_dict())
+    for model in (load_policy(ModelConfig(), folder, FP32), made):
+        torch.testing.assert_close(model(IDS).logits, reference(IDS).logits)

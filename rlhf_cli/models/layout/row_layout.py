@@ -97,7 +97,7 @@ def why_no_layout(model: nn.Module) -> str | None:
         return "has no decoder whose hidden states can be probed"
     if kernel != "sdpa" and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
         return f"uses {kernel} attention"
-    if kernel == "sdpa" and getattr(config, "attn_logit_softcapping", None):
+    if kernel == "sdpa" and architecture.caps_attention(model):
         return "passes softcap to its attention"
     return None
 

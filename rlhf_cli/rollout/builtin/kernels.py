@@ -72,7 +72,7 @@ def fast_decoding_attention(model: Any) -> Iterator[None]:
     if model._supports_attention_backend:
         if "flash" in before:  # also kernels from the Hub, such as kernels-community/flash-attn3
             supports_sdpa = model._supports_sdpa and architecture.decoder(model)._supports_sdpa
-            chosen = "sdpa" if supports_sdpa else "eager"
+            chosen = "sdpa" if supports_sdpa and not architecture.caps_attention(model) else "eager"
         is_low = weight.dtype in (torch.bfloat16, torch.float16)
         if chosen == "sdpa" and is_low and weight.device.type == "cpu" and not torch.cpu._is_amx_tile_supported():
             AttentionInterface.register(SINGLE_QUERY, single_query_attention)
