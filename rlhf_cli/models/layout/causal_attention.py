@@ -20,6 +20,7 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 # CUDA's kernel copies a mask, in each call, if its rows are not aligned to this many elements.
 MASK_ALIGNMENT = 16
 MAX_BLOCK = 1024  # queries per call with a sliding window
+CPU_TAKES_GROUPS = torch.__version__ >= "2.9"
 
 
 def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | None = None, **options: Any) -> Tensor:
@@ -31,8 +32,7 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | No
     """
     has_window = window is not None and window < key.shape[2]
     repeats = query.shape[1] // key.shape[1]
-    if repeats > 1 and query.is_cuda and (has_window or not Heads.of(query, key, value).suit_flash()):
-        # Of CUDA's kernels that need linear memory, only flash attention takes grouped queries.
+    if repeats > 1 and not _takes_groups(query, key, value, has_window):
         key = key.repeat_interleave(repeats, dim=1)
         value = value.repeat_interleave(repeats, dim=1)
     options["enable_gqa"] = query.shape[1] != key.shape[1]
@@ -41,6 +41,13 @@ def causal_attention(query: Tensor, key: Tensor, value: Tensor, window: int | No
     else:
         output = _over_all_keys(query, key, value, options)
     return output.transpose(1, 2).contiguous()
+
+
+def _takes_groups(query: Tensor, key: Tensor, value: Tensor, has_window: bool) -> bool:
+    """Whether SDPA has a kernel for grouped queries that needs only linear memory."""
+    if query.is_cuda:
+        return not has_window and Heads.of(query, key, value).suit_flash()
+    return CPU_TAKES_GROUPS
 
 
 def _over_all_keys(query: Tensor, key: Tensor, value: Tensor, options: dict[str, Any]) -> Tensor:
