@@ -37,10 +37,11 @@ def user(text):
 """
 
 AGENTS = """
-import json, os, random, time
+import json, os, random, sys, time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+sys.path.insert(0, os.path.dirname(__file__))  # a reused rank has the folders of earlier tests in its path
 from agent_client import ADD, KEY, URL, ask, post, user
 
 
