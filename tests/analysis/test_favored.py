@@ -170,7 +170,8 @@ def test_the_slope_is_that_of_least_squares_with_dummy_variables():
     design = Design(factors, np.ones(200, bool))
     effect = Regression(design, target, [design.center(control)]).test(design.center(column))
     dummies = [factor == level for factor in factors for level in set(factor)]
-    assert effect.slope == pytest.approx(np.linalg.lstsq(np.array([column, control, *dummies]).T, target)[0][0])
+    slopes = np.linalg.lstsq(np.array([column, control, *dummies]).T, target, rcond=None)[0]
+    assert effect.slope == pytest.approx(slopes[0])
 
 
 def test_a_copy_has_the_same_prompt_images_and_reference_in_whatever_row():

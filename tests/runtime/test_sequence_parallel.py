@@ -26,7 +26,7 @@ pytestmark = pytest.mark.distributed
 
 DOCS = ROOT / "docs/reference/models.md"
 REJECTED = {
-    "gemma2": "eager",
+    "gemma2": "(eager|softcap)",
     "gpt_oss": "sink",
     "llama4": "index in the row",
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_next", "granitemoehybrid"), "recurrent"),
@@ -84,7 +84,7 @@ def assert_split_rows_are_exact(ranks, model, reference=None):
     expected = one_document_at_a_time(reference, rows)
     found = model(**rows, logprobs=True, sequence_group=ranks.sequence).logprobs
     torch.testing.assert_close(found, expected, atol=1e-5, rtol=1e-5)
-    weights = torch.arange(len(found)).cos()
+    weights = torch.arange(len(found)).cos() + 0.5  # a sum near zero would magnify rounding
     wanted = gradient(reference, (expected @ weights).square())
     assert relative_error(summed(gradient(model, (found @ weights).square())), wanted) < 1e-5
 
