@@ -84,7 +84,9 @@ def compare(tokenizer: Any, values: dict[str, Any]) -> str:
 
     def reference(end: int, **options: bool) -> str:
         keys = {"tools": values.get("tools"), **values.get("chat_template_kwargs", {})}
-        return tokenizer.apply_chat_template(messages[:end], tokenize=False, **keys, **options)
+        # transformers 5.20 does not yet pass `thinking` under its other name.
+        aliased = [m | {"reasoning_content": m["thinking"]} if "thinking" in m else m for m in messages]
+        return tokenizer.apply_chat_template(aliased[:end], tokenize=False, **keys, **options)
 
     def ids(text: str) -> list[int]:
         return tokenizer(text, add_special_tokens=False).input_ids

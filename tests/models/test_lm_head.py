@@ -109,7 +109,7 @@ def from_logits(model: nn.Module, ids: Tensor, targets: Tensor, temperature: flo
     """(log-probabilities, entropies) (N,) of the positions with a target, from the model's own logits."""
     kept = targets != IGNORED
     log_p = torch.log_softmax(model(input_ids=ids, use_cache=False).logits.float()[kept] / temperature, -1)
-    return log_p.gather(-1, targets[kept, None]).squeeze(-1), -(log_p.exp() * log_p).sum(-1).detach()
+    return log_p.gather(-1, targets[kept][:, None]).squeeze(-1), -(log_p.exp() * log_p).sum(-1).detach()
 
 
 def coefficients(count: int) -> Tensor:
