@@ -10,21 +10,40 @@ from typing import Any
 
 import yaml
 
-from rlhf_cli.export.verify import Verification
+from rlhf_cli.export.verify import Check
 from rlhf_cli.files import CARD, CARD_MARK, write_text
 
 HEADER = re.compile(r"\A---\n(.*?)^---\n", re.DOTALL | re.MULTILINE)
 USAGE = re.compile(r"^## Usage\n.*?(?=^## |\Z)", re.DOTALL | re.MULTILINE)
+MULTIMODAL_TASKS = (
+    "image-text-to-text",
+    "image-to-text",
+    "visual-question-answering",
+    "video-text-to-text",
+    "audio-text-to-text",
+    "any-to-any",
+)
+TEXT_ONLY = "**This GGUF file reads only text**, unlike the multimodal model that it was converted from."
 
 
-def write_gguf_card(model: Path, gguf: Path, verification: Verification | None, warnings: Sequence[str]) -> None:
+def write_gguf_card(
+    model: Path, gguf: Path, projector: Path | None, checks: Sequence[Check], warnings: Sequence[str]
+) -> None:
     """Write README.md next to the GGUF file, from the card in the model directory if it has one."""
     text = (model / CARD).read_text(encoding="utf-8", errors="replace") if (model / CARD).is_file() else ""
     metadata = _metadata(text)
     metadata["library_name"] = "gguf"
     metadata.setdefault("pipeline_tag", "text-generation")
     body = HEADER.sub("", text).strip() or f"# {gguf.stem}"
-    usage = _usage(gguf, verification, warnings)
+    if projector is not None:
+        metadata["pipeline_tag"] = "image-text-to-text"
+    elif metadata["pipeline_tag"] in MULTIMODAL_TASKS:
+        metadata["pipeline_tag"] = "text-generation"
+        if isinstance(metadata.get("tags"), list):
+            metadata["tags"] = [tag for tag in metadata["tags"] if tag not in MULTIMODAL_TASKS]
+        body = body.replace("# Vision-language model\n\nA vision-language", "# Language model\n\nA language", 1)
+        body = f"{TEXT_ONLY}\n\n{body}"
+    usage = _usage(gguf, projector, checks, warnings)
     if CARD_MARK in body and (old := USAGE.search(body)):
         body = f"{body[: old.start()]}{usage}\n\n{body[old.end() :]}"
     else:
@@ -40,14 +59,14 @@ def _metadata(card: str) -> dict[str, Any]:
     return {}
 
 
-def _usage(gguf: Path, verification: Verification | None, warnings: Sequence[str]) -> str:
-    commands = [f"llama-server --model {gguf.name} --jinja"]
+def _usage(gguf: Path, projector: Path | None, checks: Sequence[Check], warnings: Sequence[str]) -> str:
+    commands = [f"llama-server --model {gguf.name} --jinja" + (f" --mmproj {projector.name}" if projector else "")]
     if gguf.with_name("Modelfile").is_file():
         commands += ["ollama create my-model -f Modelfile", "ollama run my-model"]
     parts = ["## Usage of the GGUF file", "\n".join(["```bash", *commands, "```"])]
-    if verification is not None:
+    if checks:
         parts.append("The file was compared with the model that it was converted from, using llama-server:")
-        parts.append("\n".join(f"- {check.name}: `{check.result}`" for check in verification.checks))
+        parts.append("\n".join(f"- {check.name}: `{check.result}`" for check in checks))
     if warnings:
         parts += ["Limitations:", "\n".join(f"- {warning}" for warning in warnings)]
     return "\n\n".join(parts)

@@ -12,7 +12,7 @@ from rlhf_cli.artifacts import CONFIG, run_of
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.llama_cpp import INSTALL, SERVER, convert, find_program, run_converter
-from rlhf_cli.export.modelfile import OllamaChat, modelfile_text
+from rlhf_cli.export.modelfile import TAKE_PROJECTOR, OllamaChat, modelfile_text
 from rlhf_cli.export.source import Source
 from rlhf_cli.export.tokenizer_files import prepare_for_converter
 from rlhf_cli.export.verify import MAX_KL, Verification, verify
@@ -30,10 +30,16 @@ def file_name(source: Source, settings: ExportTargetConfig) -> str:
     return f"{re.sub(r'[^A-Za-z0-9_.-]+', '_', name).strip('._-') or 'model'}-{settings.quantization.upper()}.gguf"
 
 
-def gguf_warnings(source: Source, settings: ExportTargetConfig, chat: OllamaChat | None) -> list[str]:
+def gguf_warnings(
+    source: Source, settings: ExportTargetConfig, chat: OllamaChat | None, has_projector: bool
+) -> list[str]:
     """What the user must know to serve the file as it was trained."""
     warnings = list(chat.warnings) if chat else []
-    if is_wrapper(source.config):
+    if has_projector and chat and source.config.model_type not in TAKE_PROJECTOR:
+        warnings.append("the Modelfile omits the projector, on which Ollama can fail; serve images with llama-server")
+    if has_projector and getattr(source.config, "audio_config", None) is not None:
+        warnings.append("audio input is unchecked")
+    if is_wrapper(source.config) and (settings.projector == "never" or not source.has_vision):
         warnings.append("the GGUF file has the language model only; image and audio encoders are not exported")
     if source.served_prompts() != source.prompts():
         warnings.append("a server can merge tokens across the end of an earlier response, which training never does")
@@ -83,7 +89,8 @@ def write_gguf(
     return verify(source, program, target, max_kl, model.parent, logs / "llama-server.log")
 
 
-def write_modelfile(chat: OllamaChat, model: Path, gguf: Path) -> None:
+def write_modelfile(source: Source, chat: OllamaChat, model: Path, gguf: Path, projector: Path | None) -> None:
     """Write the Modelfile next to the GGUF file, with the sampling settings of the model directory."""
     generation = read_settings(model / GENERATION_CONFIG)
-    write_text(gguf.with_name("Modelfile"), modelfile_text(chat, gguf.name, generation))
+    projector_name = projector.name if projector and source.config.model_type in TAKE_PROJECTOR else None
+    write_text(gguf.with_name("Modelfile"), modelfile_text(chat, gguf.name, generation, projector_name))

@@ -30,6 +30,8 @@ OPTIONAL_ROLES = (
 )
 # `ollama create` gives these architectures a built-in renderer, which ignores TEMPLATE (server/create.go in 0.24).
 BUILT_IN_RENDERERS = ("gemma4", "laguna", "nemotron_h")
+# With a projector, Ollama 0.24 runs its own older copy of llama.cpp, which crashes on Qwen3-VL and lacks Qwen3.5.
+TAKE_PROJECTOR = ("gemma3", "glm4v", "idefics3", "qwen2_5_vl", "qwen2_vl", "smolvlm")
 # Ollama's name -> (transformers' name, the value that turns it off). Ollama's own defaults are not neutral.
 SAMPLING = {
     "temperature": ("temperature", 1.0),
@@ -88,9 +90,12 @@ def render(separators: Separators, messages: Sequence[Message]) -> str:
     return "".join(turns) + separators[roles[-1], END]
 
 
-def modelfile_text(chat: OllamaChat, gguf_name: str, generation: Mapping[str, Any]) -> str:
+def modelfile_text(
+    chat: OllamaChat, gguf_name: str, generation: Mapping[str, Any], projector_name: str | None = None
+) -> str:
     """The Modelfile. generation: the contents of the model's generation_config.json."""
-    lines = [f"FROM ./{gguf_name}", f'TEMPLATE """{_go_template(chat.separators)}"""']
+    lines = [f"FROM ./{name}" for name in (gguf_name, projector_name) if name]
+    lines.append(f'TEMPLATE """{_go_template(chat.separators)}"""')
     if system := _default_system(chat.separators):
         lines.append(f"SYSTEM {system}")
     lines += [f"PARAMETER stop {_quoted(stop)}" for stop in chat.stops]

@@ -1,6 +1,8 @@
-"""The conversations on which an export is compared with its source."""
+"""The conversations and the image on which an export is compared with its source."""
 
 from __future__ import annotations
+
+from PIL import Image, ImageDraw
 
 from rlhf_cli.data.rows import Message
 
@@ -45,3 +47,18 @@ CONVERSATIONS = {
         system="You help a painter.",
     ),
 }
+
+# Most words of the response depend on the image.
+IMAGE_QUESTION = "Name the color and the shape of each object."
+IMAGE_RESPONSE = "Red circle, blue square, green triangle, yellow background. The text says MOON 47"
+
+
+def draw_image(side: int) -> Image.Image:
+    """The square image that IMAGE_RESPONSE describes. Its edges are soft, so that resizing methods agree on it."""
+    image = Image.new("RGB", (96, 96), "yellow")
+    pen = ImageDraw.Draw(image)
+    pen.ellipse((6, 6, 40, 40), fill="red")
+    pen.rectangle((56, 8, 88, 40), fill="blue")
+    pen.polygon([(48, 44), (28, 74), (68, 74)], fill="green")
+    pen.text((24, 80), "MOON 47", fill="black")
+    return image.resize((side, side), Image.Resampling.BICUBIC)

@@ -22,6 +22,7 @@ HOST = "127.0.0.1"
 TIMEOUT_SECONDS = 1800  # to load a large model, or to read one prompt with it on a few cores
 # The limits of the check were measured on a CPU. An f16 KV cache would add its own error to that of the weights.
 OPTIONS = "--offline --jinja --parallel 1 --device none --no-warmup --flash-attn off -ctk f32 -ctv f32"
+MEDIA_MARKER = "<__media__>"  # the place of an image in a prompt
 ADVICE = "Use a llama.cpp build as recent as the converter, or set export.verify=never to export without the check"
 
 
@@ -55,7 +56,7 @@ class Server(NamedTuple):
 
 
 @contextmanager
-def serve(program: str, model: Path, context_length: int, log: Path) -> Iterator[Server]:
+def serve(program: str, model: Path, context_length: int, log: Path, projector: Path | None = None) -> Iterator[Server]:
     """A running server with this model. Raises RunFailed if it does not start."""
     with socket.socket() as probe:
         probe.bind((HOST, 0))
@@ -65,6 +66,9 @@ def serve(program: str, model: Path, context_length: int, log: Path) -> Iterator
     env["LLAMA_API_KEY"] = server.key  # other users of this node can reach the port
     place = ["--host", HOST, "--port", str(server.port)]
     command = [program, "--model", str(model), *place, "--ctx-size", str(context_length), *OPTIONS.split()]
+    if projector is not None:
+        command += ["--mmproj", str(projector), "--no-mmproj-offload"]
+        env["LLAMA_MEDIA_MARKER"] = MEDIA_MARKER
     with log.open("wb") as output:
         process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output, env=env)
     try:

@@ -68,6 +68,10 @@ class Source(NamedTuple):
     def renderer(self) -> Renderer:
         return renderer_for(self.template, self.tokenizer.special_tokens_map)
 
+    @property
+    def has_vision(self) -> bool:
+        return getattr(self.config, "vision_config", None) is not None
+
     def prompts(self) -> dict[str, list[int]]:
         """The prompt tokens that training gives each probe conversation, unless the template rejects it."""
         found = {}
@@ -130,6 +134,8 @@ def open_source(config: ExportConfig, download: bool = True) -> Source:
         source = Source(settings, found, architecture, make_encoder(tokenizer), template, merge, inputs)
         if not source.prompts():
             raise ModelError(f"the chat template of {model.path} rejects every plain conversation")
+        if config.export.projector == "always" and not source.has_vision:
+            raise ModelError(f"{model.path} has no vision tower; remove export.projector=always")
     return source
 
 

@@ -57,13 +57,18 @@ def verify(source: Source, program: str, model: Path, max_kl: float, scratch: Pa
     continuations = _continuations(source, scratch)  # first, so that only one model is in memory at a time
     with serve(program, model, SERVER_CONTEXT_LENGTH, log) as server:
         checks = [_check_prompts(source, server), _check_added_tokens(source, server), _check_stop(source, server)]
-        letter = source.tokenizer("a", add_special_tokens=False).input_ids[-1]
-        compared = [position for found in continuations for position in _compare(found, server, letter)]
+        compared = [position for found in continuations for position in _compare(source, server, found)]
+    probabilities = summarize("probabilities", compared, max_kl)
+    return Verification(checks + probabilities.checks, probabilities.metrics)
+
+
+def summarize(name: str, compared: list[tuple[float, bool]], max_kl: float, metric_prefix: str = "") -> Verification:
+    """One check from the results of `compare_position`."""
     mean_kl = fmean(kl for kl, _ in compared)
     num_same = sum(is_same for _, is_same in compared)
     result = f"mean KL {mean_kl:.2g} (limit {max_kl:g}); same top token at {num_same} of {len(compared)} positions"
-    checks.append(Check("probabilities", mean_kl <= max_kl, result))
-    return Verification(checks, {"mean_kl": mean_kl, "top_token_agreement": num_same / len(compared)})
+    metrics = {f"{metric_prefix}mean_kl": mean_kl, f"{metric_prefix}top_token_agreement": num_same / len(compared)}
+    return Verification([Check(name, mean_kl <= max_kl, result)], metrics)
 
 
 def bucketed_kl(source: list[float], exported: list[float]) -> float:
@@ -130,26 +135,29 @@ def _check_stop(source: Source, server: Server) -> Check:
     return Check("stop token", stops, f"{token} {'ends' if stops else 'does not end'} a response")
 
 
-def _compare(continuation: Continuation, server: Server, letter: int) -> list[tuple[float, bool]]:
-    """The KL divergence at each position, and whether the most likely token is the same."""
+def _compare(source: Source, server: Server, continuation: Continuation) -> list[tuple[float, bool]]:
     ids, log_probs = continuation
-    compared = []
-    for length, expected in enumerate(log_probs, start=len(ids) - len(log_probs) + 1):
-        candidates = _candidates(server, ids[:length], letter)
-        if not candidates or max(candidates) >= len(expected):
-            compared.append((math.inf, False))
-            continue
-        kl = bucketed_kl(expected[list(candidates)].tolist(), list(candidates.values()))
-        compared.append((kl, next(iter(candidates)) == int(expected.argmax())))
-    return compared
+    return [
+        compare_position(expected, next_tokens(source, server, ids[:length]))
+        for length, expected in enumerate(log_probs, start=len(ids) - len(log_probs) + 1)
+    ]
 
 
-def _candidates(server: Server, ids: list[int], letter: int) -> dict[int, float]:
+def compare_position(expected: Tensor, candidates: dict[int, float]) -> tuple[float, bool]:
+    """The KL divergence from the source's log-probabilities (V,), and whether the most likely token is the same."""
+    if not candidates or max(candidates) >= len(expected):
+        return math.inf, False
+    kl = bucketed_kl(expected[list(candidates)].tolist(), list(candidates.values()))
+    return kl, next(iter(candidates)) == int(expected.argmax())
+
+
+def next_tokens(source: Source, server: Server, prompt: list[int] | dict[str, Any]) -> dict[int, float]:
     """The server's most likely next tokens in order, with their log-probabilities before any sampler.
 
-    The server fails if it generates only a part of a UTF-8 character, so it is made to generate the token `letter`.
+    The server fails if it generates only a part of a UTF-8 character, so it is made to generate a letter.
     """
-    response = server.post("/completion", prompt=ids, n_predict=1, n_probs=NUM_CANDIDATES, **_forcing(letter))
+    letter = source.tokenizer("a", add_special_tokens=False).input_ids[-1]
+    response = server.post("/completion", prompt=prompt, n_predict=1, n_probs=NUM_CANDIDATES, **_forcing(letter))
     listed = response["completion_probabilities"][0]["top_logprobs"]
     return {entry["id"]: math.nan if entry["logprob"] is None else entry["logprob"] for entry in listed}
 

@@ -20,12 +20,15 @@ class ExportedModelConfig(ModelPlaceConfig):
 @dataclass
 class ExportTargetConfig(Options):
     format: Literal["gguf", "hf"] = opt(
-        "gguf", "gguf: one file for llama.cpp and Ollama; hf: a merged model directory for vLLM and transformers"
+        "gguf", "gguf: files for llama.cpp and Ollama; hf: a merged model directory for vLLM and transformers"
     )
     quantization: Literal["f32", "f16", "bf16", "q8_0", "q4_k_m"] = opt(
         "q8_0", "gguf: type of the weights; q4_k_m needs llama-quantize"
     )
     modelfile: bool = opt(True, "gguf: also write an Ollama Modelfile; false = the GGUF file alone")
+    projector: Literal["auto", "always", "never"] = opt(
+        "auto", "gguf: also export the vision tower; auto = continue with a text model if that fails"
+    )
     llama_cpp: str | None = opt(None, "gguf: a llama.cpp checkout, which has convert_hf_to_gguf.py")
     llama_cpp_bin: str | None = opt(
         None, "gguf: directory of llama-server and llama-quantize; null = the checkout's build/bin, then $PATH"
@@ -45,7 +48,7 @@ class ExportTargetConfig(Options):
     def check(self) -> Iterator[Problem]:
         if self.format != "gguf":
             names = ("quantization", "modelfile", "llama_cpp", "llama_cpp_bin", "python", "verify", "max_kl")
-            yield from unread(self, names, "export.format=gguf")
+            yield from unread(self, (*names, "projector"), "export.format=gguf")
         elif self.verify == "never":
             yield from unread(self, ("max_kl",), "export.verify=auto or always")
         if self.push_to_hub is None:

@@ -24,7 +24,8 @@ from rlhf_cli.export.gguf import (
     write_modelfile,
 )
 from rlhf_cli.export.merge import parent_entry
-from rlhf_cli.export.modelfile import derive_chat
+from rlhf_cli.export.modelfile import OllamaChat, derive_chat
+from rlhf_cli.export.projector import projector_name, write_projector
 from rlhf_cli.export.source import Source, open_source, write_full_model
 from rlhf_cli.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.files import digest_file, digest_tree, directory_aside, write_json
@@ -61,7 +62,8 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     update_manifest(run_dir, **origin, **source.template.manifest_entries)
     output = run_dir / OUTPUTS[settings.format]["path"]
     digests = [parent["digest"] for parent in origin["parents"]]
-    record = _reusable_record(run_dir, output, digests, settings)
+    projector_mode = settings.projector if source.has_vision and settings.format == "gguf" else None
+    record = _reusable_record(run_dir, output, digests, settings, projector_mode)
     if record is None:
         if output.exists():
             kept = next(path for n in count(1) if not (path := output.with_name(f"{output.name}.old{n}")).exists())
@@ -72,10 +74,12 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         record = _export(source, settings, run_dir, output, display)
         files = _files_in(output)
         record |= {"sources": digests, "weights": _weight_digests(output, files), "files": files}
-        write_json(run_dir / EXPORT_RECORD, record | {"max_kl": settings.max_kl})
+        write_json(run_dir / EXPORT_RECORD, record | {"max_kl": settings.max_kl, "projector_mode": projector_mode})
     else:
         display.say(f"{output} is already exported")
     rows = [*_check_rows(record["checks"]), ("output", str(output))]
+    projector = {"projector": record["projector"]} if record.get("projector") else {}
+    rows += projector.items()
     if settings.push_to_hub:
         display.say(f"uploading to {settings.push_to_hub}")
         present = _files_in(output)
@@ -94,7 +98,7 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         metrics=record["metrics"],
         verification={"checks": record["checks"], "warnings": record["warnings"]},
         hub=uploaded,
-        output=OUTPUTS[settings.format],
+        output=OUTPUTS[settings.format] | projector,
     )
 
 
@@ -111,7 +115,9 @@ def dry_run(config: ExportConfig, world_size: int) -> None:
         chat = derive_chat(source) if settings.modelfile else None
         check_requirements(source, settings)
         rows.append(("output", f"gguf/{file_name(source, settings)}" + (", gguf/Modelfile" if chat else "")))
-        rows += [("warning", warning) for warning in gguf_warnings(source, settings, chat)]
+        if projector := projector_name(source, settings, file_name(source, settings)):
+            rows.append(("projector", f"gguf/{projector}, if llama.cpp supports this vision tower"))
+        rows += [("warning", warning) for warning in gguf_warnings(source, settings, chat, projector is not None)]
     else:
         rows.append(("output", "model/"))
     if settings.push_to_hub:
@@ -137,18 +143,39 @@ def _export(source: Source, settings: ExportTargetConfig, run_dir: Path, output:
                 warnings = prepare_for_transformers(source, model)
                 model.replace(aside)
                 return {"checks": [], "metrics": {}, "warnings": warnings}
-            file = aside / file_name(source, settings)
-            verification = write_gguf(source, settings, model, file, run_dir / "logs", display)
-            checks = [check._asdict() for check in verification.checks] if verification else []
-            _reject_failed(checks, display)
-            if chat is not None:
-                write_modelfile(chat, model, file)
-            warnings = gguf_warnings(source, settings, chat)
-            write_gguf_card(model, file, verification, warnings)
-            metrics = {"size_gb": file.stat().st_size / 1e9, **(verification.metrics if verification else {})}
-            return {"checks": checks, "metrics": metrics, "warnings": warnings}
+            return _export_gguf(source, settings, chat, model, aside, run_dir / "logs", display)
     finally:
         shutil.rmtree(work, ignore_errors=True)
+
+
+def _export_gguf(
+    source: Source,
+    settings: ExportTargetConfig,
+    chat: OllamaChat | None,
+    model: Path,
+    output: Path,
+    logs: Path,
+    display: Display,
+) -> dict[str, Any]:
+    file = output / file_name(source, settings)
+    checks, metrics = write_gguf(source, settings, model, file, logs, display) or ([], {})
+    _reject_failed([check._asdict() for check in checks], display)
+    projector = write_projector(source, settings, model, file, logs, display)
+    if projector.verification is not None:
+        checks += projector.verification.checks
+        metrics |= projector.verification.metrics if projector.file else {}
+    if projector.file is not None:
+        metrics["projector_size_gb"] = projector.file.stat().st_size / 1e9
+    if chat is not None:
+        write_modelfile(source, chat, model, file, projector.file)
+    warnings = gguf_warnings(source, settings, chat, projector.file is not None) + projector.warnings
+    write_gguf_card(model, file, projector.file, [check for check in checks if check.passed], warnings)
+    return {
+        "checks": [check._asdict() for check in checks],
+        "metrics": {"size_gb": file.stat().st_size / 1e9, **metrics},
+        "warnings": warnings,
+        "projector": projector.file.name if projector.file else None,
+    }
 
 
 def _reject_failed(checks: list[dict[str, Any]], display: Display) -> None:
@@ -179,13 +206,19 @@ def _origin(source: Source) -> dict[str, Any]:
     return {"parents": parents, "base_model": inputs.base_name, "base_digest": inputs.base_digest}
 
 
-def _reusable_record(run_dir: Path, output: Path, sources: list[str | None], settings: ExportTargetConfig) -> Any:
-    """The record of an earlier attempt; None if its source or weights have changed, or if a check is due."""
+def _reusable_record(
+    run_dir: Path, output: Path, sources: list[str | None], settings: ExportTargetConfig, projector_mode: str | None
+) -> Any:
+    """The record of an earlier attempt; None if its source, weights or projector mode differ, or a check is due."""
     with suppress(OSError, ValueError, LookupError, TypeError):
         record = json.loads((run_dir / EXPORT_RECORD).read_text(encoding="utf-8"))
         is_current = record["sources"] == sources and record["weights"] == _weight_digests(output, record["files"])
         is_checked = record["checks"] and record["max_kl"] == settings.max_kl
-        if is_current and (is_checked or not will_be_checked(settings)):
+        if (
+            is_current
+            and record.get("projector_mode") == projector_mode
+            and (is_checked or not will_be_checked(settings))
+        ):
             return record
     return None
 

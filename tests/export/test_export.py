@@ -27,7 +27,8 @@ from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import ExportConfig, ExportedModelConfig, ExportTargetConfig, from_file
 from rlhf_cli.stages import export
-from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, write_policy
+from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, projector_header, write_policy
+from tests.support.image_families import write_image_model
 from tests.support.reward_models import write_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # PEFT about tied embeddings
@@ -318,6 +319,71 @@ def test_a_changed_or_unchecked_export_is_made_again(tmp_path, llama, launched):
     assert conversions() == 3
     assert conversions("always") == conversions("always") == 4
     assert read_manifest(tmp_path / "out")["verification"]["checks"]
+
+
+@pytest.fixture(scope="module")
+def seeing(tmp_path_factory):
+    """A run that was trained on images, with its card."""
+    run_dir = tmp_path_factory.mktemp("export") / "vlm"
+    write_image_model(run_dir / "model")
+    data = [{"path": "shapes.jsonl", "images": 4}]
+    write_run(run_dir, "policy", "causal_lm", stage="sft", template="tokenizer", data=data)
+    write_model_card(run_dir, read_manifest(run_dir), pytest.fail)
+    assert "Vision-language" in (run_dir / "model/README.md").read_text()
+    return run_dir
+
+
+def test_a_model_that_sees_gets_a_checked_projector(tmp_path, seeing, llama, hub, capsys):
+    out = tmp_path / "out"
+    name = "mmproj-vlm-F16.gguf"
+    output = run(out, seeing, llama, quantization="q4_k_m", push_to_hub="tuned")
+    assert passed(out)["image probabilities"]
+    assert api.metrics(out)["image_mean_kl"] < 1e-6
+    assert "differently from training" in " ".join(output.split())
+    assert read_manifest(out)["output"]["projector"] == name
+    assert hub.files["me/tuned"][name] == projector_header(16)  # one tile, since training did not split images
+    assert (out / "gguf/Modelfile").read_text().startswith(f"FROM ./vlm-Q4_K_M.gguf\nFROM ./{name}\n")
+    card = ModelCard((out / "gguf/README.md").read_text())
+    assert card.data.pipeline_tag == "image-text-to-text"
+    assert f"--mmproj {name}" in card.text
+    export.dry_run(request(seeing, llama), 1)
+    assert name in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("fault", ["connector", "--mmproj", "old build", None])
+def test_without_a_working_projector_the_export_is_a_text_model(tmp_path, seeing, llama, fault):
+    out = tmp_path / "out"
+    llama.fault = fault
+    run(out, seeing, llama, quantization="f16", projector="auto" if fault else "never")
+    assert names(out / "gguf") == ["Modelfile", "README.md", "vlm-F16.gguf"]
+    assert passed(out).get("image probabilities") is (False if fault == "connector" else None)
+    assert len(read_manifest(out)["verification"]["warnings"]) == 1
+    assert "mmproj" not in (out / "gguf/Modelfile").read_text()
+    card = ModelCard((out / "gguf/README.md").read_text())
+    assert card.data.pipeline_tag == "text-generation"
+    assert not any(text in card.text for text in ("ision-language", "mmproj", str(tmp_path)))
+
+
+def test_a_required_projector_is_tried_again_or_fails_the_export(tmp_path, trained, seeing, llama, launched):
+    out = tmp_path / "out"
+    words = [f"model.path={seeing}", f"export.llama_cpp={llama.folder}", "export.verify=never", f"run_dir={out}"]
+    llama.fault = "--mmproj"
+    api.export(api.compose("export", words))
+    with pytest.raises(RunFailed, match=r"export\.projector"):
+        api.export(api.compose("export", [*words, "export.projector=always"]))
+    llama.fault = None
+    for _ in range(2):
+        api.export(api.compose("export", [*words, "export.projector=always"]))
+    assert (out / "gguf" / read_manifest(out)["output"]["projector"]).is_file()
+    assert len(llama.commands) == 6
+    with pytest.raises(ModelError, match=r"export\.projector"):
+        run(tmp_path / "text", trained, llama, projector="always")
+
+
+def test_the_modelfile_omits_a_projector_with_which_ollama_cannot_load_the_model(tmp_path, llama):
+    run(tmp_path / "out", write_image_model(tmp_path / "qwen", "qwen3_5"), llama, verify="never")
+    assert "mmproj-qwen-F16.gguf" in names(tmp_path / "out/gguf")
+    assert "mmproj" not in (tmp_path / "out/gguf/Modelfile").read_text()
 
 
 def test_an_existing_repository_must_be_private_and_free_of_other_weights(tmp_path, trained, hub):

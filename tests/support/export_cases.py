@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import shutil
 import struct
@@ -13,8 +14,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 
 import torch
+from PIL import Image
 from tokenizers import processors
-from transformers import AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModelForCausalLM, AutoModelForImageTextToText, AutoTokenizer
+from transformers.models.auto.image_processing_auto import AutoImageProcessor
 
 from rlhf_cli.models.load import new_model
 from tests.support.reward_models import write_run
@@ -25,6 +28,9 @@ TURNS = (
     "{% if add_generation_prompt %}<|assistant|>\n{% endif %}"
 )
 DEFAULT_SYSTEM = "{% if messages[0].role != 'system' %}<|system|>\nBe kind.<|stop|>\n{% endif %}"
+MARKER = "<__media__>"
+# What llama.cpp makes of an image for the tiny Idefics3: one tile, and then the overview.
+TILES = "{0}<row_1_col_1>{1}\n\n{0}<global-img>{1}{0}".format("<fake_token_around_image>", "<image>" * 4)
 
 
 def write_policy(run_dir, jinja=DEFAULT_SYSTEM + TURNS, adds_bos=False, template="tokenizer", dtype=None, **options):
@@ -111,6 +117,11 @@ def gguf_header(add_bos, eos_id):
     return b"GGUF" + struct.pack("<IQQ", 3, 0, len(entries)) + b"".join(entries)
 
 
+def projector_header(longest_edge):
+    entry = gguf_string("clip.vision.preproc_image_size") + struct.pack("<II", 4, longest_edge)
+    return b"GGUF" + struct.pack("<IQQ", 3, 0, 1) + entry
+
+
 class LlamaCpp:
     """A checkout with a converter, a quantizer and a server, which runs the converted directory with transformers.
 
@@ -145,10 +156,12 @@ class LlamaCpp:
             shutil.copytree(argv[1], self.converted)
             tokenizer = AutoTokenizer.from_pretrained(self.converted)
             header = gguf_header(bool(tokenizer("").input_ids), tokenizer.eos_token_id)
-            Path(argv[argv.index("--outfile") + 1]).write_bytes(header)
+            Path(argv[argv.index("--outfile") + 1]).write_bytes(projector_header(32) if "--mmproj" in argv else header)
         elif name == "llama-quantize":
             shutil.copyfile(argv[1], argv[2])
         else:
+            if "--mmproj" in argv and self.fault == "old build":
+                return "unknown projector type"
             self._load(Path(argv[argv.index("--model") + 1]).read_bytes())
         return None
 
@@ -156,7 +169,12 @@ class LlamaCpp:
         (self.eos_id,) = struct.unpack_from("<I", header.partition(b"eos_token_id")[2], 4)
         self.add_bos = bool(header[-1])
         self.tokenizer = AutoTokenizer.from_pretrained(self.converted)
-        self.model = AutoModelForCausalLM.from_pretrained(self.converted, dtype=torch.float32)
+        sees = (self.converted / "preprocessor_config.json").is_file()
+        kind = AutoModelForImageTextToText if sees else AutoModelForCausalLM
+        self.model = kind.from_pretrained(self.converted, dtype=torch.float32)
+        if self.fault == "connector":
+            weight = self.model.model.connector.modality_projection.proj.weight
+            weight.data = weight.data.flip(0)
         if self.fault == "layout":
             for layer in self.model.model.layers:
                 for weight in (layer.self_attn.q_proj.weight, layer.self_attn.k_proj.weight):
@@ -168,6 +186,9 @@ class LlamaCpp:
         return {}
 
     def apply_template(self, request):
+        for message in request["messages"]:
+            if isinstance(message["content"], list):
+                message["content"] = "".join(part.get("text", MARKER) for part in message["content"])
         eos = self.tokenizer.convert_ids_to_tokens(self.eos_id)
         passed = {"enable_thinking": True, "date_string": "today", "eos_token": eos}
         text = self.tokenizer.apply_chat_template(
@@ -184,9 +205,17 @@ class LlamaCpp:
             ids.reverse()
         return {"tokens": [self.tokenizer.bos_token_id] * (self.add_bos and request["add_special"]) + ids}
 
+    def _inputs(self, prompt):
+        if isinstance(prompt, list):
+            return {"input_ids": torch.tensor([prompt])}
+        image = Image.open(io.BytesIO(base64.b64decode(prompt["multimodal_data"][0])))
+        pixels = AutoImageProcessor.from_pretrained(self.converted)([[image, image]], return_tensors="pt").pixel_values
+        ids = self.tokenizer(prompt["prompt_string"].replace(MARKER, TILES), return_tensors="pt").input_ids
+        return {"input_ids": ids, "pixel_values": pixels}
+
     @torch.no_grad()
     def completion(self, request):
-        log_probs = self.model(torch.tensor([request["prompt"]])).logits[0, -1].log_softmax(-1)
+        log_probs = self.model(**self._inputs(request["prompt"])).logits[0, -1].log_softmax(-1)
         generated = request["logit_bias"][0][0] if "logit_bias" in request else int(log_probs.argmax())
         if "n_probs" not in request or "\ufffd" in self.tokenizer.decode(generated):  # no whole character, no list
             return {"stop_type": "eos" if generated == self.eos_id and self.fault != "stop" else "limit"}

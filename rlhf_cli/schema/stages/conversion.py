@@ -46,7 +46,7 @@ EXPORT = StageInfo(
     ExportConfig,
     "export a policy for llama.cpp, Ollama or vLLM, and upload it to the Hub",
     most_used="model.path run_dir export.format export.quantization export.llama_cpp export.push_to_hub",
-    may_differ=("export.llama_cpp", "export.python", "export.verify", "export.max_kl"),
+    may_differ=("export.llama_cpp", "export.python", "export.verify", "export.max_kl", "export.projector"),
     may_change=("export.push_to_hub", "export.private"),
     change_note="the exported files are reused",
     repeat_note="exported before; its files are reused if they are still current",
