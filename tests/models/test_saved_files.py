@@ -382,7 +382,9 @@ def test_a_result_of_an_earlier_release_does_not_pass_on_its_spelling(family, ro
     config.get("text_config", config).update(rope)
     write(base / "config.json", config)
     old = tmp_path / "old"
-    load_policy(ReadModelConfig(), base, torch.float32).save_pretrained(old)
+    loaded = load_policy(ReadModelConfig(), base, torch.float32)
+    loaded.generation_config.do_sample = True  # transformers 5.20 saves no temperature without it
+    loaded.save_pretrained(old)
     load_tokenizer(base).save_pretrained(old)
     model = resave(old, result)
 

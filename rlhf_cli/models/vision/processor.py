@@ -280,8 +280,8 @@ def processor_class(model_type: str, stored_name: str | None = None) -> Any:
     name = next(name for name in users if find_spec(f"transformers.models.{name}.processing_{name}"))
     package = f"transformers.models.{name}"
     with ExitStack() as stack:
-        if name == "pixtral" and not is_torchvision_available():
-            # It imports one function from the torchvision backend. The pillow backend has the same.
+        if name in ("gemma4", "pixtral") and not is_torchvision_available():
+            # They import helpers from the torchvision backend. The pillow backend has the same.
             backend = f"{package}.image_processing_{name}"
             sys.modules[backend] = importlib.import_module(f"{package}.image_processing_pil_{name}")
             stack.callback(sys.modules.pop, backend)
