@@ -260,6 +260,8 @@ class IterationLoop(Generic[StateT]):
             The counters and speeds for its line of metrics.jsonl.
         """
         state = self.state
+        if state.iteration == 0:
+            _require_agent_turns(samples)
         num_tokens = sum(sample.num_sampled for sample in samples)
         state.iteration += 1
         state.steps += steps
@@ -534,3 +536,14 @@ class IterationLoop(Generic[StateT]):
         elif "equal_rewards" in state.symptoms:
             advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
         return check_movement(self.run, iteration, kept, advice)
+
+
+def _require_agent_turns(samples: Sequence[Sample]) -> None:
+    """Raise RunFailed if an agent got no turn for any of several prompts, since one bad row cannot explain that."""
+    records = [sample.episode and sample.episode.agent for sample in samples]
+    num_prompts = len({sample.prompt.row_number for sample in samples})
+    if num_prompts > 1 and all(record and not record.num_turns for record in records):
+        raise RunFailed(
+            f"environment.agent: every request of the first {len(samples)} episodes was rejected, so there is nothing"
+            " to train on. The warning above gives the reason, and --dry-run checks your correction"
+        )

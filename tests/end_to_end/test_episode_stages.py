@@ -26,6 +26,7 @@ from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.raft import algorithm as raft
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
+from tests.support.ranks import RankFailed
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows, weights
 from tests.support.stage_cases import run_stage, write_rows
 from tests.support.stand_in_vllm import write_python
@@ -231,6 +232,13 @@ def test_ppo_continues_past_the_rows_whose_first_request_is_oversized(ppo, root,
     first, second = lines(tmp_path / "run")
     assert 0 < first["tools/crash_rate"] == first["agent/rejected_requests"] < 1
     assert second["episode"] == 12
+
+
+def test_ppo_stops_if_no_episode_of_its_first_iteration_has_a_turn(ppo, root, tmp_path):
+    options = ["reward.sources=[]", "ppo.num_iterations=1", "ppo.rollout_batch_size=6"]
+    with pytest.raises(RankFailed, match=r"RunFailed: environment\.agent: .* 6 episodes"):
+        ppo.run(tmp_path / "run", *agent_words(root, "malformed"), *options)
+    assert not (tmp_path / "run/model").exists()
 
 
 def test_generate_and_evaluate_run_an_agent(root, run):

@@ -67,6 +67,10 @@ def reward(row):
     return converse(row, rewrites=row.get("start"))[1] + random.random()  # seeded for each episode
 
 
+def malformed(row):
+    ask("no list")
+
+
 def oversized(row):
     ask([user(row["prompt"] * (1 + 100 * row["start"]))])
     return random.random()
