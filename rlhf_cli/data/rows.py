@@ -303,6 +303,8 @@ def split_episode(row: DialogueRow) -> tuple[tuple[Message, ...], tuple[Message,
     """A conversation as its prompt and its last response, which includes the tool calls and results that led to it."""
     messages = row.messages
     end = max((i + 1 for i, message in enumerate(messages) if message.role == "assistant"), default=0)
+    if PROMPT_ROW in row.columns and 0 < row.num_context < end:  # generated: an agent may have added user messages
+        return messages[: row.num_context], messages[row.num_context : end]
     start = max(end - 1, 0)
     if start > max(row.num_context, 1) and messages[start].train is False and messages[start - 1].role == "assistant":
         start -= 1  # an agent's own answer, after the turn that it was made from

@@ -263,8 +263,9 @@ def test_an_agents_own_token_limit_truncates_only_the_answer_that_it_cuts(agents
     cases += [(code, ["Yes."]) for code in (short, f"result = {short}['content']", f"{short}; result = 1")]
     cases.append((f"result = {short}['content']; ask([user(task)])", ["Yes.", "Fine."]))
     cases.append((f"ask([user(task)]); {short}; result = 1", ["It is 42.", "Yes."]))
+    cases.append(("for _ in range(2): ask([user(task)], max_tokens=6); result = 1", ["Hm.", "It is 42, I think."]))
     samples, _ = run(agents, *cases)
-    assert [sample.ending for sample in samples] == ["stop", "length", "length", "length", "length", "stop"]
+    assert [sample.ending for sample in samples] == ["stop", "length", "length", "length", "length", "stop", "length"]
 
 
 def test_a_reward_model_reads_the_agents_answer_in_place_of_the_last_turn(agents, tmp_path):
@@ -278,6 +279,14 @@ def test_a_reward_model_reads_the_agents_answer_in_place_of_the_last_turn(agents
     for text in texts + stored:
         assert text.conversation.messages[1:] == (Message("assistant", "42"),)
     assert episode_arguments(texts)["messages"][0][1]["content"] == "It is 42"  # a function gets both
+
+
+def test_a_stored_episode_keeps_the_agents_user_messages_in_its_response(agents, tmp_path):
+    (sample,), _ = run(agents, ("ask([user(task), ask([user(task)]), user('Observation: 42')])", ["Look.", "42."]))
+    path = tmp_path / "responses.jsonl"
+    write_rows(path, [response_columns(scored(sample), sample, "policy", 0)])
+    (stored,) = first_of_each_row(SourceConfig(path=[str(path)]))
+    assert [message.content for message in stored.messages] == ["Look.", "Observation: 42", "42."]
 
 
 def test_a_turn_that_the_template_cannot_render_again_continues_its_sequence(agents):

@@ -399,10 +399,12 @@ class AgentEpisode:
 
     def _end_like_source(self, answer: str | None) -> None:
         """Correct `ending` for a result that may come from an earlier turn, if the last was only a helper call."""
-        *earlier, _ = (reply for _, reply in self._replies if "error" not in reply)
-        responses = [reply for reply in earlier if not reply["tool_calls"]]
-        sources = [reply for reply in responses if reply["content"].strip() == answer]
-        is_complete = any(not reply["is_truncated"] for reply in sources or responses)
+        *earlier, (last, _) = (exchange for exchange in self._replies if "error" not in exchange[1])
+        responses = [(query, reply) for query, reply in earlier if not reply["tool_calls"]]
+        sources = [reply for _, reply in responses if reply["content"].strip() == answer]
+        # A helper call has a lower limit than the response. With the same one, it is the next step of a loop.
+        longer = [reply for query, reply in responses if (query["max_tokens"] or np.inf) > (last["max_tokens"] or 0)]
+        is_complete = any(not reply["is_truncated"] for reply in sources or longer)
         if self.limit == "length" and self._is_capped and is_complete:
             self.ending = "stop"
             self.limit = None

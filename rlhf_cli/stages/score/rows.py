@@ -111,7 +111,7 @@ def row_texts(row: ParsedRow) -> list[ScoredText]:
 
 def _last_response(messages: tuple[Message, ...], num_context: int, row: ParsedRow) -> ScoredText:
     """The assistant's last message with the tool use that led to it; what precedes that is the prompt."""
-    prompt, response = parsed.split_episode(parsed.DialogueRow(messages, num_context=num_context))
+    prompt, response = parsed.split_episode(parsed.DialogueRow(messages, row.source, row.columns, num_context))
     if not response:
         raise RowError(row.source, "no assistant message to score")
     *steps, final = response
