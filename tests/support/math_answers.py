@@ -58,6 +58,7 @@ SINGLE_CASES = [
     ("18", r"The answer is 18. \[ \boxed{\text{ }} \]", True),
     ("18", "#### 18\n$\\boxed{\\,}$", True),
     ("18", r"<answer>18</answer> \boxed{}", True),
+    ("18", r"We have 18 eggs. The answer is $\boxed{}$.", False),
     ("18", "", False),
     ("18", "I do not know.", False),
     ("18", "<answer>18", False),

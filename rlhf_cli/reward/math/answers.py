@@ -25,6 +25,7 @@ BLANK = r"(?:[\s~]|\\[ ,;:!]|\\q?quad|(?:\\text)?\{\s*\})*"
 EMPTY = rf"{BOX.pattern}{BLANK}\}}"
 # With the math delimiters around it, if they hold nothing else
 EMPTY_BOX = re.compile(rf"(?<!\S)(\$\$?)\s*{EMPTY}\s*\1|\\[(\[]\s*{EMPTY}\s*\\[)\]]|{EMPTY}")
+STATED_EMPTY = re.compile(rf"answer(?: is|:)[\s:*$\\(\[]*{EMPTY}\W*$", re.IGNORECASE)
 BRACE = re.compile(r"\\.|[{}]", re.DOTALL)
 # What stands between the boxes of one answer with several values: `\boxed{1}$ or $x = \boxed{2}`
 BETWEEN_BOXES = re.compile(r"(?:[ $,]|\\[()]|\\q?quad|\band\b|\bor\b|\\text\{ *(?:and|or) *\}|\w(?:_\d)? ?=)*")
@@ -86,6 +87,7 @@ def find_answer(text: str) -> Answer | None:
     if text.endswith("\\boxed"):
         return None
     starts_empty = EMPTY_BOX.match(text)
+    ends_empty = STATED_EMPTY.search(text)  # a number in the prose before it is then no answer
     text = EMPTY_BOX.sub(" ", text).strip()
     if BOX.search(text):
         return _last_boxes(text)
@@ -107,7 +109,7 @@ def find_answer(text: str) -> Answer | None:
         expression = _unwrapped(candidate.rstrip("!"))
         if expression and _is_one_answer(expression):
             return _expression(expression, prose, hedge_around(text.removesuffix(candidate), expression, ""))
-    return Answer(prose, is_prose=True, hedge=hedge_in_prose(prose)) if text else None
+    return Answer(prose, is_prose=True, hedge=hedge_in_prose(prose)) if text and not ends_empty else None
 
 
 def _expression(text: str, context: str = "", hedge: Hedge = "") -> Answer:
