@@ -105,9 +105,13 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
     batch.has_reference = torch.from_numpy(np.isin(np.arange(len(samples)), reference_rows))
 
     other_rows = np.setdiff1d(np.concatenate([reference_rows, *later_rows]), first_rows)
+    # A penalty has to be exactly zero for equal weights, so the reference gets the micro-batches of the policy.
+    parts = [first_rows, other_rows] if loss_reads_reference else [reference_rows]
     if models.ends.ids:
-        logprobs, batch.ref_logprobs = passes.with_merged_ends(samples, temperature, reference_rows.tolist())
-        batch.add_logprobs(reference_rows, logprobs)
+        for rows in filter(len, parts):
+            logprobs, ref_logprobs = passes.with_merged_ends(samples, temperature, rows.tolist())
+            batch.add_logprobs(rows, logprobs)
+            batch.ref_logprobs[rows] = ref_logprobs[rows]
         other_rows = np.setdiff1d(other_rows, reference_rows)
     if reuses_logprobs(models):
         other_rows = np.setdiff1d(np.arange(len(samples)), first_rows)
@@ -120,8 +124,6 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
     if not loss_reads_reference and iteration == 0 and config.ppo.ref is None:
         batch.ref_logprobs = batch.logprobs  # the same model; the first step fills in the rest of both
         return
-    # A penalty has to be exactly zero for equal weights, so the reference gets the micro-batches of the policy.
-    parts = [first_rows, other_rows] if loss_reads_reference else [reference_rows]
     with models.reference.gathered() as call:
         for rows in filter(len, parts):
             batch.ref_logprobs[rows] = passes.logprobs(call, samples, temperature, rows)[rows]
