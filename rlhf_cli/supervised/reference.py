@@ -27,6 +27,7 @@ from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.files import digest_tree
+from rlhf_cli.models.architecture import caps_attention
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
@@ -35,7 +36,7 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import model_start
 from rlhf_cli.run.model.expert_adapters import factor_if_all_agree, why_not_factored
-from rlhf_cli.run.model.start import load_reference
+from rlhf_cli.run.model.start import load_reference, policy_config
 from rlhf_cli.run.resumable_pass import measure_in_parts, remove_parts
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.compiled.probe import compile_model, wants_compiling
@@ -102,6 +103,8 @@ def _cache_entry(
     # Kernels round differently, which would count as a reward. Older runs resume with the entry that they began with.
     if not broadcast_object(started_before(run.run_dir, "0.5.0") if run.ranks.is_main else None):
         content += [settings.attn_implementation, transformers.__version__]
+    elif caps_attention(policy_config(start, settings)):  # with transformers 5.20, that entry lacks the cap
+        content.append("soft cap")
     if wants_compiling(settings.compile, run.ranks.device):
         content.append("compiled")
     if settings.varlen_attention and dtype.itemsize < 4:
