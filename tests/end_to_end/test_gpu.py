@@ -108,6 +108,8 @@ def test_the_chain_runs_on_a_gpu(tmp_path: Path) -> None:
 )
 def test_images_run_on_a_gpu(tmp_path, family, stage, options):
     """Pixels, cached features and 3D positions start on the CPU."""
+    if family.endswith("_moe") and torch.__version__ < "2.9":
+        pytest.skip("this torch has grouped products only on a real GPU")
     run_on_gpu(tmp_path / "run", stage, ImageRuns(family, tmp_path, None).options(stage, *options.split()))
     (line,) = (line for line in read_metrics(tmp_path / "run") if "grad_norm" in line)
     assert 0 < line["grad_norm"] < math.inf

@@ -422,6 +422,7 @@ def install(operations: Operations | None = None) -> None:
     tensor.is_pinned = lambda t, *a: False
     tensor.record_stream = lambda t, stream: None
     tensor.pin_memory = lambda t, *a: t.clone()
+    tensor.__repr__ = torch.nn.Parameter.__repr__ = lambda t, **_: f"tensor{tuple(t.shape)}"  # DeepSpeed logs them
     copied = tensor.__deepcopy__
     tensor.__deepcopy__ = lambda t, memo: mark(copied(t, memo), on_gpu(t))
     # A real GPU has kernels for this bias. torch's fallback would build it where no mode moves it.
@@ -475,7 +476,6 @@ def install_shapes(world_size: int, free: int | None = None, total: int = 80 * G
         torch.cuda.mem_get_info = lambda device=None: (free - held.now, total)
     tensor: Any = Tensor
     tensor.pin_memory = lambda t, *a: t  # a copy would touch gigabytes that nobody reads
-    tensor.__repr__ = torch.nn.Parameter.__repr__ = lambda t, **_: f"tensor{tuple(t.shape)}"  # DeepSpeed logs them
 
 
 def flash_attention(*tensors: Tensor, is_causal: bool, scale: float, attn_mask: None = None, **_: Any) -> Tensor:
