@@ -87,7 +87,7 @@ class TemplatedSourceConfig(SourceConfig):
     add_special_tokens: bool | None = opt(
         None,
         "add the BOS and EOS tokens that the chat template omits; null = as in the model's run, else only for built-in"
-        " templates",
+        " templates, and with images if the processor adds BOS",
         before=True,
     )
 
