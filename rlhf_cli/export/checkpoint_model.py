@@ -68,6 +68,8 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
     state = _loop_state(path)
     manifest = read_manifest(run_dir)
     stage = STAGES[read_yaml(Path(config_path))["stage"]]
+    sources = manifest.get("data") or []  # the data itself may have moved
+    read_images = any(source.get("images_digest") for source in sources)  # dropped rows also decide the template
     with tempfile.TemporaryDirectory() as scratch:  # building a model writes to the manifest of its run
         write_json(Path(scratch) / MANIFEST, {"commits": {}} | manifest)
         listener = StopListener(Path(scratch), ranks.rank)
@@ -75,15 +77,15 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
         config = _for_loading(run)
         base = _checked_base(config, manifest)
         if stage.iterates:
-            bundle = pretrained_tokenizer_bundle(config.model, config.data, run)
+            bundle = pretrained_tokenizer_bundle(config.model, config.data, run, expects_images=read_images)
             model = _build_policy(config, bundle, run)
         else:
             if config.model.tokenizer.train != "none" and not (run_dir / "tokenizer").is_dir():
                 raise ModelError(f"its tokenizer {run_dir / 'tokenizer'} is missing; restore it")
-            bundle = load_tokenizer_bundle(config, run_dir, run)
+            bundle = load_tokenizer_bundle(config, run_dir, run, read_images)
             model = build_model(config, bundle, None, _labels(run_dir, manifest), run, path)
     is_reward_model = not stage.iterates and config.HAS_SCORE_HEAD
-    bundle = bundle._replace(has_images=any(source.get("images") for source in manifest.get("data") or []))
+    bundle = bundle._replace(has_images=any(source.get("images") for source in sources))
     writer = ModelWriter(bundle, base if config.lora.enabled else None, is_reward_model=is_reward_model)
     # The mean and std of a reward model's scores are known only for the steps at which it was evaluated.
     reward = _reward_in(run_dir / "evaluation" / f"{path.name}.json") if is_reward_model else None

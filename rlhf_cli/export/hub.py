@@ -12,6 +12,7 @@ from rlhf_cli.errors import ConfigError, Problem, RlhfError, RunFailed
 
 # Left over from an earlier upload, transformers would load these instead of the new files, or on top of them.
 OVERRIDING_FILES = ("model.safetensors", "model.safetensors.index.json", "adapter_config.json", "chat_template.*")
+PROJECTOR = "mmproj-*.gguf"  # llama.cpp loads it with any GGUF file of the repository
 
 
 def require_token() -> None:
@@ -37,8 +38,11 @@ def upload(folder: Path, places: Sequence[str], name: str, private: bool) -> dic
         if private and not existing.private:
             advice = "choose another name, or set export.private=false to publish the model"
             raise ConfigError(Problem("export.push_to_hub", f"{repository} exists and is public; {advice}"))
+        remaining = {file.rfilename for file in existing.siblings or []} - files.keys()
         if "config.json" in files:
-            _reject_overriding_files(repository, {file.rfilename for file in existing.siblings or []} - files.keys())
+            _reject_overriding_files(repository, remaining, OVERRIDING_FILES)
+        elif not any(fnmatch(place, PROJECTOR) for place in files):
+            _reject_overriding_files(repository, remaining, [PROJECTOR])
         operations = [CommitOperationAdd(place, path) for place, path in files.items()]
         commit = api.create_commit(repository, operations, commit_message="Upload with rlhf export")
     except RlhfError:
@@ -51,8 +55,8 @@ def upload(folder: Path, places: Sequence[str], name: str, private: bool) -> dic
     return {"repository": repository, "commit": commit.oid, "private": bool(existing.private)}
 
 
-def _reject_overriding_files(repository: str, remaining: set[str]) -> None:
-    stale = sorted(name for name in remaining if any(fnmatch(name, pattern) for pattern in OVERRIDING_FILES))
+def _reject_overriding_files(repository: str, remaining: set[str], patterns: Sequence[str]) -> None:
+    stale = sorted(name for name in remaining if any(fnmatch(name, pattern) for pattern in patterns))
     if stale:
         problem = f"{repository} has {', '.join(stale)} of another model, which would be loaded with this one"
         raise ConfigError(Problem("export.push_to_hub", f"{problem}; delete that there, or choose another name"))

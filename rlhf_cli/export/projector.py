@@ -75,6 +75,9 @@ def write_projector(
     file = gguf.with_name(name)
     verification = None
     try:
+        if settings.projector == "auto" and _omits_images(source):
+            warning = "the export reads only text, because its chat template does not render images"
+            return Projector(None, None, [f"{warning}; export.projector=always adds an unchecked projector"])
         display.say(f"converting to {name}")
         _convert(source, settings, model, file, logs / "convert-projector.log")
         program = find_program(settings, SERVER)
@@ -117,10 +120,15 @@ def _convert(source: Source, settings: ExportTargetConfig, model: Path, file: Pa
         set_scalars(file, {"clip.vision.preproc_image_size": source.config.vision_config.image_size})
 
 
+def _omits_images(source: Source) -> bool:
+    processor = _processor(source)
+    return processor.reads_images and processor.placeholder not in source.renderer.image_text
+
+
 def _check_obstacle(source: Source) -> str | None:
     if source.config.model_type not in CHECKED:
         return f"the check does not support {source.config.model_type} models"
-    if _processor(source).placeholder not in source.renderer.image_text:
+    if _omits_images(source):
         return "the chat template of training does not render images"
     return None
 

@@ -26,6 +26,8 @@ from rlhf_cli.models.load import is_dequantizable, load_config, load_policy
 from rlhf_cli.models.save import base
 from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.tokenizer import tokenizer_of
+from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import ExportConfig, MergeConfig, ReadModelConfig
 
@@ -130,13 +132,25 @@ def open_source(config: ExportConfig, download: bool = True) -> Source:
             trained = found.manifest
         if is_classifier(architecture):
             raise ModelError(f"{model.path} is a reward model or a classifier; `rlhf export` takes a policy")
-        template = resolve_template("auto", trained, tokenizer)
+        template = _choose_template(config, trained, tokenizer, Processor(found, model.revision, settings))
         source = Source(settings, found, architecture, make_encoder(tokenizer), template, merge, inputs)
         if not source.prompts():
             raise ModelError(f"the chat template of {model.path} rejects every plain conversation")
         if config.export.projector == "always" and not source.has_vision:
             raise ModelError(f"{model.path} has no vision tower; remove export.projector=always")
     return source
+
+
+def _choose_template(config: ExportConfig, trained: Any, tokenizer: Any, processor: Processor) -> Template:
+    """The template of training. Without one, the processor's if a projector needs it or the tokenizer has none."""
+    own = tokenizer.chat_template
+    wants_projector = config.export.format == "gguf" and config.export.projector != "never"
+    if not trained.get("template") and (wants_projector or not own):
+        try:
+            return resolve_model_template("auto", trained, tokenizer, processor, expects_images=True)
+        except ModelError:  # a broken processor does not prevent the export of the language model
+            tokenizer.chat_template = own
+    return resolve_template("auto", trained, tokenizer)
 
 
 def _merge_inputs(merge: MergeConfig, download: bool) -> MergeInputs:

@@ -28,7 +28,7 @@ def prepare_for_transformers(source: Source, folder: Path) -> list[str]:
     ]
     if source.template.name == "none" and not source.tokenizer.chat_template:
         return []
-    _write_templates(source, folder, lines)
+    _write_templates(source, folder, lines, keep_images=source.template.name == "tokenizer")
     tokenizer = load_tokenizer(folder, trust_remote_code=source.settings.trust_remote_code)
     for name, expected in source.prompts().items():
         chat = [message.as_dict() for message in CONVERSATIONS[name][:-1]]
@@ -76,18 +76,27 @@ def _unwanted_server_arguments(source: Source) -> list[str]:
     ]
 
 
-def _write_templates(source: Source, folder: Path, statements: list[str]) -> None:
-    """Replace all chat templates in a directory with those of training, each preceded by `statements`."""
+def _write_templates(source: Source, folder: Path, statements: list[str], keep_images: bool = False) -> None:
+    """Replace all chat templates in a directory with those of training, each preceded by `statements`.
+
+    Args:
+        keep_images: Do not replace a processor's template for images with one for text only.
+    """
     question = CONVERSATIONS[next(iter(source.prompts()))][:-1]
-    if source.adds_bos and not source.renderer.prompt(question).startswith(source.renderer.bos):
-        statements = ["{% if bos_token %}{{ bos_token }}{% endif %}", *statements]
     # The line break after a statement is trimmed. It keeps the template's first line at the start of a line.
-    prelude = "".join(f"{statement}\n" for statement in statements)
+    arguments = "".join(f"{statement}\n" for statement in statements)
+    prelude = arguments
+    if source.adds_bos and not source.renderer.prompt(question).startswith(source.renderer.bos):
+        prelude = "{% if bos_token %}{{ bos_token }}{% endif %}\n" + arguments
     templates = {DEFAULT: source.template.jinja, "tool_use": source.template.tool_use_jinja}
     replace_templates(folder, {name: prelude + jinja for name, jinja in templates.items() if jinja})
     for path in find_files(folder, (PROCESSOR_TEMPLATE, *PROCESSOR_FILES)):  # a wrapper's processor has its own copy
         with edited(path) as settings:
-            if settings.get("chat_template"):
+            stored = settings.get("chat_template")
+            if keep_images and isinstance(stored, str) and "image" in stored:
+                jinja = source.template.jinja if "image" in source.template.jinja else stored
+                settings["chat_template"] = arguments + jinja  # the processor adds BOS itself
+            elif stored:
                 settings["chat_template"] = prelude + source.template.jinja
 
 

@@ -39,7 +39,7 @@ def open_tokenizer(
     is_run = Path(found.path) != Path(found.named).expanduser()  # and not its model/ alone
     manifest = found.manifest if is_run else None
     processor = Processor(found, settings.revision, settings)
-    return tokenizer, resolve_model_template(template, manifest, tokenizer, processor, expects_images)
+    return tokenizer, resolve_model_template(template, manifest, tokenizer, processor, expects_images or None)
 
 
 def open_processor(settings: ReadModelConfig) -> Processor:

@@ -116,7 +116,7 @@ def dry_run(config: ExportConfig, world_size: int) -> None:
         check_requirements(source, settings)
         rows.append(("output", f"gguf/{file_name(source, settings)}" + (", gguf/Modelfile" if chat else "")))
         if projector := projector_name(source, settings, file_name(source, settings)):
-            rows.append(("projector", f"gguf/{projector}, if llama.cpp supports this vision tower"))
+            rows.append(("projector", f"gguf/{projector}, if llama.cpp and the chat template support it"))
         rows += [("warning", warning) for warning in gguf_warnings(source, settings, chat, projector is not None)]
     else:
         rows.append(("output", "model/"))
@@ -214,11 +214,9 @@ def _reusable_record(
         record = json.loads((run_dir / EXPORT_RECORD).read_text(encoding="utf-8"))
         is_current = record["sources"] == sources and record["weights"] == _weight_digests(output, record["files"])
         is_checked = record["checks"] and record["max_kl"] == settings.max_kl
-        if (
-            is_current
-            and record.get("projector_mode") == projector_mode
-            and (is_checked or not will_be_checked(settings))
-        ):
+        # Releases up to 0.4.0 recorded no mode and wrote no projector.
+        has_same_mode = (record.get("projector_mode") or "never") == (projector_mode or "never")
+        if is_current and has_same_mode and (is_checked or not will_be_checked(settings)):
             return record
     return None
 

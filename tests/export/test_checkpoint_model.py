@@ -23,8 +23,9 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
 from tests.releases import RELEASES, rewind, unpack
-from tests.support import stage_cases
+from tests.support import image_runs, stage_cases
 from tests.support.family_runs import ZERO3
+from tests.support.image_families import write_old_checkpoint
 from tests.support.ranks import fork_context
 from tests.support.rl_cases import Runs, equal, function, lines, weights
 
@@ -98,6 +99,15 @@ def test_policy_checkpoints(options, run_on_ranks, tmp_path):
     small = ["ppo.num_iterations=1", "ppo.rollout_batch_size=8", "generation.max_new_tokens=3", "train.save_every=1"]
     Runs("ppo", tmp_path, run_on_ranks).run(tmp_path / "run", *small, *options)
     assert_same_model(tmp_path / "run" / FIRST, tmp_path / "run")
+
+
+def test_an_old_layout_keeps_its_template_for_images_without_the_data(run_on_ranks, tmp_path):
+    runs = image_runs.Runs("qwen2_5_vl", tmp_path, run_on_ranks, write_old_checkpoint)
+    runs.run(tmp_path / "run", "sft", *SHORT, "train.max_steps=2", "generation.num_prompts=0")
+    Path(runs.data["sft"]).unlink()
+    checkpoint = tmp_path / "run" / FIRST
+    checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
+    assert (checkpoint / "model/chat_template.jinja").read_text() == runs.processor.chat_template
 
 
 @pytest.mark.distributed

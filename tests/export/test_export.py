@@ -15,10 +15,11 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api, cli
-from rlhf_cli.artifacts import find, read_manifest
+from rlhf_cli.artifacts import EXPORT_RECORD, find, read_manifest
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.merge import parent_entry
+from rlhf_cli.export.source import open_source
 from rlhf_cli.export.verify import bucketed_kl
 from rlhf_cli.files import CARD_MARK, digest_tree
 from rlhf_cli.launch.job import request_problems
@@ -28,7 +29,7 @@ from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import ExportConfig, ExportedModelConfig, ExportTargetConfig, from_file
 from rlhf_cli.stages import export
 from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, projector_header, write_policy
-from tests.support.image_families import write_image_model
+from tests.support.image_families import TEXT_TEMPLATE, our_processor, write_image_model, write_old_checkpoint
 from tests.support.reward_models import write_run
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")  # PEFT about tied embeddings
@@ -384,6 +385,44 @@ def test_the_modelfile_omits_a_projector_with_which_ollama_cannot_load_the_model
     run(tmp_path / "out", write_image_model(tmp_path / "qwen", "qwen3_5"), llama, verify="never")
     assert "mmproj-qwen-F16.gguf" in names(tmp_path / "out/gguf")
     assert "mmproj" not in (tmp_path / "out/gguf/Modelfile").read_text()
+
+
+@pytest.mark.parametrize("name", ["llava", "qwen2_5_vl"])
+def test_an_old_layout_base_keeps_its_template_for_images(tmp_path, llama, name):
+    base = write_old_checkpoint(tmp_path / name, name)
+    expected = json.loads((base / "chat_template.json").read_text())["chat_template"]
+    assert open_source(request(base, llama)).template.jinja == expected
+    run(tmp_path / "out", base)
+    assert read_manifest(tmp_path / "out")["template"] == "tokenizer"
+    assert our_processor(tmp_path / "out/model").chat_template == expected
+
+
+def test_an_old_layout_run_on_text_reads_images_only_in_transformers(tmp_path, llama):
+    model = write_old_checkpoint(tmp_path / "sft/model", "qwen2_5_vl")
+    sft = write_run(model.parent, "policy", "causal_lm", stage="sft", template="tokenizer")
+    run(tmp_path / "hf", sft)
+    assert our_processor(tmp_path / "hf/model").chat_template == our_processor(model).chat_template
+    assert AutoTokenizer.from_pretrained(tmp_path / "hf/model").chat_template == TEXT_TEMPLATE
+    run(tmp_path / "out", sft, llama, quantization="f16", verify="never", modelfile=False)
+    assert names(tmp_path / "out/gguf") == ["README.md", "sft-F16.gguf"]
+    assert ModelCard.load(tmp_path / "out/gguf/README.md").data.pipeline_tag != "image-text-to-text"
+
+
+def test_an_export_from_before_projectors_is_reused(tmp_path, seeing, llama):
+    out = tmp_path / "out"
+    run(out, seeing, llama, verify="never", projector="never")
+    record = json.loads((out / EXPORT_RECORD).read_text())
+    del record["projector_mode"], record["projector"]
+    (out / EXPORT_RECORD).write_text(json.dumps(record))
+    run(out, seeing, llama, verify="never", projector="never")
+    assert not (out / "gguf.old1").exists()
+
+
+def test_a_stale_projector_in_the_repository_is_rejected(tmp_path, trained, llama, hub):
+    hub.private["me/tuned"] = True
+    hub.files["me/tuned"] = {"mmproj-old-F16.gguf": b""}
+    with pytest.raises(ConfigError, match="mmproj-old"):
+        run(tmp_path / "out", trained, llama, verify="never", push_to_hub="me/tuned")
 
 
 def test_an_existing_repository_must_be_private_and_free_of_other_weights(tmp_path, trained, hub):

@@ -1,6 +1,7 @@
 """Images with checkpoints in older published layouts, and with families that only the probes accept."""
 
 import json
+import shutil
 
 import pytest
 import torch
@@ -8,11 +9,15 @@ from transformers import AutoConfig, AutoModelForImageTextToText, AutoTokenizer
 
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.errors import ModelError
+from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.load import load_policy, read_config
 from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.vision import inputs, probe, processor
-from rlhf_cli.schema import DataConfig, ReadModelConfig
+from rlhf_cli.plan.rl.sources import token_mismatch
+from rlhf_cli.reward.model.source import check_reads_images, inspect_model
+from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.schema import DataConfig, ModelConfig, ReadModelConfig, RewardSourceConfig
 from tests.support.image_data import chat, reference_ids, write_rows
 from tests.support.image_families import (
     TEXT_TEMPLATE,
@@ -22,6 +27,7 @@ from tests.support.image_families import (
     write_image_model,
     write_old_checkpoint,
 )
+from tests.support.reward_models import write_run
 
 MESSAGES = chat("<image>What?", "Red")
 TEXT_ROW = {"messages": chat("Who?", "All")}
@@ -61,6 +67,25 @@ def test_the_text_around_a_moved_image_is_not_part_of_it(old, tmp_path):
     write_image(tmp_path, 1)
     tokenizer, _, (ids, trained) = last_row(old, tmp_path, IMAGE_ROW, loss_on="all")
     assert tokenizer.decode(ids[trained]) == "u:\nWhat?a:Red" + tokenizer.eos_token
+
+
+def test_an_old_layout_reward_model_reads_images(old, tmp_path):
+    path = shutil.copytree(old, tmp_path / "rm")
+    load_reward_model(ReadModelConfig(), old, torch.float32, None, seed=1).save_pretrained(path)
+    config = RewardSourceConfig(type="model", path=str(path))
+    check_reads_images(config, inspect_model(config, "source", normalize=False))
+
+
+def test_an_old_layout_run_on_text_is_its_own_reference_with_images(tmp_path):
+    model = write_old_checkpoint(tmp_path / "model", "qwen2_5_vl")
+    write_run(tmp_path, "policy", "causal_lm", stage="sft", template="tokenizer")
+    write_image(tmp_path, 1)
+    data = DataConfig(path=str(write_rows(tmp_path, IMAGE_ROW)), cache_dir=str(tmp_path / "cache"))
+    settings = ModelConfig(path=str(tmp_path))
+    bundle = pretrained_tokenizer_bundle(settings, data)._replace(has_images=True)
+    assert bundle.template.jinja != TEXT_TEMPLATE
+    assert token_mismatch(bundle, str(model), None, False) is None
+    assert pretrained_tokenizer_bundle(settings, data, expects_images=False).template.jinja == TEXT_TEMPLATE
 
 
 @pytest.mark.parametrize("name", ["glm4v", "qwen2_vl"])

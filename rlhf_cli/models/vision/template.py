@@ -24,18 +24,20 @@ def resolve_model_template(
     manifest: Mapping[str, Any] | None,
     tokenizer: Any,
     processor: Processor | None,
-    expects_images: bool = False,
+    expects_images: bool | None = None,
 ) -> Template:
     """`resolve_template` for a model that may get images. If the processor's template is used, the tokenizer gets it.
 
     Args:
         options: If they name data, it is searched for images, but only if the template depends on that.
-        expects_images: The caller knows that there are images.
+        expects_images: Whether there are images, if the caller knows. The data is then not searched.
     """
 
     @cache
     def has_images() -> bool:
-        return expects_images or (isinstance(options, SourceConfig) and has_media(options))
+        if expects_images is not None:
+            return expects_images
+        return isinstance(options, SourceConfig) and has_media(options)
 
     choice = options if isinstance(options, str) else options.template
     trained_with = (manifest or {}).get("template")

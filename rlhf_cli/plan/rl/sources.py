@@ -8,12 +8,12 @@ from typing import NamedTuple
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import Artifact, find, find_model, locate, why_no_critic
-from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
+from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.reward.model.source import head_rows
 from rlhf_cli.run.data.images import image_mismatch
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -89,9 +89,12 @@ def token_mismatch(
     if bundle is None:
         return None
     try:
-        theirs = tokenizer_of(find(path), revision, trust_remote_code)
-        stored = find(path).template
-        template = resolve_template("auto", stored, theirs) if stored is not None else bundle.template
+        found = find(path)
+        theirs = tokenizer_of(found, revision, trust_remote_code)
+        template = bundle.template
+        if found.template is not None:
+            processor = bundle.used_processor.of_model(found, revision) if bundle.used_processor else None
+            template = resolve_model_template("auto", found.manifest, theirs, processor, bundle.has_images)
     except ModelError as error:
         return f"has no tokenizer to compare with the policy's ({error})"
     digests = {tokenizer_digest(each, with_pad=False, with_roles=with_roles) for each in (theirs, bundle.tokenizer)}

@@ -139,11 +139,18 @@ def check_reads_images(config: RewardSourceConfig, info: RewardModelInfo) -> Non
         )
     with source_errors(key):
         placeholder = info.processor.placeholder
-    if placeholder not in renderer_for(info.template, info.tokenizer.special_tokens_map).image_text:
+        template = _image_template(config, info)
+    if placeholder not in renderer_for(template, info.tokenizer.special_tokens_map).image_text:
         raise ModelError(
-            f"{key}.template: the prompts have images, but {info.template.name} does not render an image as"
+            f"{key}.template: the prompts have images, but {template.name} does not render an image as"
             f" {placeholder}; use the model's own template, or set {key}.images=ignore"
         )
+
+
+def _image_template(config: RewardSourceConfig, info: RewardModelInfo) -> Template:
+    return resolve_model_template(
+        config.template, info.found.manifest, info.tokenizer, info.processor, expects_images=True
+    )
 
 
 @contextmanager
@@ -237,9 +244,7 @@ class ModelSource:
                 raise ModelError(f"the prompts have images, but {self.config.path} does not score at its last token")
             info = self.info
             enable_images(self.model, info.processor)
-            template = resolve_model_template(
-                self.config.template, info.found.manifest, info.tokenizer, info.processor, expects_images=True
-            )
+            template = _image_template(self.config, info)
         is_published = _reads_template_as_rendered(self.config, info._replace(template=template))
         self.encode = partial(self.encode, template=template, is_published=is_published)
         self.image_encoder = make_encoder(self.info.tokenizer, self.info.processor)

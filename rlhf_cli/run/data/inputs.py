@@ -69,11 +69,13 @@ class TokenizerBundle(NamedTuple):
         return self.processor if self.has_images else None
 
 
-def load_tokenizer_bundle(config: SupervisedConfig, run_dir: Path, run: Run | None) -> TokenizerBundle:
+def load_tokenizer_bundle(
+    config: SupervisedConfig, run_dir: Path, run: Run | None, expects_images: bool | None = None
+) -> TokenizerBundle:
     """The tokenizer, loaded, or trained on the training rows and kept in the run directory. run: None in a dry run."""
     settings = config.model.tokenizer
     if settings.train == "none":
-        return pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD)
+        return pretrained_tokenizer_bundle(config.model, config.data, run, config.HAS_SCORE_HEAD, expects_images)
     folder = run_dir / "tokenizer"
     with nullcontext() if run is None else long_work():  # the other ranks wait for the files
         if (run is None or run.ranks.is_main) and not folder.is_dir():
@@ -88,10 +90,14 @@ def load_tokenizer_bundle(config: SupervisedConfig, run_dir: Path, run: Run | No
 
 
 def pretrained_tokenizer_bundle(
-    model: LoadedModelConfig, template: TemplateChoice, run: Run | None = None, scores: bool = False
+    model: LoadedModelConfig,
+    template: TemplateChoice,
+    run: Run | None = None,
+    scores: bool = False,
+    expects_images: bool | None = None,
 ) -> TokenizerBundle:
     """What comes with a model, or what it names instead. run: None in a dry run; scores: whether the model will score
-    texts, see ensure_pad."""
+    texts, see ensure_pad; expects_images: see resolve_model_template."""
     settings = model.tokenizer if isinstance(model, ModelConfig) else TokenizerConfig()
     source = settings.path or model.path
     assert source is not None, "checked by the schema"
@@ -111,7 +117,7 @@ def pretrained_tokenizer_bundle(
     processor = None
     if model.path:
         processor = Processor(find(model.path, "policy", "reward") if settings.path else found, model.revision, model)
-    resolved = resolve_model_template(template, stored, tokenizer, processor)
+    resolved = resolve_model_template(template, stored, tokenizer, processor, expects_images)
     return TokenizerBundle(tokenizer, resolved, new_tokens, processor)
 
 
