@@ -41,8 +41,10 @@ def upload(folder: Path, places: Sequence[str], name: str, private: bool) -> dic
         remaining = {file.rfilename for file in existing.siblings or []} - files.keys()
         if "config.json" in files:
             _reject_overriding_files(repository, remaining, OVERRIDING_FILES)
-        elif not any(fnmatch(place, PROJECTOR) for place in files):
-            _reject_overriding_files(repository, remaining, [PROJECTOR])
+        else:  # this model's projector may be there in another weight type
+            own = {place.rpartition("-")[0] for place in files if fnmatch(place, PROJECTOR)}
+            others = {place for place in remaining if place.rpartition("-")[0] not in own}
+            _reject_overriding_files(repository, others, [PROJECTOR])
         operations = [CommitOperationAdd(place, path) for place, path in files.items()]
         commit = api.create_commit(repository, operations, commit_message="Upload with rlhf export")
     except RlhfError:

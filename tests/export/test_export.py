@@ -418,11 +418,17 @@ def test_an_export_from_before_projectors_is_reused(tmp_path, seeing, llama):
     assert not (out / "gguf.old1").exists()
 
 
-def test_a_stale_projector_in_the_repository_is_rejected(tmp_path, trained, llama, hub):
+def test_a_stale_projector_in_the_repository_is_rejected(tmp_path, trained, seeing, llama, hub):
     hub.private["me/tuned"] = True
     hub.files["me/tuned"] = {"mmproj-old-F16.gguf": b""}
     with pytest.raises(ConfigError, match="mmproj-old"):
         run(tmp_path / "out", trained, llama, verify="never", push_to_hub="me/tuned")
+    with pytest.raises(ConfigError, match="mmproj-old"):
+        run(tmp_path / "seeing_out", seeing, llama, verify="never", push_to_hub="me/tuned")
+    (projector,) = tmp_path.glob("seeing_out/gguf/mmproj-*-F16.gguf")
+    hub.files["me/tuned"] = {projector.name.replace("F16", "F32"): b""}
+    run(tmp_path / "seeing_out", seeing, llama, verify="never", push_to_hub="me/tuned")
+    assert projector.name in hub.files["me/tuned"]
 
 
 def test_an_existing_repository_must_be_private_and_free_of_other_weights(tmp_path, trained, hub):
