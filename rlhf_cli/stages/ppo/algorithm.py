@@ -33,6 +33,7 @@ from rlhf_cli.rl.learning_signal import find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import text_metrics
 from rlhf_cli.rl.models import Models
+from rlhf_cli.rl.penalties import find_rewarded_penalties
 from rlhf_cli.rl.scoring import ScoredResponses, crashed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
@@ -199,6 +200,8 @@ def train_on_rollout(
     if ppo.has_own_advantage and batch.advantages.any():
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
     alarms = loop.check_learning_signal(symptoms)
+    truncation_option = "ppo.missing_eos" if ppo.missing_eos.lower().startswith("set:") else None
+    alarms |= find_rewarded_penalties(samples, scored.rules, scores, truncation_option)
     alarms |= find_ppo_alarms(batch, state.watched, metrics.get(ENGINE_GAP, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources), loop.clock), alarms)
     loop.store_responses(samples, scored, response_columns(batch))

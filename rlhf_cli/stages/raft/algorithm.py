@@ -39,6 +39,7 @@ from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
 from rlhf_cli.rl.models import Models
+from rlhf_cli.rl.penalties import find_rewarded_penalties
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
@@ -164,6 +165,7 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
     }
     rewards = selection.scored.with_rules(selection.scored.reward)
     alarms = loop.check_learning_signal(find_symptoms(config, selection.samples, selection.scored, rewards))
+    alarms |= find_rewarded_penalties(selection.samples, selection.scored.rules, rewards)
     # Without those that are nan: the mean reward of nothing selected, speeds of an iteration that was interrupted.
     loop.report({name: value for name, value in line.items() if value == value}, shown, alarms)
     loop.store_responses(selection.samples, selection.scored, response_columns(selection))
