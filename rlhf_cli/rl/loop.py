@@ -390,7 +390,7 @@ class IterationLoop(Generic[StateT]):
         metrics = {}
         if self.eval_prompts:
             samples = self.held_out.generate()
-            metrics = self.held_out.measure(samples, self.state, self.trained_scores)
+            metrics = self.held_out.measure(samples, self.state, self.trained_scores, self.rule_scores)
             metrics |= self.reference_metrics(samples)
         if self.tax_meter is not None:
             metrics |= tax_metrics(self.tax_meter, self.models.policy, self.state.iteration)
@@ -399,6 +399,10 @@ class IterationLoop(Generic[StateT]):
     def trained_scores(self, samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:
         """The scores (N,) that training would give held-out responses, with the stage's own penalties, if any."""
         return scored.with_rules(scored.reward)
+
+    def rule_scores(self, scored: ScoredResponses) -> Tensor:
+        """The rules' scores (N,) of held-out responses, on the scale of their rewards; NaN where none matches."""
+        return scored.rules.score
 
     def reference_metrics(self, samples: Sequence[Sample]) -> dict[str, float]:
         """A stage's own metrics that compare the policy with its reference on held-out responses."""

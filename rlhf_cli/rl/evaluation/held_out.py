@@ -59,12 +59,19 @@ class HeldOutPrompts:
         requests = {i: request_for(prompt, EVALUATION + i, limit) for i, prompt in enumerate(self.prompts)}
         return list(self.generator.generate(self.prompts, requests, self.sampling).values())
 
-    def measure(self, samples: Sequence[Sample], state: RlState, trained_scores: TrainedScores) -> dict[str, float]:
+    def measure(
+        self,
+        samples: Sequence[Sample],
+        state: RlState,
+        trained_scores: TrainedScores,
+        rule_scores: Callable[[ScoredResponses], Tensor],
+    ) -> dict[str, float]:
         """Score the responses, add them to `state.evaluations` and samples/eval_N.jsonl, and return their metrics.
 
         Args:
             trained_scores: Adds the penalties of training, if the run selects by the measure "score". The reward
                 of an unscored response is NaN.
+            rule_scores: Converts the rules' scores to the scale of the rewards.
 
         Raises:
             StopRequested: It may then be called again.
@@ -74,9 +81,10 @@ class HeldOutPrompts:
         selected_by = config.selection.measure if config.selection else None
         scored = self.scorer.score(samples, is_held_out=True)
         has_crashed = crashed(samples)
+        known = self._without_filled(scored, has_crashed)
+        scored = scored._replace(rules=scored.rules._replace(score=rule_scores(known)))
         rewards = with_crashes_last(scored.with_rules(scored.reward), has_crashed, state.lowest_reward)
         state.lowest_reward = min(state.lowest_reward, rewards.min().item())
-        known = self._without_filled(scored, has_crashed)
         tensors = {f"reward/{name}": scores for name, scores in scored.by_source.items()}
         metrics = {}
         if scored.by_source:

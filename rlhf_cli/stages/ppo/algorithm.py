@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import closing, nullcontext
 from dataclasses import asdict, replace
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -29,6 +30,7 @@ from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.ops.schedule import rate_for_size
 from rlhf_cli.reward.rewards import RunningMoments
 from rlhf_cli.rl.alarms import watched_metrics
+from rlhf_cli.rl.evaluation.selection import evaluation_at
 from rlhf_cli.rl.learning_signal import find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import text_metrics
@@ -80,16 +82,28 @@ SUMMARY = (
 
 class PpoLoop(IterationLoop[PpoState]):
     def trained_scores(self, samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:
-        """With the length penalties. Running normalization is fixed at the first evaluation, so that all compare."""
-        config = self.config
+        """With running normalization, length penalties and rules."""
+        assert isinstance(self.config, PpoConfig)
+        return final_scores(self.config, samples, scored, self._eval_moments(scored), updates=False)[1]
+
+    def rule_scores(self, scored: ScoredResponses) -> Tensor:
+        """Undo running normalization, since training compares a rule's score with normalized rewards."""
         state = self.state
-        assert isinstance(config, PpoConfig)
+        # Releases up to 0.4.0 did not, and the evaluations of one run must stay comparable.
+        is_from_release = "eval_reward" in state.first_eval and evaluation_at(state.evaluations, 0) is None
+        if is_from_release:
+            return scored.rules.score
+        moments = RunningMoments(**self._eval_moments(scored) or {})
+        return moments.mean + moments.std * scored.rules.score
+
+    def _eval_moments(self, scored: ScoredResponses) -> dict[str, Any] | None:
+        """The statistics of running normalization. They are fixed at the first evaluation, so that all compare."""
         known = scored.reward[~scored.reward.isnan()]
-        if config.reward.has_running_moments and state.eval_moments is None and len(known):
+        if self.config.reward.has_running_moments and self.state.eval_moments is None and len(known):
             moments = RunningMoments()
             moments.update(known)
-            state.eval_moments = asdict(moments)
-        return final_scores(config, samples, scored, state.eval_moments, updates=False)[1]
+            self.state.eval_moments = asdict(moments)
+        return self.state.eval_moments
 
 
 def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:

@@ -15,7 +15,7 @@ class PpoState(RlState):
     Attributes:
         kl_coef: The KL coefficient of the next iteration.
         moments: The running mean and variance of the rewards, with reward.moments=running.
-        eval_moments: Those of the first evaluation, which normalize eval_score.
+        eval_moments: Those of the first evaluation, which normalize eval_score and scale the rules in eval_reward.
         value_scale: The factor and shift of the critic's values, which the first iteration sets.
         lr, critic_lr: The peak learning rates that were chosen for optim.lr=0.
     """

@@ -1,14 +1,22 @@
 """Which policy a run delivers. The sources follow a script by iteration, so the right answer is known."""
 
 import json
-from statistics import fmean
+import re
+from statistics import fmean, pstdev
+from types import SimpleNamespace
 
 import pytest
+import torch
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.report import status
+from rlhf_cli.reward.rules import apply_rules
+from rlhf_cli.rl.scoring import ScoredResponses
 from rlhf_cli.run.session import saved_state
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.schema import RuleConfig
+from rlhf_cli.stages.ppo.algorithm import PpoLoop
+from rlhf_cli.stages.ppo.state import PpoState
 from tests.support.rl_cases import Runs, assert_same_run, equal, rows, said, weights
 
 SCRIPTED = """
@@ -30,6 +38,9 @@ def patchy(completions, trainer_state, answer=None, **columns):
     step = trainer_state.global_step
     is_held_out = bool(answer and answer[0])
     return [None if is_held_out and (step == 0 or i < 2) else 10 * step - 100 for i in range(len(completions))]
+
+def low(completions, **columns):
+    return [letters(response) - 50 for response in completions]
 
 def falling(completions, trainer_state, **columns):
     return [-trainer_state.global_step for response in completions]
@@ -154,6 +165,35 @@ def test_unscored_responses_are_not_compared(ppo, root, tmp_path):
     evaluated = rows(run_dir / "samples/eval_00000001.jsonl")
     assert {(row["score"], row["reference"]) for row in evaluated} == {(-90, "x")}
     assert fmean(row["tokens"] for row in evaluated) == pytest.approx(metrics["eval_length"])
+
+
+def test_a_policy_that_learns_a_rule_is_kept_although_its_raw_rewards_are_below_the_rules_score(ppo, root, tmp_path):
+    options = [*SMALL, f"reward.sources=[{source(root, 'low')}]", "reward.normalize=true", "ppo.advantage=rloo"]
+    options += ["reward.rules=[{name: banned, pattern: '[a-n]', score: -5}]", "ppo.rollout_batch_size=32"]
+    options += ["data.validation_split_percentage=0", f"data.eval_path=[{root}/a.jsonl,{root}/b.jsonl]"]
+    run_dir = tmp_path / "run"
+    metrics = ppo.run(run_dir, *options, "optim.lr=0.02", "ppo.kl_coef=0", "ppo.num_iterations=10")
+    first, *_, last = read_metrics(run_dir)
+    assert last["eval_rules/banned"] < first["eval_rules/banned"] - 0.3
+    assert metrics["eval_rules/banned"] == last["eval_rules/banned"]
+    assert not any("worse" in name or name == "rewarded_penalty" for name in alarms(run_dir))
+    evaluated = rows(run_dir / "samples/eval_00000000.jsonl")
+    raw = [row["reward/function"] for row in evaluated]
+    penalty = fmean(raw) - 5 * pstdev(raw)
+    expected = [penalty if re.search("[a-n]", row["response"]) else row["reward/function"] for row in evaluated]
+    assert first["eval_reward"] == pytest.approx(fmean(expected))
+    assert last["eval_reward"] > first["eval_reward"]
+
+
+def test_a_run_of_an_earlier_release_keeps_the_scale_of_its_evaluations():
+    loop = PpoLoop.__new__(PpoLoop)
+    loop.config = SimpleNamespace(reward=SimpleNamespace(has_running_moments=True))
+    loop.state = PpoState("", iteration=2, first_eval={"eval_reward": 0.0})
+    rules = apply_rules([RuleConfig(pattern="#", score=-3.0)], ["#", "a"], [1, 1])
+    scored = ScoredResponses(torch.tensor([8.0, 12.0]), rules, {})
+    assert loop.rule_scores(scored)[0] == -3
+    loop.state.forget_scores()
+    assert loop.rule_scores(scored)[0] == 10 - 3 * 2
 
 
 def test_raft_stops_when_the_gold_falls(root, run_on_ranks, tmp_path):
