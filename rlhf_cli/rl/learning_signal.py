@@ -57,7 +57,7 @@ def find_symptoms(
         if source.weight != 0 and len(values) > 1 and values.min() == values.max():
             message = _describe_constant(name, number, source, values[0].item())
             found[f"constant_source/{name}"] = Symptom("constant_source", message)
-    groups = _compared_groups(config, samples)
+    groups = compared_groups(config, samples)
     if equal_groups(scores, groups).all() and len(groups.unique()) < len(groups):
         clipping = _describe_clipping(config, scored, scores, groups)
         message = _describe_equal(config, samples, scored, truncated, clipping)
@@ -75,7 +75,7 @@ def due_alarms(symptoms: Mapping[str, Symptom], iteration: int, episodes: int, n
     return {alarm: "; ".join(parts) for alarm, parts in messages.items()}
 
 
-def _compared_groups(config: RewardMaximizingConfig, samples: Sequence[Sample]) -> Tensor:
+def compared_groups(config: RewardMaximizingConfig, samples: Sequence[Sample]) -> Tensor:
     """(R,) the same number for responses whose scores the algorithm compares with each other."""
     groups = torch.tensor([sample.group for sample in samples])
     return groups if config.larger_groups else torch.zeros_like(groups)

@@ -20,12 +20,13 @@ MIN_COMPARED = 4  # responses without a fixed score
 
 
 def find_rewarded_penalties(
-    samples: Sequence[Sample], rules: RuleHits, scores: Tensor, truncation_option: str | None = None
+    samples: Sequence[Sample], rules: RuleHits, scores: Tensor, groups: Tensor, truncation_option: str | None = None
 ) -> dict[str, str]:
-    """The alarm if a fixed score is above the other responses' mean by more than that mean's standard error.
+    """The alarm if a fixed score is above the other responses' mean by two standard errors, and also within groups.
 
     Args:
         scores: (R,) what the algorithm compares, after rules and length penalties.
+        groups: (R,) the same number for responses that it compares with each other.
         truncation_option: The option that gives truncated responses a fixed score, if one does.
     """
     is_compared = ~(rules.discard | crashed(samples))
@@ -40,15 +41,16 @@ def find_rewarded_penalties(
         return {}
     rewarded = []
     for option, is_penalized in penalized.items():
-        if not is_penalized.any():
+        is_rival = torch.isin(groups[is_other], groups[is_penalized])
+        if not is_rival.any():
             continue
         score = scores[is_penalized].max()  # some responses may also match a rule with a lower score
         leads = score - others
-        if leads.mean() > leads.std() / math.sqrt(len(leads)):
+        if leads.mean() > 2 * leads.std() / math.sqrt(len(leads)) and leads[is_rival].mean() > 0:
             rewarded.append(f"responses penalized by {option} score {score:.3g}")
     if not rewarded:
         return {}
     return {
-        "rewarded_penalty": f"{' and '.join(rewarded)}, above the others' mean of {others.mean():.3g}, so training"
-        f" favors them. Set the penalty's score below {math.floor(others.min().item())}"
+        "rewarded_penalty": f"{' and '.join(rewarded)}, above the others' mean of {others.mean():.3g}, so the"
+        f" penalty is a bonus. Set its score below {math.floor(others.min().item())}"
     }

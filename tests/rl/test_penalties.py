@@ -18,11 +18,12 @@ RULES = [RuleConfig(pattern="d", action="discard"), RuleConfig(pattern="#"), Rul
 ENDINGS = {"t": "length", "c": "crash"}
 
 
-def alarm(texts, scores, **options):
+def alarm(texts, scores, group_size=99, **options):
     """One character for each response: `t` is truncated, `c` has crashed, and `d`, `#` and `!` match a rule."""
     samples = [replace(EMPTY, text=text, ending=ENDINGS.get(text, "eos")) for text in texts]
     hits = apply_rules(RULES, texts, [1] * len(texts))
-    found = find_rewarded_penalties(samples, hits, torch.tensor(scores, dtype=torch.float64), **options)
+    groups = torch.arange(len(texts)) // group_size
+    found = find_rewarded_penalties(samples, hits, torch.tensor(scores, dtype=torch.float64), groups, **options)
     return found.get("rewarded_penalty")
 
 
@@ -47,6 +48,12 @@ def test_the_rule_is_named_with_a_score_that_would_work():
 )
 def test_no_alarm_without_evidence(texts, scores):
     assert alarm(texts, scores) is None
+
+
+def test_a_match_that_loses_within_its_group_is_not_rewarded():
+    scores = [-1, *[0] * 7, *[-6] * 8]
+    assert alarm("#" + "a" * 15, scores)
+    assert alarm("#" + "a" * 15, scores, group_size=8) is None
 
 
 def test_truncation_counts_only_if_it_has_a_fixed_score():

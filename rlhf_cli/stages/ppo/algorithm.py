@@ -31,7 +31,7 @@ from rlhf_cli.ops.schedule import rate_for_size
 from rlhf_cli.reward.rewards import RunningMoments
 from rlhf_cli.rl.alarms import watched_metrics
 from rlhf_cli.rl.evaluation.selection import evaluation_at
-from rlhf_cli.rl.learning_signal import find_symptoms
+from rlhf_cli.rl.learning_signal import compared_groups, find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import text_metrics
 from rlhf_cli.rl.models import Models
@@ -215,7 +215,9 @@ def train_on_rollout(
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
     alarms = loop.check_learning_signal(symptoms)
     truncation_option = "ppo.missing_eos" if ppo.missing_eos.lower().startswith("set:") else None
-    alarms |= find_rewarded_penalties(samples, scored.rules, scores, truncation_option)
+    alarms |= find_rewarded_penalties(
+        samples, scored.rules, scores, compared_groups(config, samples), truncation_option
+    )
     alarms |= find_ppo_alarms(batch, state.watched, metrics.get(ENGINE_GAP, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources), loop.clock), alarms)
     loop.store_responses(samples, scored, response_columns(batch))

@@ -34,7 +34,7 @@ from rlhf_cli.rl.alarms import (
     watched_metrics,
 )
 from rlhf_cli.rl.forward import predict_tokens
-from rlhf_cli.rl.learning_signal import find_symptoms
+from rlhf_cli.rl.learning_signal import compared_groups, find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
@@ -165,7 +165,8 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
     }
     rewards = selection.scored.with_rules(selection.scored.reward)
     alarms = loop.check_learning_signal(find_symptoms(config, selection.samples, selection.scored, rewards))
-    alarms |= find_rewarded_penalties(selection.samples, selection.scored.rules, rewards)
+    groups = compared_groups(config, selection.samples)
+    alarms |= find_rewarded_penalties(selection.samples, selection.scored.rules, rewards, groups)
     # Without those that are nan: the mean reward of nothing selected, speeds of an iteration that was interrupted.
     loop.report({name: value for name, value in line.items() if value == value}, shown, alarms)
     loop.store_responses(selection.samples, selection.scored, response_columns(selection))
