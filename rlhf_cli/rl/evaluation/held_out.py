@@ -88,7 +88,7 @@ class HeldOutPrompts:
         tensors = {f"reward/{name}": scores for name, scores in scored.by_source.items()}
         metrics = {}
         if scored.by_source:
-            tensors["reward"] = rewards.masked_fill(known.with_rules(known.reward).isnan(), math.nan)
+            tensors["reward"] = rewards.masked_fill(scored.with_rules(known.reward).isnan(), math.nan)
             stderr = rewards.std().item() / math.sqrt(count) if count > 1 else 0.0
             metrics = {"eval_reward": rewards.mean().item(), "eval_reward_stderr": stderr}
         if selected_by == "score":

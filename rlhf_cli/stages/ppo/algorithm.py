@@ -91,9 +91,12 @@ class PpoLoop(IterationLoop[PpoState]):
         state = self.state
         # Releases up to 0.4.0 did not, and the evaluations of one run must stay comparable.
         is_from_release = "eval_reward" in state.first_eval and evaluation_at(state.evaluations, 0) is None
-        if is_from_release:
+        if is_from_release or not self.config.reward.has_running_moments:
             return scored.rules.score
-        moments = RunningMoments(**self._eval_moments(scored) or {})
+        statistics = self._eval_moments(scored)
+        if statistics is None:  # no response has had a reward yet, so there is no scale
+            return torch.full_like(scored.rules.score, torch.nan)
+        moments = RunningMoments(**statistics)
         return moments.mean + moments.std * scored.rules.score
 
     def _eval_moments(self, scored: ScoredResponses) -> dict[str, Any] | None:

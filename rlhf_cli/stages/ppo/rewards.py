@@ -32,7 +32,8 @@ def final_scores(
 
     Args:
         statistics: The running mean and variance of earlier rewards, with reward.moments=running.
-        updates: Add these rewards to the statistics.
+        updates: Add these rewards to the statistics. If not, they are clipped only from below, because a policy
+            outgrows fixed statistics.
 
     Returns:
         The updated statistics, and the scores, (R,) fp64.
@@ -45,7 +46,7 @@ def final_scores(
         statistics = asdict(running)
         rewards = running.normalise(rewards)
         if config.reward.clip is not None:
-            rewards = rewards.clamp(-config.reward.clip, config.reward.clip)
+            rewards = rewards.clamp(-config.reward.clip, config.reward.clip if updates else None)
     scores = rewards.clone()
     for i, sample in enumerate(samples):
         if not sample.is_finished:

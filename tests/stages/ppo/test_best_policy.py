@@ -40,7 +40,7 @@ def patchy(completions, trainer_state, answer=None, **columns):
     return [None if is_held_out and (step == 0 or i < 2) else 10 * step - 100 for i in range(len(completions))]
 
 def low(completions, **columns):
-    return [letters(response) - 50 for response in completions]
+    return [len(response) / 10 - 50 for response in completions]
 
 def falling(completions, trainer_state, **columns):
     return [-trainer_state.global_step for response in completions]
@@ -194,6 +194,20 @@ def test_a_run_of_an_earlier_release_keeps_the_scale_of_its_evaluations():
     assert loop.rule_scores(scored)[0] == -3
     loop.state.forget_scores()
     assert loop.rule_scores(scored)[0] == 10 - 3 * 2
+
+
+def test_a_rule_has_no_held_out_score_before_the_rewards_have_a_scale(ppo, root, tmp_path):
+    options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "ppo.num_iterations=1"]
+    options += [f"reward.sources=[{source(root, 'patchy')}]", "reward.normalize=true"]
+    assert "best_iteration" not in ppo.run(tmp_path / "run", *options, "reward.rules=[{pattern: '.', score: -5}]")
+    assert not any("worse" in name for name in alarms(tmp_path / "run"))
+
+
+def test_the_held_out_score_keeps_rising_beyond_the_clipping_range(ppo, root, tmp_path):
+    options = [*SMALL, f"reward.sources=[{source(root, 'rising')}]", "reward.normalize=true", "reward.clip=0.5"]
+    ppo.run(tmp_path / "run", *options, "ppo.missing_eos=subtract:0.1", "ppo.num_iterations=2", "train.eval_every=1")
+    scores = [line["eval_score"] for line in read_metrics(tmp_path / "run")]
+    assert scores[2] > scores[1] + 0.5
 
 
 def test_raft_stops_when_the_gold_falls(root, run_on_ranks, tmp_path):
