@@ -5,10 +5,17 @@ Over-optimisation is detected by comparing the newest iterations with the initia
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 
+import torch
+from torch import Tensor
+
+from rlhf_cli.reward.rules import RuleHits
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
 from rlhf_cli.rl.evaluation.selection import Evaluation, find_overoptimization
+from rlhf_cli.rl.scoring import crashed
+from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import AlarmConfig
 
 # Metrics that alarms look at, under the names that checkpoints store.
@@ -20,6 +27,7 @@ LABELS = {
 }
 # A share of ended responses below which its fall may be chance: of 64 answers, half of this is 2.6 deviations away.
 RARELY = 0.3
+MIN_COMPARED = 4  # responses without a fixed score, to compare a penalty with
 
 
 def watched_metrics(kl: float, text: Mapping[str, float]) -> dict[str, float]:
@@ -102,4 +110,43 @@ def find_gain_alarm(excess: Excess | None, settings: AlarmConfig, stage: str) ->
         GAIN_ALARM: f"{excess} ({stage}.alarms.reward_gain = {settings.reward_gain:g}). Further gains often exploit"
         f" the reward model's errors: read samples/, then raise {stage}.kl_coef, or label responses of this policy and"
         " train the reward model again"
+    }
+
+
+def find_rewarded_penalties(
+    samples: Sequence[Sample], rules: RuleHits, scores: Tensor, groups: Tensor, truncation_option: str | None = None
+) -> dict[str, str]:
+    """The alarm if a fixed score is above the other responses' mean by two standard errors, and also within groups.
+
+    The scale of a reward model is arbitrary, so its scores can lie below a score that was meant as a penalty.
+
+    Args:
+        scores: (R,) what the algorithm compares, after rules and length penalties.
+        groups: (R,) the same number for responses that it compares with each other.
+        truncation_option: The option that gives truncated responses a fixed score, if one does.
+    """
+    is_compared = ~(rules.discard | crashed(samples))
+    penalized = {f"reward.rules[{number}]": hit & is_compared for number, hit in enumerate(rules.hits.values())}
+    is_other = is_compared & rules.score.isnan()
+    if truncation_option:
+        is_finished = torch.tensor([sample.is_finished for sample in samples])
+        penalized[truncation_option] = is_other & ~is_finished
+        is_other = is_other & is_finished
+    others = scores[is_other]
+    if len(others) < MIN_COMPARED:
+        return {}
+    rewarded = []
+    for option, is_penalized in penalized.items():
+        is_rival = torch.isin(groups[is_other], groups[is_penalized])
+        if not is_rival.any():
+            continue
+        score = scores[is_penalized].max()  # some responses may also match a rule with a lower score
+        leads = score - others
+        if leads.mean() > 2 * leads.std() / math.sqrt(len(leads)) and leads[is_rival].mean() > 0:
+            rewarded.append(f"responses penalized by {option} score {score:.3g}")
+    if not rewarded:
+        return {}
+    return {
+        "rewarded_penalty": f"{' and '.join(rewarded)}, above the others' mean of {others.mean():.3g}, so the"
+        f" penalty is a bonus. Set its score below {math.floor(others.min().item())}"
     }

@@ -8,7 +8,7 @@ import torch
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.reward.rules import apply_rules
-from rlhf_cli.rl.penalties import find_rewarded_penalties
+from rlhf_cli.rl.alarms import find_rewarded_penalties
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import RuleConfig
 from tests.support.rl_cases import Runs, function, lines, said

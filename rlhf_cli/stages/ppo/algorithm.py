@@ -29,13 +29,12 @@ from rlhf_cli.ops.defaults import RL_RATE
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.ops.schedule import rate_for_size
 from rlhf_cli.reward.rewards import RunningMoments
-from rlhf_cli.rl.alarms import watched_metrics
+from rlhf_cli.rl.alarms import find_rewarded_penalties, watched_metrics
 from rlhf_cli.rl.evaluation.selection import evaluation_at
 from rlhf_cli.rl.learning_signal import compared_groups, find_symptoms
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import text_metrics
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.penalties import find_rewarded_penalties
 from rlhf_cli.rl.scoring import ScoredResponses, crashed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run

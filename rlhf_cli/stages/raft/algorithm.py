@@ -31,6 +31,7 @@ from rlhf_cli.models import router
 from rlhf_cli.ops.defaults import SFT_RATE
 from rlhf_cli.ops.schedule import LORA_FACTOR, learning_rate
 from rlhf_cli.rl.alarms import (
+    find_rewarded_penalties,
     watched_metrics,
 )
 from rlhf_cli.rl.forward import predict_tokens
@@ -39,7 +40,6 @@ from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rl.penalties import find_rewarded_penalties
 from rlhf_cli.rl.samples import show_samples
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
