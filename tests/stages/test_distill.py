@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
@@ -14,6 +15,7 @@ from rlhf_cli import api
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
+from rlhf_cli.launch.job import checked
 from rlhf_cli.models import router
 from rlhf_cli.plan.rl.models import find_models
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
@@ -102,6 +104,33 @@ def test_a_step_on_the_students_responses_equals_plain_transformers(run, root, t
     assert max(max(tokens[:-1]) for tokens, _ in sequences) >= 61, "no sampled token is unknown to the teacher"
     expected = expected_step(root / "student", root / "teacher", sequences, 0.2, 1.5)
     assert steps_of(tmp_path / "run")[0] == pytest.approx(expected, rel=1e-4)
+
+
+def test_a_student_that_never_ends_raises_an_alarm(run, tmp_path):
+    _, shown = run("generation.max_new_tokens=1", "distill.batch_size=64", "train.micro_batch_size=64")
+    assert "distill.divergence=forward_kl" in shown
+    assert ["alarm/truncated" in line for line in read_metrics(tmp_path / "run") if "loss" in line] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("num_ended", "more", "first"),
+    [
+        ([0] * 30, [], 20),
+        ([0] * 17 + [1] + [0] * 12, [], 26),
+        ([0, 0, 4] * 10, [], None),
+        ([0] * 30, ["generation.length_sampler=[2,8]"], None),
+    ],
+)
+def test_the_alarm_gives_the_student_time_to_learn(root, num_ended, more, first):
+    config = checked(compose_stage("distill", options(root, "distill.num_iterations=30", *more)))
+    state = distill.DistillState("")
+    raised = []
+    for count in num_ended:
+        state.iteration += 1
+        samples = [SimpleNamespace(ending="eos" if i < count else "length") for i in range(8)]
+        if distill.check_endings(config, state, samples):
+            raised.append(state.iteration)
+    assert min(raised, default=None) == first
 
 
 def test_the_responses_in_the_data_are_trained_and_evaluated_without_the_users_turns(run, root, tmp_path):

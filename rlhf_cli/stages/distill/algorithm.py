@@ -38,6 +38,9 @@ from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
+TRUNCATED_FRACTION = 0.95
+MIN_TRUNCATED = 64  # responses, so that a small batch raises no alarm by chance
+GRACE_ITERATIONS = 20  # a base model first has to learn to end a turn
 
 
 @dataclass
@@ -46,9 +49,11 @@ class DistillState(RlState):
 
     Attributes:
         lr: The peak learning rate that was chosen for optim.lr=0.
+        num_truncated: Truncated responses since the last iteration in which enough of them ended.
     """
 
     lr: float = 0.0
+    num_truncated: int = 0
 
 
 class DistillLoop(IterationLoop[DistillState]):
@@ -143,10 +148,27 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
         "generate/teacher/train": loop.clock.shares(),
     }
-    loop.report(line, shown)
+    loop.report(line, shown, check_endings(config, state, samples) if loop.text is None else {})
     if loop.text is None:
         loop.store_responses(samples, None, {"group": range(len(samples))})
         log_samples(loop, samples)
+
+
+def check_endings(config: DistillConfig, state: DistillState, samples: Sequence[Sample]) -> dict[str, str]:
+    """Count a finished iteration's truncated responses, and return the alarm if the student does not end them."""
+    if config.generation.length_sampler is not None:  # truncation is intended
+        return {}
+    count = sum(sample.ending == "length" for sample in samples)
+    state.num_truncated = state.num_truncated + count if count >= TRUNCATED_FRACTION * len(samples) else 0
+    if state.num_truncated < MIN_TRUNCATED or state.iteration < min(GRACE_ITERATIONS, config.distill.num_iterations):
+        return {}
+    message = (
+        "almost none of the student's latest responses ended. If the teacher's responses are longer than"
+        f" generation.max_new_tokens={config.generation.max_new_tokens}, raise it"
+    )
+    if config.distill.divergence != "forward_kl":
+        message += ". If the student is a base model, set distill.divergence=forward_kl or run SFT first"
+    return {"truncated": message}
 
 
 def next_samples(config: DistillConfig, loop: DistillLoop) -> list[Sample]:
