@@ -106,6 +106,13 @@ def test_a_step_on_the_students_responses_equals_plain_transformers(run, root, t
     assert steps_of(tmp_path / "run")[0] == pytest.approx(expected, rel=1e-4)
 
 
+def test_truncated_responses_are_counted_across_a_resume(run):
+    short = ["generation.max_new_tokens=1", "distill.batch_size=60", "train.micro_batch_size=60"]
+    short += ["train.save_every=1", "optim.schedule=constant", "optim.warmup_ratio=0"]
+    assert "alarm truncated" not in run(*short, "distill.num_iterations=1")[1]
+    assert "alarm truncated" in run(*short, "distill.num_iterations=2")[1]
+
+
 def test_a_student_that_never_ends_raises_an_alarm(run, tmp_path):
     _, shown = run("generation.max_new_tokens=1", "distill.batch_size=64", "train.micro_batch_size=64")
     assert "distill.divergence=forward_kl" in shown

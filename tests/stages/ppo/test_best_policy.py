@@ -17,6 +17,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RuleConfig
 from rlhf_cli.stages.ppo.algorithm import PpoLoop
 from rlhf_cli.stages.ppo.state import PpoState
+from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, assert_same_run, equal, rows, said, weights
 
 SCRIPTED = """
@@ -183,6 +184,18 @@ def test_a_policy_that_learns_a_rule_is_kept_although_its_raw_rewards_are_below_
     expected = [penalty if re.search("[a-n]", row["response"]) else row["reward/function"] for row in evaluated]
     assert first["eval_reward"] == pytest.approx(fmean(expected))
     assert last["eval_reward"] > first["eval_reward"]
+
+
+def test_a_resumed_run_keeps_the_scale_and_the_alarm_of_a_rule(ppo, root, tmp_path):
+    options = [*SMALL, f"reward.sources=[{source(root, 'rising')}]", "reward.normalize=true", "train.eval_every=1"]
+    options += ["reward.rules=[{pattern: '[a-d]', score: 5}]", "ppo.num_iterations=2", "ppo.rollout_batch_size=16"]
+    options += ["data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "lora=r16", *ZERO3]
+    ppo.run(tmp_path / "whole", *options, ranks=2)
+    ppo.run(tmp_path / "cut", *options, ranks=2, phase="generate", iteration=1)
+    ppo.run(tmp_path / "cut", *options, ranks=2)
+    assert_same_run(tmp_path / "whole", tmp_path / "cut", "model")
+    assert alarms(tmp_path / "cut")["rewarded_penalty"] == 1
+    assert said(tmp_path / "cut").count("alarm rewarded_penalty:") == 1
 
 
 def test_a_run_of_an_earlier_release_keeps_the_scale_of_its_evaluations():
