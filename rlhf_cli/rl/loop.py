@@ -397,7 +397,7 @@ class IterationLoop(Generic[StateT]):
         return metrics
 
     def trained_scores(self, samples: Sequence[Sample], scored: ScoredResponses) -> Tensor:
-        """The scores (N,) that training would give held-out responses, with the stage's own penalties, if any."""
+        """The scores (N,) of held-out responses, with the rules and the stage's own penalties, if any."""
         return scored.with_rules(scored.reward)
 
     def rule_scores(self, scored: ScoredResponses) -> Tensor:
