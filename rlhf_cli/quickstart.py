@@ -11,6 +11,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
 from rlhf_cli.files import write_text
 from rlhf_cli.launch import job
+from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.report.page import write_report
 
 DEFAULT_RUNS = "runs/quickstart"
@@ -50,9 +51,11 @@ def main(words: list[str]) -> int:
     _copy_data()
     for stage, *arguments in chain:
         _show([stage, *arguments])
-        exit_code = job.run(stage, arguments).exit_code
-        if exit_code:
-            return exit_code
+        outcome = job.run(stage, arguments)
+        if outcome.exit_code:
+            return outcome.exit_code
+        if outcome.signals:  # they came after the stage's last step
+            return 128 + reported_signal(outcome.signals[0])
 
     report = f"{runs}/report.html"
     _show(["report", runs, f"out={report}"])

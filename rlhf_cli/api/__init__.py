@@ -14,6 +14,7 @@ from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.install.system import require_linux
 from rlhf_cli.launch import job
+from rlhf_cli.launch.signals import call_own_handlers
 from rlhf_cli.report.page import write_report
 
 
@@ -137,6 +138,7 @@ def _run(stage: str, config: Any) -> Path:
         raise ConfigError(Problem("", f"{wanted}; got {type(config).__name__}"))
     with with_files(config) as stored:
         outcome = job.run_composed(compose_edited(stage, stored, getattr(config, "_composed", None)))
+    call_own_handlers(outcome.signals)
     if outcome.exit_code == 128 + signal.SIGINT:
         resume = f"call it again with run_dir={outcome.run_dir} to resume"
         raise _Interrupted(f"`rlhf {stage}` was interrupted (exit code {outcome.exit_code}); {resume}")

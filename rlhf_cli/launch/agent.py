@@ -26,6 +26,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed, tell
 from rlhf_cli.files import memory_file, write_text
 from rlhf_cli.launch.layout import threads_per_rank, visible_gpus
+from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
 
@@ -88,7 +89,7 @@ class StopInput:
         signal.signal(signal.SIGINT, lambda signum, frame: None)  # the launcher's to handle
 
     def _stop(self, signum: int, frame: object) -> None:
-        self.stop_signal = signal.SIGTERM  # for SIGUSR1 too: the exit code should not tell them apart
+        self.stop_signal = reported_signal(signum)
 
     def wait(self) -> bool:
         """Sleep for POLL_SECONDS, or until something comes. Returns whether this node is to stop."""

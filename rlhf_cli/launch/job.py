@@ -35,10 +35,11 @@ from rlhf_cli.schema import LaunchConfig, to_dict
 
 
 class Outcome(NamedTuple):
-    """exit_code: as of the process; run_dir: where the run wrote."""
+    """exit_code: as of the process; run_dir: where the run wrote; signals: those caught while it ran."""
 
     exit_code: int
     run_dir: Path
+    signals: tuple[int, ...] = ()
 
 
 def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
@@ -144,7 +145,7 @@ def start(
     with held:
         try:
             result = run_job(where, _launch(config))
-            return Outcome(_settle(where, result, follows), where)
+            return Outcome(_settle(where, result, follows), where, result.signals)
         except OSError as error:  # ranks were started, so that it is no longer the request
             raise RunFailed(unforeseen(error)) from error
 

@@ -27,6 +27,7 @@ from typing import IO, NamedTuple
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem, tell
 from rlhf_cli.launch.agent import NodeJob
 from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
+from rlhf_cli.launch.signals import handling_signals, reported_signal
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
 from rlhf_cli.schema import LaunchConfig
@@ -83,10 +84,11 @@ class JobStart(NamedTuple):
 
 
 class JobResult(NamedTuple):
-    """exit_code: for the shell; failure: what broke the job, ready to be shown."""
+    """exit_code: for the shell; failure: what broke the job, ready to be shown; signals: those that were caught."""
 
     exit_code: int
     failure: str | None = None
+    signals: tuple[int, ...] = ()
 
 
 def run_job(run_dir: Path, launch: LaunchConfig | None, module: str = "rlhf_cli.launch.worker") -> JobResult:
@@ -127,13 +129,14 @@ def run_job(run_dir: Path, launch: LaunchConfig | None, module: str = "rlhf_cli.
         finally:
             _end_at_once(agents)
             reader.join(END_SECONDS)
+    signals = tuple(dict.fromkeys(signum for signum, _ in received))
     if lost_agents is None:
-        return JobResult(128 + stop_signal)
+        return JobResult(128 + stop_signal, signals=signals)
     # Slurm may have sent its signal to the agents only.
     result = job_result(start, stop_signal or process.requested_stop(run_dir), lost_agents)
     if result.failure:
         show(f"error: {result.failure}")
-    return result
+    return result._replace(signals=signals)
 
 
 # --- agents
@@ -210,11 +213,11 @@ def _supervise(
     while True:
         running = [agent for agent, _ in agents if agent.poll() is None]
         if received and not stop_signal:
-            stop_signal = received[0][0]
+            stop_signal = reported_signal(received[0][0])
             for agent in running:
                 _send(agent, str(stop_signal))
             show("\nstopping: saving progress; interrupt again to quit immediately")
-        if any(when > received[0][1] + SAME_SIGNAL_SECONDS for _, when in received):
+        if _is_repeated(received):
             return stop_signal, None
         for agent, host in agents:
             if (code := agent.returncode) and host not in lost:
@@ -230,6 +233,13 @@ def _supervise(
         if not running:
             return stop_signal, list(lost.values())
         time.sleep(POLL_SECONDS)
+
+
+def _is_repeated(received: list[tuple[int, float]]) -> bool:
+    """Whether a second signal asks to quit without saving. A scheduler's warnings and its SIGTERM are one request."""
+    is_by_user = any(signum == signal.SIGINT for signum, _ in received[1:])
+    times = [when for signum, when in received if is_by_user or signum not in process.WARNING_SIGNALS]
+    return any(when > times[0] + SAME_SIGNAL_SECONDS for when in times)
 
 
 def _end_at_once(agents: Agents) -> None:
@@ -261,16 +271,8 @@ def _catch_signals() -> Iterator[list[tuple[int, float]]]:
     if threading.current_thread() is not threading.main_thread():
         yield received
         return
-    signums = [signal.SIGINT, signal.SIGTERM]
-    if signal.getsignal(signal.SIGHUP) != signal.SIG_IGN:  # nohup ignores it on purpose
-        signums.append(signal.SIGHUP)
-    handler = lambda signum, frame: received.append((signum, time.monotonic()))
-    previous = [(signum, signal.signal(signum, handler)) for signum in signums]
-    try:
+    with handling_signals(lambda signum, frame: received.append((signum, time.monotonic()))):
         yield received
-    finally:
-        for signum, old in previous:
-            signal.signal(signum, old)
 
 
 def _terminal() -> int:

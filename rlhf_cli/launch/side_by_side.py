@@ -17,11 +17,10 @@ from typing import NamedTuple, TextIO
 from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem, tell_error
 from rlhf_cli.launch.launcher import POLL_SECONDS
 from rlhf_cli.launch.layout import gpu_names, layout, threads_per_rank
+from rlhf_cli.launch.signals import COMMAND_SIGNALS, caught_signals, handling_signals, reported_signal
 from rlhf_cli.launch.sweep_words import PARALLEL
 from rlhf_cli.runtime.process import PR_SET_PDEATHSIG
 from rlhf_cli.schema import LaunchConfig
-
-STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 class Resources(NamedTuple):
@@ -84,11 +83,11 @@ def run_side_by_side(tasks: list[Task], num_parallel: int, finished: Callable[[i
 
     def stop(signum: int, frame: object) -> None:
         nonlocal stop_code
-        stop_code = stop_code or 128 + signum
+        stop_code = stop_code or 128 + reported_signal(signum)
         for child in running:
             child.send(signum)
 
-    with _handling_signals(stop):
+    with handling_signals(stop):
         try:
             while running or (waiting and not stop_code):
                 free = [gpu for gpu in all_gpus if not any(gpu in child.gpus for child in running)]
@@ -165,7 +164,7 @@ class _Child:
             return None
         for pipe in self.pipes:
             pipe.close()
-        return 128 - code if code < 0 else code
+        return 128 + reported_signal(-code) if code < 0 else code
 
 
 def _start(index: int, task: Task, free_gpus: list[str]) -> _Child:
@@ -195,33 +194,18 @@ def _be_child(work: Callable[[], int], environment: dict[str, str], write_ends: 
         os.dup2(write_end, descriptor)
     sys.stdout = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
     sys.stderr = open(2, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
-    for signum in _caught_signals():
+    for signum in caught_signals():
         signal.signal(signum, signal.SIG_DFL)  # until the launcher handles them, there is no progress to save
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, COMMAND_SIGNALS)
     try:
         sys.exit(work())
     except Exception as error:
         sys.exit(tell_error(error))
 
 
-def _caught_signals() -> list[signal.Signals]:
-    """nohup ignores SIGHUP on purpose."""
-    return [signum for signum in STOP_SIGNALS if signum != signal.SIGHUP or signal.getsignal(signum) != signal.SIG_IGN]
-
-
-@contextlib.contextmanager
-def _handling_signals(handler: Callable[[int, object], None]) -> Iterator[None]:
-    previous = {signum: signal.signal(signum, handler) for signum in _caught_signals()}
-    try:
-        yield
-    finally:
-        for signum, old in previous.items():
-            signal.signal(signum, old)
-
-
 @contextlib.contextmanager
 def _signals_blocked() -> Iterator[None]:
-    previous = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+    previous = signal.pthread_sigmask(signal.SIG_BLOCK, COMMAND_SIGNALS)
     try:
         yield
     finally:

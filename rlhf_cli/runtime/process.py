@@ -34,8 +34,10 @@ STORE_VARIABLE = "RLHF_STORE"
 STOP_PREFIX = ".stop_"  # of the file that asks all ranks to stop; the signal's number follows
 RECORDS = "e*_*.json"  # error_rank_N.json of a FailureReport; end_rank_N.json, end_agent_HOST.json of a ProcessExit
 STOP_POLL_SECONDS = 0.2
-# Slurm sends them to every process of a job: time limit, preemption, scancel; and the early form (sbatch --signal).
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1)
+# Schedulers announce a time limit or a preemption with these (sbatch --signal, submitit, LSF).
+WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
+# Each one saves and stops a run. Slurm sends them to every process of a job.
+STOP_SIGNALS = (signal.SIGTERM, *WARNING_SIGNALS)
 PR_SET_PDEATHSIG = 1  # linux/prctl.h
 DISK_FULL = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))  # disk, quota, ulimit -f
 LOG_HEADER = "===== "  # begins the line with which each start opens its part of a log
@@ -108,9 +110,15 @@ def start_rank(run_dir: Path) -> RankProcess:
 
     Call it once, before any heavy import.
     """
+
+    def stop(signum: int, frame: object) -> None:
+        with contextlib.suppress(OSError):  # a full disk
+            if not has_failed(run_dir):  # after a failure, the signal is the scheduler's cleanup
+                request_stop(run_dir, signal.SIGTERM)
+
     _bind_forked_children()
-    for signum in STOP_SIGNALS:  # the agent turns them into a stop request
-        signal.signal(signum, lambda signum, frame: None)
+    for signum in STOP_SIGNALS:
+        signal.signal(signum, stop)
     rank, world_size = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
     # The agent gives rank 0 the user's terminal, or a pipe towards it, as descriptor 0, where rich asks for its width.
     terminal = cast(TextIO, Terminal(0, sys.stdout)) if rank == 0 else sys.stdout

@@ -125,6 +125,33 @@ def test_a_stop_saves_and_ends_every_rank_and_a_stray_machine_none(tmp_path: Pat
     assert all_gone(processes)
 
 
+@pytest.mark.parametrize(
+    ("target", "signum"),
+    [("group", signal.SIGUSR1), ("agent", signal.SIGUSR2), ("rank", signal.SIGUSR1), ("all", signal.SIGUSR2)],
+)
+def test_a_warning_signal_to_any_process_saves_and_stops(tmp_path: Path, target: str, signum: int) -> None:
+    job = Job(tmp_path, {"do": "train"}, TWO, start_new_session=True)
+    job.wait_for_files("in_loop_0", "in_loop_1")
+    pids = [process.pid for process in job.processes()]
+    targets = {"group": [-job.launcher.pid], "agent": pids[:1], "rank": [job.pid(1)], "all": [job.launcher.pid, *pids]}
+    for pid in targets[target]:
+        os.kill(pid, signum)
+    assert job.wait(AT_ONCE) == 143
+    assert [(tmp_path / f"saved_{rank}").read_text() for rank in (0, 1)] == ["15", "15"]
+
+
+def test_sigterm_after_a_warning_does_not_interrupt_saving(tmp_path: Path) -> None:
+    job = Job(tmp_path, {"do": "train"}, TWO)
+    job.wait_for_files("in_loop_0", "in_loop_1")
+    os.kill(job.pid(1), signal.SIGSTOP)  # a slow save
+    for signum in (signal.SIGUSR2, signal.SIGTERM, signal.SIGUSR2):
+        job.launcher.send_signal(signum)
+        time.sleep(1.5 * SAME_SIGNAL_SECONDS)
+    os.kill(job.pid(1), signal.SIGCONT)
+    assert job.wait(AT_ONCE) == 143
+    assert (tmp_path / "saved_1").exists()
+
+
 def test_a_second_signal_ends_the_job_at_once(tmp_path: Path) -> None:
     job = Job(tmp_path, {"do": "fork"}, TWO)
     job.wait_for_files("pid_child_0", "pid_child_1", "in_loop_0", "in_loop_1")

@@ -88,8 +88,8 @@ def test_a_dry_run_sees_the_gpus_of_one_run(monkeypatch):
     assert seen == [4, 4]
 
 
-@pytest.mark.parametrize("signum", [signal.SIGINT, signal.SIGTERM])
-def test_a_signal_stops_every_run_and_starts_no_other(signum, monkeypatch):
+@pytest.mark.parametrize(("signum", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGUSR2, 143)])
+def test_a_signal_stops_every_run_and_starts_no_other(signum, code, monkeypatch):
     def run(composed, run_dir):
         signal.pthread_sigmask(signal.SIG_BLOCK, [signum])
         Path(f"started_{os.getpid()}").touch()
@@ -100,7 +100,7 @@ def test_a_signal_stops_every_run_and_starts_no_other(signum, monkeypatch):
         return job.Outcome(0 if received else 1, run_dir)  # as when the signal comes after the last step
 
     monkeypatch.setattr(job, "run_composed", run)
-    assert run_sweep("sft", [*WORDS, "train.seed=1,2,3"]) == 128 + signum
+    assert run_sweep("sft", [*WORDS, "train.seed=1,2,3"]) == code
     assert exit_codes() == [0, 0]
     assert not any(Path("/proc", path.name.removeprefix("started_")).exists() for path in Path().glob("started_*"))
 
