@@ -30,6 +30,8 @@ HEARTBEAT_SECONDS = 10.0
 POLL_SECONDS = 0.5
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, MOST_BYTES = -1, -3, 2**31 - 1  # malloc.h; an int
 
+_pending: list[Callable[[], None]] = []  # see `before_collectives`
+
 
 class Ranks(NamedTuple):
     """This process in its job.
@@ -151,7 +153,36 @@ def keep_freed_memory() -> None:
             mallopt(M_TRIM_THRESHOLD, MOST_BYTES)
 
 
+def out_of_memory(error: BaseException | None) -> torch.OutOfMemoryError | None:
+    """The out-of-memory error that `error` is or was raised from.
+
+    Such an error must end its rank without any further collective, because the other ranks may be inside one.
+    """
+    while error is not None and not isinstance(error, torch.OutOfMemoryError):
+        error = error.__cause__
+    return error
+
+
+@contextmanager
+def before_collectives(finish: Callable[[], None]) -> Iterator[None]:
+    """Inside, every collective of this module first calls `finish`, which completes those that other ranks wait in.
+
+    Only the innermost one is called. All ranks enter and leave together.
+    """
+    _pending.append(finish)
+    try:
+        yield
+    finally:
+        _pending.pop()
+
+
+def _finish_pending() -> None:
+    if _pending:
+        _pending[-1]()
+
+
 def barrier() -> None:
+    _finish_pending()
     if dist.get_backend() == "nccl":
         dist.barrier(device_ids=[torch.cuda.current_device()])
     else:
@@ -160,6 +191,7 @@ def barrier() -> None:
 
 def sum_over_ranks(tensor: torch.Tensor) -> torch.Tensor:
     """The elementwise sum over all ranks, as a new tensor of the same shape; the same on every rank."""
+    _finish_pending()
     total = tensor.detach().clone()
     dist.all_reduce(total, op=dist.ReduceOp.SUM)
     return total
@@ -178,6 +210,7 @@ def any_rank(flag: bool) -> bool:
 
 def broadcast_object(value: T) -> T:
     """The value that rank 0 passed, on every rank."""
+    _finish_pending()
     box: list[Any] = [value]
     dist.broadcast_object_list(box)
     return box[0]
@@ -185,6 +218,7 @@ def broadcast_object(value: T) -> T:
 
 def gather_objects(value: T) -> list[T]:
     """What each rank passed, in rank order, on every rank."""
+    _finish_pending()
     values: list[Any] = [None] * dist.get_world_size()
     dist.all_gather_object(values, value)
     return values
@@ -240,6 +274,7 @@ class _Rendezvous:
     _numbers = itertools.count()
 
     def __init__(self) -> None:
+        _finish_pending()
         store = distributed_c10d._get_default_store()
         self._store = dist.PrefixStore(f"rendezvous/{next(self._numbers)}", store)  # type: ignore[attr-defined]
         self._timeout = launch_timeout()
@@ -258,7 +293,8 @@ class _Rendezvous:
         try:
             yield
         except BaseException as error:
-            self._store.set("failure", message(f"{name} failed: {type(error).__name__}: {error}"))
+            if not out_of_memory(error):  # the launcher then ends the others, whose errors would hide this one
+                self._store.set("failure", message(f"{name} failed: {type(error).__name__}: {error}"))
             raise
         finally:
             done.set()

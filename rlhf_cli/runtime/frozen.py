@@ -3,7 +3,7 @@
 A sharded model is gathered one block at a time, just before that block runs. Gathering is a collective, yet ranks may
 call a model different numbers of times, as when each scores its own responses. So the ranks agree on every gather: each
 names the block that it needs next, the lowest one is gathered, and a rank that has finished keeps taking part until all
-have.
+have. It does so when it leaves the model, and before every collective of runtime/distributed.py.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.models.trainable import find_blocks
-from rlhf_cli.runtime.distributed import Ranks, gather_objects, long_work
+from rlhf_cli.runtime.distributed import Ranks, before_collectives, gather_objects, long_work, out_of_memory
 from rlhf_cli.runtime.engine import gathered, move_buffers
 
 # Where the weights are between uses.
@@ -67,8 +67,8 @@ class FrozenModel:
     def gathered(self) -> Iterator[Any]:
         """Yield the module, ready to be called without gradients. All ranks enter and leave together.
 
-        Inside, each rank may call it any number of times. Other collectives are allowed only where all ranks have made
-        equally many calls, and no engine may be called.
+        Inside, each rank may call it any number of times. It may use the collectives of runtime/distributed.py, but no
+        engine. An exception leaves without a collective, so it must end the job unless all ranks agreed on it inside.
         """
         if self._in_use or not self._gathers:
             yield self.module
@@ -85,8 +85,10 @@ class FrozenModel:
             stack.callback(_open_blocks.__delitem__, slice(first, None))
             for number, block in enumerate(self._blocks, first):
                 stack.enter_context(_gathering(block, number, self.ranks))
+            finish_gathers = partial(_wait_for_turn, len(_open_blocks), self.ranks)
+            stack.enter_context(before_collectives(finish_gathers))
             yield self.module
-            _wait_for_turn(len(_open_blocks), self.ranks)
+            finish_gathers()
 
 
 def load_frozen(load: Callable[[torch.device], nn.Module], placement: Placement, ranks: Ranks) -> FrozenModel:
@@ -105,6 +107,8 @@ def load_frozen(load: Callable[[torch.device], nn.Module], placement: Placement,
                 try:
                     outcome = FrozenModel(load(torch.device("cpu")), placement, ranks)
                 except Exception as error:  # raised after the last turn, so that every rank reports its own error
+                    if out_of_memory(error):
+                        raise
                     outcome = error
                 gc.collect()
     if isinstance(outcome, Exception):

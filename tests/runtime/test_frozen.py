@@ -3,9 +3,12 @@
 import pytest
 import torch
 
-from rlhf_cli.errors import ModelError
+from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.lora.adapter import add_lora, shared_copy
+from rlhf_cli.reward.distributed import gather_results
+from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen
+from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import LoraConfig
 from tests.support.dist_cases import make, one_step, tiny_llama
 from tests.support.families import family_model
@@ -29,6 +32,38 @@ def test_ranks_may_call_different_models_different_numbers_of_times(ranks, place
             for number in calls[ranks.rank]:
                 assert torch.equal(frozen[number].module(input_ids=TOKENS).logits, expected[number])
         assert not any(parameter.numel() for model in frozen for parameter in model.module.parameters())
+
+
+@torch.no_grad()
+def test_a_collective_may_follow_unequal_numbers_of_calls(ranks):
+    collectives = [
+        (distributed.barrier, None),
+        (lambda: distributed.any_rank(ranks.is_main), True),
+        (lambda: distributed.broadcast_object(ranks.rank), 0),
+        (lambda: distributed.gather_objects(ranks.rank), [0, 1]),
+        (lambda: distributed.from_main(lambda: 7), 7),
+    ]
+    first, second = (FrozenModel(tiny_llama(), "shard", ranks) for _ in range(2))
+    with first.gathered(), second.gathered():
+        for collective, expected in collectives:
+            for frozen in (second, first) * ranks.rank:
+                frozen.module(input_ids=TOKENS)
+            assert collective() == expected
+
+
+@pytest.mark.parametrize("error", [RunFailed, StopRequested])
+@torch.no_grad()
+def test_a_rank_that_fails_inside_a_block_lets_the_other_finish(ranks, error):
+    frozen = FrozenModel(tiny_llama(), "shard", ranks)
+
+    def fail(*_):
+        raise error("on one rank")
+
+    if ranks.is_main:
+        frozen.module.model.layers[0].mlp.register_forward_pre_hook(fail)
+    with pytest.raises(error), frozen.gathered() as module:
+        gather_results(lambda: [module(input_ids=TOKENS).logits.shape for _ in range(2)])
+    assert distributed.gather_objects(blocks_with_weights(frozen.module)) == [0, 0]
 
 
 @torch.no_grad()
