@@ -13,7 +13,7 @@ import torch
 from rlhf_cli.errors import DataError, RlhfError, RunFailed
 from rlhf_cli.reward.rewards import Rewards, Scores
 from rlhf_cli.reward.source import Progress, RewardSource, ScoredText
-from rlhf_cli.runtime.distributed import Ranks, any_rank, gather_objects
+from rlhf_cli.runtime.distributed import Ranks, any_rank, gather_objects, out_of_memory
 from rlhf_cli.runtime.process import StopRequested
 
 HEARTBEAT_SECONDS = 1.0
@@ -80,11 +80,16 @@ def total_metrics(rewards: Rewards) -> dict[str, float]:
 
 
 def gather_results(work: Callable[[], T]) -> list[T]:
-    """Run `work` on all ranks and return every result. If it fails or is stopped on one rank, all ranks raise."""
+    """Run `work` on all ranks and return every result. If it fails or is stopped on one rank, all ranks raise.
+
+    A rank that runs out of memory raises at once, and alone.
+    """
     result: Any
     try:
         result = work()
     except RlhfError as error:  # as one of two plain classes, which survive pickling
+        if out_of_memory(error):
+            raise
         result = DataError(str(error)) if isinstance(error, DataError) else RunFailed(str(error))
     except StopRequested:
         result = StopRequested()

@@ -157,7 +157,9 @@ def generate_responses(
             run.announce("loading the model")
             with long_work():
                 policy.on_device()
-            engine = BuiltinEngine(lambda: nullcontext(policy.on_device()), policy.tokenizer, settings.seed)
+            engine = BuiltinEngine(
+                lambda: nullcontext(policy.on_device()), policy.tokenizer, settings.seed, is_training=False
+            )
         file = stack.enter_context(open_to_append(folder / f"written_{ranks.rank}.jsonl"))
         progress = Progress(run, len(known), total, "response")
 

@@ -16,6 +16,7 @@ from rlhf_cli.reward.source import response_format, scored_response
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RuleConfig
 
@@ -68,6 +69,8 @@ class SampleScorer:
                 known = {} if early is None else early.finish(check_stop)
                 scores = score_on_all_ranks(rewards, texts, self.run.ranks, check_stop, known, skipped)
             except RlhfError as error:
+                if out_of_memory(error):
+                    raise
                 raise CollectingFailed(str(error)) from error
         reward = fill_unscored(scores.total, torch.tensor([sample.group for sample in samples]))
         hits = rule_hits(self.rules, samples)

@@ -44,16 +44,27 @@ class BuiltinEngine:
 
     Args:
         open_model: Yields the policy in evaluation mode with unsharded weights, for one call of `open`.
+        is_training: See `sampler.generate`.
     """
 
-    def __init__(self, open_model: Callable[[], AbstractContextManager[nn.Module]], tokenizer: Any, seed: int):
+    def __init__(
+        self,
+        open_model: Callable[[], AbstractContextManager[nn.Module]],
+        tokenizer: Any,
+        seed: int,
+        is_training: bool = True,
+    ):
         self.open_model = open_model
         self.tokenizer = tokenizer
         self.seed = seed
+        self.is_training = is_training
 
     @contextmanager
     def open(self, sampling: RolloutConfig, stop: Sequence[str], demand: Demand) -> Iterator[Generation]:
-        with self.open_model() as model, open_slots(model, self.tokenizer, sampling, stop, self.seed, demand) as slots:
+        with (
+            self.open_model() as model,
+            open_slots(model, self.tokenizer, sampling, stop, self.seed, demand, self.is_training) as slots,
+        ):
             yield slots
 
     def awake(self) -> AbstractContextManager[object]:

@@ -140,7 +140,7 @@ class SampleWriter:
         seed = self.seed * 1_000_003
         stop = self.bundle.template.stop
         with gathered_for_generation(engine) as model:
-            responses = generate(model, self.bundle.tokenizer, requests, self.settings, stop, seed)
+            responses = generate(model, self.bundle.tokenizer, requests, self.settings, stop, seed, is_training=True)
         found = dict(pair for part in gather_objects(list(zip(mine, responses, strict=True))) for pair in part)
         return {i: found[i] for i in limits}
 

@@ -84,6 +84,8 @@ def passes(
         expected = _with_gradients(formula, [part.float() for part in states], weights.float())
         try:
             found = _with_gradients(partial(kernel, scale=scale), states, weights)
+        except torch.OutOfMemoryError:
+            raise
         except RuntimeError as failure:
             fast_kernels.failures.append(f"{name} does not run here ({failure})")
             return False

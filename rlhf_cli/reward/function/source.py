@@ -36,6 +36,7 @@ from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VER
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards
+from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
 
@@ -210,6 +211,8 @@ class FunctionSource:
         try:
             return await_all([call() for call in calls])
         except (Exception, SystemExit) as error:  # sys.exit() would end the rank as if all were well
+            if cause := out_of_memory(error):
+                raise RunFailed(f"{self._who} raised {describe_error(cause, self.code)}") from cause
             advice = f"It was called in the {self.convention} convention; to change that, set {self.key}.convention"
             if self.convention == "trl":
                 advice += " or .messages"

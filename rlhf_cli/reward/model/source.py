@@ -53,6 +53,7 @@ from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.inputs import ImagesTooLong, Inputs, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.source import Progress, ScoredText, describe_text
+from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.stored_heads import find_head, stored_moments
 
@@ -159,8 +160,9 @@ def source_errors(key: str) -> Iterator[None]:
     try:
         yield
     except ModelError as error:
+        cause = out_of_memory(error) or error
         options = f"{key}.path, {key}.template, {key}.processor_kwargs and {key}.trust_remote_code"
-        raise ModelError(f"{key}: {error} (the options of this reward model are {options})") from error
+        raise ModelError(f"{key}: {error} (the options of this reward model are {options})") from cause
 
 
 def load_classifier(config: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> Any:

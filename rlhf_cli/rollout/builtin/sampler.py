@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from typing import Any
 
 import torch
@@ -52,6 +52,7 @@ def generate(
     *,
     should_stop: Callable[[], bool] | None = None,
     wrote: Callable[[int, str], None] | None = None,
+    is_training: bool = False,
 ) -> list[Response]:
     """Responses in the order of requests.
 
@@ -64,9 +65,10 @@ def generate(
     Of several ranks all call it, also those without a request: with batch_size=auto they agree on a number of rows.
     wrote is called with the number of a running request and how its text begins: more of it each time, and nothing that
     an end could still take back. Raises StopRequested, as `wrote` may, and RunFailed when a GPU has no memory left.
+    With `is_training` that stays a torch.OutOfMemoryError, since the run can make room in other ways.
     """
     responses: dict[int, Response] = {}
-    with open_slots(model, tokenizer, sampling, stop, seed, Demand(list(requests))) as slots:
+    with open_slots(model, tokenizer, sampling, stop, seed, Demand(list(requests)), is_training) as slots:
         slots.submit(dict(enumerate(requests)))
         while slots.is_busy:
             if should_stop is not None and slots.num_rounds % LOOKS_PER_POLL == 0 and should_stop():
@@ -86,6 +88,7 @@ def open_slots(
     stop: Sequence[str],
     seed: int,
     demand: Demand,
+    is_training: bool = False,
 ) -> Iterator[Slots]:
     """Yield a generation with room for `demand`. All ranks enter; see `generate` for the arguments."""
     assert not model.training, "dropout would make responses differ"
@@ -112,7 +115,7 @@ def open_slots(
         torch.no_grad(),
         fast_decoding_attention(base),
         merged_adapters(base, max_rows, num_columns + max_kept_tokens // max(1, max_rows)),
-        told_when_out_of_memory(max_rows),
+        nullcontext() if is_training else told_when_out_of_memory(max_rows),
     ):
         rows = RunningRows(
             open_decoder(base, max_rows, num_columns), stops, shape, sampling, seed, demand.version, suppressed

@@ -107,6 +107,8 @@ def _first_problem(checks: Sequence[tuple[str, Check]], device: torch.device) ->
         expected = _results(check.plain, inputs)
         try:
             found = _results(check.compiled, inputs)
+        except torch.OutOfMemoryError:
+            raise
         except Exception as error:  # a missing compiler or Triton, an unwritable cache and so on have no common class
             reason = next(iter(str(error).strip().splitlines()), "")
             return f"the kernels of its {part} failed ({type(error).__name__}: {reason})"
