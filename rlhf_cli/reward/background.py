@@ -18,31 +18,28 @@ class BackgroundScorer:
 
     Args:
         score: The method of the source `name`.
-        batch_size: Score this many texts at a time, so that the batches do not depend on timing. None = all that have
-            been added when the thread is free.
+        joins: Score all texts that have been added when the thread is free in one call. Otherwise each `add` is a call.
     """
 
-    def __init__(
-        self, name: str, score: Callable[[Sequence[ScoredText], Progress], list[float]], batch_size: int | None
-    ):
+    def __init__(self, name: str, score: Callable[[Sequence[ScoredText], Progress], list[float]], joins: bool):
         self.name = name
         self.score = score
-        self.batch_size = batch_size
+        self.joins = joins
         self._pool = ThreadPoolExecutor(1)
         self._lock = threading.Lock()
-        self._pending: dict[int, ScoredText] = {}
+        self._pending: list[Mapping[int, ScoredText]] = []
         self._futures: list[Future[dict[int, float]]] = []
         self._is_cancelled = False
 
     def add(self, texts: Mapping[int, ScoredText]) -> None:
-        """Queue texts by their keys. Without a batch size, they go to the source in one call."""
+        """Queue texts by their keys. They go to the source in one call."""
         with self._lock:
-            self._pending |= texts
-        self._futures.append(self._pool.submit(self._score_pending, self.batch_size or 1))
+            self._pending.append(texts)
+        self._futures.append(self._pool.submit(self._score_pending))
 
     def finish(self, progress: Progress) -> dict[int, float]:
         """Wait for the score of every text. Raises the source's error, and what `progress` raises."""
-        last = self._pool.submit(self._score_pending, 1)
+        last = self._pool.submit(self._score_pending)
         while wait([last], POLL_SECONDS).not_done:
             progress(0)
         return {key: score for future in (*self._futures, last) for key, score in future.result().items()}
@@ -51,11 +48,13 @@ class BackgroundScorer:
         self._is_cancelled = True
         self._pool.shutdown(cancel_futures=True)
 
-    def _score_pending(self, at_least: int) -> dict[int, float]:
+    def _score_pending(self) -> dict[int, float]:
         with self._lock:
-            if self._is_cancelled or len(self._pending) < at_least:
+            if self._is_cancelled or not self._pending:
                 return {}
-            texts = {key: self._pending.pop(key) for key in list(self._pending)[: self.batch_size]}
+            count = len(self._pending) if self.joins else 1
+            texts = {key: text for added in self._pending[:count] for key, text in added.items()}
+            del self._pending[:count]
         try:
             scores = self.score(list(texts.values()), self._raise_if_cancelled)
         except RlhfError:

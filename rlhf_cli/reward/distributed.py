@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
@@ -13,7 +14,7 @@ import torch
 from rlhf_cli.errors import DataError, RlhfError, RunFailed
 from rlhf_cli.reward.rewards import Rewards, Scores
 from rlhf_cli.reward.source import Progress, RewardSource, ScoredText
-from rlhf_cli.runtime.distributed import Ranks, any_rank, gather_objects, out_of_memory
+from rlhf_cli.runtime.distributed import Ranks, any_rank, gather_objects, long_work, out_of_memory
 from rlhf_cli.runtime.process import StopRequested
 
 HEARTBEAT_SECONDS = 1.0
@@ -31,8 +32,8 @@ def score_on_all_ranks(
 ) -> Scores:
     """Score the same texts on all ranks. Every rank gets all scores and stats, or raises the same error.
 
-    Rank r scores texts r, r + R, ... with each source. Only rank 0 calls a judge, so that it sees whole groups, its
-    `parallel` is a total, and one process stores its verdicts.
+    Functions and servers get the same calls as on one rank; see `own_calls`. Only rank 0 calls a judge, so that it sees
+    whole groups, its `parallel` is a total, and one process stores its verdicts.
 
     Args:
         progress: Called with this rank's share of the work that is done. It may raise StopRequested.
@@ -41,15 +42,19 @@ def score_on_all_ranks(
     """
     called = [pair for pair in zip(rewards.sources, rewards.config.sources, strict=True) if pair[0].name not in skipped]
     judges = [source for source, settings in called if settings.type == "judge"]
+    models = [source for source, settings in called if settings.is_model]
+    others = [source for source, _ in called if source not in (*judges, *models)]
     by_source = {source.name: torch.full((len(texts),), torch.nan, dtype=torch.float64) for source in rewards.sources}
     missing = {name: [i for i in range(len(texts)) if i not in known.get(name, ())] for name in by_source}
 
     def score(source: RewardSource, indices: Sequence[int], report: Progress) -> dict[int, float]:
         return dict(zip(indices, source.score([texts[i] for i in indices], report), strict=True))
 
-    def score_share() -> tuple[dict[str, dict[int, float]], Any]:
-        shared = [source for source, _ in called if source not in judges]
-        scores = {s.name: score(s, missing[s.name][ranks.rank :: ranks.world_size], progress) for s in shared}
+    def score_share(sources: Sequence[RewardSource]) -> tuple[dict[str, dict[int, float]], Any]:
+        scores: dict[str, dict[int, float]] = {source.name: {} for source in sources}
+        for source in sources:
+            for indices in own_calls(source, texts, missing[source.name], ranks):
+                scores[source.name] |= score(source, indices, progress)
         return scores, rewards.take_source_stats()
 
     def ask(judge: RewardSource, report: Progress) -> tuple[dict[str, dict[int, float]], Any]:
@@ -61,11 +66,21 @@ def score_on_all_ranks(
             by_source[name][list(values)] = torch.tensor(list(values.values()), dtype=torch.float64)
 
     record(known, {})
-    for result in gather_results(score_share):
-        record(*result)
+    for sources in filter(None, (others, models)):  # apart, since a sharded model needs all ranks while it runs
+        for result in gather_results(partial(score_share, sources), is_long=sources is others and ranks.world_size > 1):
+            record(*result)
     for judge in judges:
         record(*on_main_rank(partial(ask, judge), ranks, progress))
     return rewards.combine(texts, by_source)
+
+
+def own_calls(source: RewardSource, texts: Sequence[ScoredText], missing: list[int], ranks: Ranks) -> list[list[int]]:
+    """The indices in each of this rank's calls of a source. Ranks take its `calls` in turn, or else single texts."""
+    calls = source.calls(texts) if hasattr(source, "calls") else None
+    if calls is None:
+        return [missing[ranks.rank :: ranks.world_size]]
+    wanted = set(missing)
+    return [[i for i in range(call.start, call.stop) if i in wanted] for call in calls[ranks.rank :: ranks.world_size]]
 
 
 def total_metrics(rewards: Rewards) -> dict[str, float]:
@@ -79,20 +94,24 @@ def total_metrics(rewards: Rewards) -> dict[str, float]:
     return rewards.take_metrics()
 
 
-def gather_results(work: Callable[[], T]) -> list[T]:
+def gather_results(work: Callable[[], T], is_long: bool = False) -> list[T]:
     """Run `work` on all ranks and return every result. If it fails or is stopped on one rank, all ranks raise.
 
     A rank that runs out of memory raises at once, and alone.
+
+    Args:
+        is_long: It may exceed `launch.timeout`, and has no collective.
     """
     result: Any
-    try:
-        result = work()
-    except RlhfError as error:  # as one of two plain classes, which survive pickling
-        if out_of_memory(error):
-            raise
-        result = DataError(str(error)) if isinstance(error, DataError) else RunFailed(str(error))
-    except StopRequested:
-        result = StopRequested()
+    with long_work() if is_long else nullcontext():
+        try:
+            result = work()
+        except RlhfError as error:  # as one of two plain classes, which survive pickling
+            if out_of_memory(error):
+                raise
+            result = DataError(str(error)) if isinstance(error, DataError) else RunFailed(str(error))
+        except StopRequested:
+            result = StopRequested()
     results = gather_objects(result)
     for kind in (RlhfError, StopRequested):
         for outcome in results:

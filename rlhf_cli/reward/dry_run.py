@@ -65,7 +65,7 @@ def try_sources(rewards: Rewards, texts: Sequence[ScoredText], workload: Workloa
     """Call each source but the models once, and estimate a judge's requests. Returns rows for the dry run's table.
 
     Args:
-        texts: The first texts of the data. Each source gets the first one that has the columns it needs.
+        texts: The first texts of the data.
     """
     rows = []
     for settings, source in zip(rewards.config.sources, rewards.sources, strict=True):
@@ -75,11 +75,20 @@ def try_sources(rewards: Rewards, texts: Sequence[ScoredText], workload: Workloa
             continue
         if isinstance(source, CodeSource):
             source.check_sandbox()
-        text = next((text for text in texts if _has_columns(source, text)), texts[0])
-        (score,) = source.score([text], lambda count: None)
+        call = _trial_call(source, texts, workload.group_size)
+        text = call[0]
+        score = source.score(call, lambda count: None)[0]
         what = text.source + ("" if text.response_ids is None else " with a placeholder response")
         rows.append((f"trial of {source.name}", f"{'None' if math.isnan(score) else f'{score:g}'} for {what}"))
     return rows
+
+
+def _trial_call(source: RewardSource, texts: Sequence[ScoredText], group_size: int | None) -> list[ScoredText]:
+    """The first text that has the source's columns, with the rest of its group if the source may compare them."""
+    first = next((i for i, text in enumerate(texts) if _has_columns(source, text)), 0)
+    group = [texts[first]] * group_size if group_size else [texts[first + i] for i in group_indices(texts[first:])[0]]
+    calls = source.calls(group) if hasattr(source, "calls") else None
+    return group[calls[0]] if calls else group[:1]
 
 
 def _has_columns(source: RewardSource, text: ScoredText) -> bool:

@@ -11,7 +11,7 @@ from rlhf_cli.reward.client import JsonServer
 from rlhf_cli.reward.columns import columns_of
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.judge import Judge
-from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards, group_indices, pack_groups
 from rlhf_cli.schema import RewardSourceConfig
 
 __all__ = ["HttpSource", "Judge"]  # earlier releases defined Judge here
@@ -32,11 +32,15 @@ class HttpSource(JsonServer):
         self.context = context or RunContext()
         self.sends_images = config.images == "read"
 
+    def calls(self, texts: Sequence[ScoredText]) -> list[slice]:
+        """The requests for these texts. Only a group that exceeds the batch size is split."""
+        return pack_groups(map(len, group_indices(texts)), self.batch_size, is_strict=True)
+
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         """Raises RunFailed, with the URL and the start of the body, if a response is not usable."""
         rewards: list[float] = []
-        for start in range(0, len(texts), self.batch_size):
-            batch = texts[start : start + self.batch_size]
+        for call in self.calls(texts):
+            batch = texts[call]
             conversations = episode_arguments(batch).get("messages")
             request: dict[str, Any] = {
                 "prompts": [text.plain_prompt for text in batch],

@@ -98,6 +98,11 @@ class Rewards:
         return any(source.type == "judge" for source in self.config.sources)
 
     @property
+    def needs_groups(self) -> bool:
+        """Whether a source may compare the responses to a prompt."""
+        return any(source.type in ("function", "http", "judge") for source in self.config.sources)
+
+    @property
     def revised_models(self) -> list[str]:
         """The reward models whose stored scores from releases before 0.4.0 are wrong. It enters the keys of scores.
 

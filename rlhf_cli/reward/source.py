@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from itertools import groupby, pairwise
@@ -268,6 +268,8 @@ class RewardSource(Protocol):
     Optional attributes:
         needs: For each required column, the names it may have. See `Rewards.check_columns`.
         stats: A `Stats`, logged as `reward_stats/NAME/...`.
+        calls: For a source that may compare the texts of a call: a method that divides texts into the slices that it
+            scores together, or returns None. Other sources get any subset.
     """
 
     name: str
@@ -387,3 +389,20 @@ def group_indices(texts: Sequence[ScoredText], needs: Sequence[tuple[str, ...]] 
         return problem_key(text.prompt or text.source, text.columns, needs) if text.group is None else text.group
 
     return [list(indices) for _, indices in groupby(range(len(texts)), key)]
+
+
+def pack_groups(group_sizes: Iterable[int], size: int, is_strict: bool = False) -> list[slice]:
+    """Divide consecutive groups into batches of whole groups with at most `size` texts.
+
+    A larger group is a batch of its own, or with `is_strict` several.
+    """
+    batches: list[slice] = []
+    end = 0
+    for group_size in group_sizes:
+        start = end
+        end += group_size
+        if batches and end - batches[-1].start <= size:
+            start = batches.pop().start
+        step = size if is_strict else end - start
+        batches += [slice(first, min(first + step, end)) for first in range(start, end, step)]
+    return batches

@@ -118,6 +118,16 @@ class FunctionSource:
     def _who(self) -> str:
         return f"reward source {self.name!r} ({self.label})"
 
+    def calls(self, texts: Sequence[ScoredText]) -> list[slice] | None:
+        """The texts that the function gets together; None if it takes one response at a time.
+
+        Whole groups are not enough: functions also compare across a call, as with its shortest and longest response.
+        """
+        is_verl_single = self.convention == "verl" and "solution_strs" not in self.parameters.by_name
+        if is_verl_single or self.convention == "openrlhf":
+            return None
+        return [slice(0, len(texts))]
+
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         """Raises RunFailed if the function raises or returns an invalid result, DataError for a missing column."""
         if not texts:

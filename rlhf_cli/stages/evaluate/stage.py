@@ -44,7 +44,7 @@ from rlhf_cli.reward.judge.pairs import (
 )
 from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards, with_crashes_last
-from rlhf_cli.reward.source import ScoredText, scored_response
+from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups, scored_response
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.rl.responses import (
     Questions,
@@ -136,7 +136,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     rewards.check_tests(questions[0].prompts)
     rows += rewards.descriptions.items()
     responses = len(models) * len(questions[0].prompts) * config.evaluate.samples_per_prompt
-    workload = Workload(responses, 1, config.generation.max_new_tokens)
+    workload = Workload(responses, config.evaluate.samples_per_prompt, config.generation.max_new_tokens)
     rows += try_on_prompt(rewards, questions[0].prompts, questions[0].format, workload, episode)
     if config.evaluate.judge.url:
         rows.append(describe_judging(config, questions[0]))
@@ -308,8 +308,8 @@ def score_texts(
     progress = Progress(run, 0, len(texts), "score", 1 / len(rewards.sources))
     size = SCORED_AT_ONCE if rewards.context.has_images else len(texts)
     parts = [
-        score_on_all_ranks(rewards, texts[start : start + size], run.ranks, progress.advance)
-        for start in range(0, len(texts), size)
+        score_on_all_ranks(rewards, texts[part], run.ranks, progress.advance)
+        for part in pack_groups(map(len, group_indices(texts)), size)
     ]
     run.raise_if_stop_requested()
     progress.show(len(texts))

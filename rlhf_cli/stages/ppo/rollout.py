@@ -79,7 +79,7 @@ def scored_batch(
     def prompt_of(index: int) -> Prompt:
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
-    with closing(EarlyRewards(loop.models, loop.scorer.format, group_size, prompt_of)) as early:
+    with closing(EarlyRewards(loop.models, loop.scorer.format, len(ids), group_size, prompt_of)) as early:
         with _awake(loop):
             samples, cursor, redrawn = generate_batch(loop, config, flight, ids, number, early)
         loop.clock.lap("generate")

@@ -115,16 +115,18 @@ def _generate(
 def _score(loop: IterationLoop[RaftState], store: ResponseStore, samples: Sequence[Sample]) -> ScoredResponses:
     """By reward sources, part by part, and by rules."""
     run = loop.run
-    parts = broadcast_object(store.scores() if run.ranks.is_main else {})
+    stored = broadcast_object(store.scores() if run.ranks.is_main else {})
     rewards = loop.models.rewards
-    if parts:
-        rewards.restore_stats(parts[max(parts)].get("stats", {}))  # stored since 0.4.0
     size = PART
-    if rewards.has_judge:  # it may rank the responses to a prompt, so parts hold whole groups
+    if rewards.needs_groups:
         group_size = sum(sample.group == 0 for sample in samples)
         size = math.ceil(PART / group_size) * group_size
+    parts = {}
     for first in range(0, len(samples), size):
-        if first in parts:
+        # Releases before 0.6.0 stored parts that split groups, which are scored again.
+        if first in stored and len(stored[first]["reward"]) == min(size, len(samples) - first):
+            parts[first] = stored[first]
+            rewards.restore_stats(parts[first].get("stats", {}))  # stored since 0.4.0
             continue
         scored = loop.scorer.score(samples[first : first + size])
         by_source = {name: values.tolist() for name, values in scored.by_source.items()}

@@ -77,7 +77,7 @@ def score_parts(
     size = PART_BATCHES * run.config.reward.batch_size
     written = broadcast_object(set(parts.glob("part_*.jsonl")))
     with suppress(StopRequested):  # raised on all ranks below
-        for number, part in enumerate(in_parts(scorable_rows(run.config.data, sources), size, together)):
+        for number, part in enumerate(in_parts(scorable_rows(run.config.data, sources), size, rewards.needs_groups)):
             path = part_path(parts, number)
             is_mine = number % ranks.world_size == ranks.rank
             if path in written or not (is_mine or together):

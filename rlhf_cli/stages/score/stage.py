@@ -67,7 +67,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
         run.say(f"{name}: {description}")
     revised = {"revised_models": rewards.revised_models} if rewards.revised_models else {}
     parts = broadcast_object(open_unfinished(run, made_from(run, info, images) | revised) if ranks.is_main else Path())
-    from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.has_judge))
+    from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.needs_groups))
 
     run.watch.loop_started()
     num_rows, num_texts = total(info, "kept"), total(info, "sequences")
@@ -152,7 +152,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
         rewards.expect_images()
     rewards.check_tests(first_of_each_row(config.data))
     rows += rewards.descriptions.items()
-    first_rows = next(in_parts(scorable_rows(config.data, sources), SAMPLE_ROWS, whole_groups=False))
+    first_rows = next(in_parts(scorable_rows(config.data, sources), SAMPLE_ROWS, rewards.needs_groups))
     first_texts = [text for _, texts in first_rows for text in texts]
     rows += try_sources(rewards, first_texts, Workload(total(info, "sequences")))
     if config.score.probes:
