@@ -14,7 +14,8 @@ import torch
 from safetensors.torch import load_file
 
 from rlhf_cli import __version__, api, cli
-from rlhf_cli.analysis.stored import evaluation_files, training_files
+from rlhf_cli.analysis.findings import read_findings
+from rlhf_cli.analysis.stored import evaluation_files, read_responses, training_files
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.browse.index import Index
 from rlhf_cli.browse.page import Pages
@@ -23,6 +24,7 @@ from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.run.data.record import load_on_all_ranks
+from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
@@ -85,6 +87,7 @@ def questions(monkeypatch):
 def names_in(run_dir: Path) -> set[str]:
     """The keys of the manifest and the names of all metrics. Alarms are logged only when they are raised."""
     manifest = read_manifest(run_dir)
+    manifest.pop("reference_seconds", None)  # only of a start that computed the reference
     logged = {name for line in read_metrics(run_dir) for name in line if not name.startswith("alarm/")}
     return {*manifest, *(f"final {name}" for name in manifest["metrics"]), *(f"logged {name}" for name in logged)}
 
@@ -167,6 +170,36 @@ def test_the_report_reads_all_runs(release, stored, capsys):
     assert "note:" not in shown.err
     page = Path("report.html").read_text()
     assert f"rlhf-cli {'0.3.0 or earlier' if release in UNNUMBERED else release}," in page
+
+
+@pytest.mark.parametrize(("release", "name"), runs("grpo_findings"))
+def test_rollouts_and_findings_are_read(stored, name):
+    """The reward is minus a hundredth of a response's length."""
+    run_dir = Path("runs", name)
+    responses = read_responses(training_files(run_dir)[2]).responses
+    assert [response.group for response in responses] == [number // 8 for number in range(64)]
+    for response in responses:
+        assert response.by_source == {"function": -len(response.text.removeprefix(" ")) / 100}
+    assert sum(response.advantage for response in responses) == as_stored(0)
+    (analysis,) = read_findings(run_dir)
+    assert [(finding.source, finding.name) for finding in analysis.favored] == [("function", "shorter responses")]
+
+
+@pytest.mark.parametrize(("release", "name"), runs("score_probes"))
+def test_the_report_shows_a_score_summary(stored, name):
+    summary = json.loads(Path("runs", name, "summary.json").read_text())
+    assert cli.main(["report", f"runs/{name}"]) == 0
+    assert summary["probes"]["total"]["sentence"] in Path("report.html").read_text()
+
+
+@pytest.mark.parametrize(("release", "name"), runs("grpo_agent"))
+def test_an_input_record_tells_which_file_was_edited(stored, release, name):
+    run_dir = Path("runs", name)
+    stage, *overrides = COMMANDS[release][name]
+    Path("own_agents.py").write_text(Path("own_agents.py").read_text().replace("total = 0", "total = 1"))
+    compared = compare_request(run_dir, read_manifest(run_dir), compose_stage(stage, overrides).values)
+    states = {entry.input.option: entry.state for entry in compared}
+    assert states == {"model.path": "same", "data.path": "same", "environment.agent": "changed"}
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -253,7 +286,9 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
     assert names_in(run_dir) >= names
 
 
-@pytest.mark.parametrize(("release", "name"), runs("kto", "distill", "sft_images", "grpo_images"))
+@pytest.mark.parametrize(
+    ("release", "name"), runs("kto", "distill", "sft_images", "grpo_images", "grpo_agent")
+)
 def test_runs_resume_on_their_cached_tokens_with_the_stored_metrics(rlhf, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
@@ -272,7 +307,7 @@ def test_runs_resume_on_their_cached_tokens_with_the_stored_metrics(rlhf, name):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("grpo_lag"))
-def test_grpo_resumes_with_its_responses_in_flight_and_its_reward_convention(rlhf, name):
+def test_grpo_resumes_with_its_responses_in_flight_and_its_reward_convention(rlhf, release, name):
     run_dir = Path("runs", name)
     in_flight = json.loads((run_dir / "checkpoints/step_00000001/in_flight/responses.json").read_text())["responses"]
     assert {"finished" in row for row in in_flight if row["sampled"]["token_ids"]} == {True, False}
@@ -288,7 +323,10 @@ def test_grpo_resumes_with_its_responses_in_flight_and_its_reward_convention(rlh
     assert "resumed from" in output
     assert episodes(rows_of(samples)) == episodes(stored)
     files = training_files(run_dir)
-    assert [path.parent.name for path in files.values()] == ["samples", "rollouts"]
+    assert [path.parent.name for path in files.values()] == [
+        "samples" if release == "0.4.0" else "rollouts",
+        "rollouts",
+    ]
     assert episodes(rows_of(files[2])) == episodes(stored)
     assert_same_metrics(read_metrics(run_dir), expected)
     # Without the stored convention, the run would try strings first, and warn that it changed to message lists.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import tarfile
+from hashlib import sha256
 from pathlib import Path
 
 FOLDER = Path(__file__).parent
@@ -23,6 +24,18 @@ def unpack(release: str, root: Path) -> None:
             path = root / member.name
             path.parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(content)
+    _restamp_adapter(root)
+
+
+def _restamp_adapter(root: Path) -> None:
+    """An adapter's config has the absolute path of its base, so `unpack` changes a file that the merge has recorded."""
+    path = root / "runs/merge/manifest.json"
+    manifest = json.loads(path.read_text())
+    content = (root / "runs/rm/model/adapter_config.json").read_bytes()
+    for entry in manifest.get("made_from", {}).get("inputs", []):
+        if stamp := entry["files"].get("adapter_config.json"):
+            stamp.update(size=len(content), digest=sha256(content).hexdigest())
+            path.write_text(json.dumps(manifest))
 
 
 def read_json(release: str, name: str):

@@ -22,6 +22,7 @@ import time
 from pathlib import Path
 
 from tests.releases import FOLDER, ROOT_PLACEHOLDER, judge
+from tests.support.agent_cases import write_agents
 from tests.support.image_families import write_image, write_image_model
 from tests.support.tool_cases import write_calling_policy, write_tools
 
@@ -64,6 +65,7 @@ def write_data(work: Path) -> None:
     tasks = [{"prompt": f"Task {number}.", "start": number % 3} for number in range(12)]
     (work / "tasks.jsonl").write_text("".join(json.dumps(row) + "\n" for row in tasks))
     write_tools(work)
+    write_agents(work)
     write_calling_policy(work / "caller", hidden_size=16, num_layers=1)
     (work / "messages_reward.py").write_text(MESSAGES_REWARD)
     images = [Path(write_image(work, seed).path).name for seed in range(4)]
@@ -101,6 +103,9 @@ def commands() -> dict[str, list[str]]:
     messages = "reward.sources=[{type:function,path:messages_reward.py,function:length}]"
     vision = "model.path=vision data.path=images.jsonl lora.enabled=true lora.r=2 optim.lr=0.01"
     brevity = "reward.sources=[{type:function,path:reward.py,function:brevity}]"
+    agent = "environment.agent=own_agents.py:reward environment.extra_prompt_tokens=64 ppo.lag=1"
+    # Enough responses for a significant finding.
+    many = "ppo.num_iterations=2 ppo.rollout_batch_size=64 ppo.samples_per_prompt=8"
     lines = {
         "sft": f"{sft} conf=quickstart data.path=sft.jsonl {tiny}",
         "dolly": f"{sft} model.path=runs/sft data.path=dolly.jsonl",
@@ -125,6 +130,10 @@ def commands() -> dict[str, list[str]]:
         "sft_images": f"{sft} {vision}",
         "grpo_images": f"grpo {vision} generation.max_new_tokens=4 {held_out} train.save_every=1 {groups} {brevity}",
         "export": "export model.path=runs/sft export.format=hf",
+        "rm_head": f"rm model.path=runs/sft data.path=pairs.jsonl {steps} train.eval_every=1 lora=r16 lora.r=2",
+        "grpo_agent": f"grpo {episodes} {held_out} {groups} {agent}",
+        "grpo_findings": f"grpo model.path=runs/sft {prompts} {held_out} train.save_every=1 {many} {brevity}",
+        "score_probes": f"score data.path=pairs.jsonl {brevity} score.probes=true",
     }
     return {name: [*line.split(), f"run_dir=runs/{name}"] for name, line in lines.items()}
 
