@@ -29,6 +29,7 @@ CONNECT_SECONDS = 300.0
 HEARTBEAT_SECONDS = 10.0
 POLL_SECONDS = 0.5
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, MOST_BYTES = -1, -3, 2**31 - 1  # malloc.h; an int
+CUDA_ERROR_MEMORY_ALLOCATION = 2  # of cudaError_t
 
 _pending: list[Callable[[], None]] = []  # see `before_collectives`
 
@@ -153,14 +154,19 @@ def keep_freed_memory() -> None:
             mallopt(M_TRIM_THRESHOLD, MOST_BYTES)
 
 
-def out_of_memory(error: BaseException | None) -> torch.OutOfMemoryError | None:
+def out_of_memory(error: BaseException | None) -> BaseException | None:
     """The out-of-memory error that `error` is or was raised from.
 
     Such an error must end its rank without any further collective, because the other ranks may be inside one.
     """
-    while error is not None and not isinstance(error, torch.OutOfMemoryError):
-        error = error.__cause__
-    return error
+    while error is not None:
+        is_cuda_error = isinstance(error, getattr(torch, "AcceleratorError", ()))
+        if is_cuda_error and getattr(error, "error_code", None) == CUDA_ERROR_MEMORY_ALLOCATION:
+            return error
+        if isinstance(error, torch.OutOfMemoryError):
+            return error
+        error = error.__cause__ or error.__context__
+    return None
 
 
 @contextmanager
