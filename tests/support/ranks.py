@@ -41,15 +41,17 @@ class RankFailed(AssertionError):
 class Pools:
     """run(world_size, "package.module:function", **args) -> the results in rank order.
 
-    The function is called as function(ranks, **args) on every rank.
+    The function is called as function(ranks, **args) on every rank. With `checks_collectives`, ranks that enter
+    different collectives fail at once, as under TORCH_DISTRIBUTED_DEBUG=DETAIL; each collective is then slower.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, checks_collectives: bool = False) -> None:
+        self._checks_collectives = checks_collectives
         self._pools: dict[int, _Pool] = {}
 
     def run(self, world_size: int, function: str, timeout: float = 300.0, **kwargs: Any) -> list[Any]:
         if world_size not in self._pools:
-            self._pools[world_size] = _Pool(world_size)
+            self._pools[world_size] = _Pool(world_size, self._checks_collectives)
         try:
             return self._pools[world_size].run(function, kwargs, timeout)
         except BaseException:
@@ -74,9 +76,9 @@ def fork_context() -> Any:
 
 
 class _Pool:
-    def __init__(self, world_size: int) -> None:
+    def __init__(self, world_size: int, checks_collectives: bool) -> None:
         self.folder = tempfile.TemporaryDirectory(prefix="rlhf-test-ranks-")
-        places = [(rank, world_size, self.folder.name) for rank in range(world_size)]
+        places = [(rank, world_size, self.folder.name, checks_collectives) for rank in range(world_size)]
         self.workers = [ProcessPoolExecutor(1, fork_context(), _join, place) for place in places]
         self.run("builtins:str", {}, START_SECONDS)
 
@@ -101,7 +103,7 @@ class _Pool:
         self.folder.cleanup()
 
 
-def _join(rank: int, world_size: int, folder: str) -> None:
+def _join(rank: int, world_size: int, folder: str, checks_collectives: bool) -> None:
     """Make this process a rank."""
     global ranks
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG: a killed pytest leaves no rank behind
@@ -117,7 +119,11 @@ def _join(rank: int, world_size: int, folder: str) -> None:
     os.dup2(descriptor, 2)
     from rlhf_cli.runtime import distributed
 
-    ranks = distributed.init(timeout_seconds=60.0)
+    if checks_collectives:
+        os.environ["TORCH_DISTRIBUTED_DEBUG"] = "DETAIL"
+        distributed.dist.set_debug_level_from_env()  # torch read the variable before the fork
+    # The real vLLM can take over a minute to start.
+    ranks = distributed.init(timeout_seconds=240.0 if "RLHF_VLLM" in os.environ else 60.0)
 
 
 def _call(function: str, kwargs: dict[str, Any]) -> Any:
