@@ -71,6 +71,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
         "code_changes": [*(old.get("code_changes") or []), *edits] if goes_on else [],  # see run/edited_code.py
         "labels": old.get("labels") if goes_on else None,  # of a classifier
+        "fitted_head": old.get("fitted_head") if goes_on else None,  # a reward model's verdict reads it
         "token_rows": old.get("token_rows") if goes_on else None,  # see run/model/untrained_tokens.py
         "metrics": {},
         "world_size": world_size,

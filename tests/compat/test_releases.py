@@ -287,7 +287,7 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
 
 
 @pytest.mark.parametrize(
-    ("release", "name"), runs("kto", "distill", "sft_images", "grpo_images", "grpo_agent")
+    ("release", "name"), runs("kto", "distill", "sft_images", "grpo_images", "rm_head", "grpo_agent")
 )
 def test_runs_resume_on_their_cached_tokens_with_the_stored_metrics(rlhf, name):
     run_dir = Path("runs", name)
