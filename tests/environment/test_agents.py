@@ -310,7 +310,8 @@ def test_what_a_request_asks_for_in_vain_is_shown(agents, caplog):
     """By default, smolagents sends tool_choice=required, and the Agents SDK strict tools."""
     code = """
         tool = {"type": "function", "function": {"name": "add", "strict": True}}
-        ask([{"role": "system", "content": "Be brief."}, user(task)], tools=[tool], tool_choice="required")
+        messages = [{"role": "system", "content": "Be brief."}, user(task)]
+        ask(messages, tools=[tool], tool_choice="required", parallel_tool_calls=False)
     """
     template = "{% set messages = messages | rejectattr('role', 'eq', 'system') | list %}" + CHATML_TOOLS
     run(agents, (code, ["One."]), tokenizer=chat_templates.with_template(template))
@@ -318,7 +319,7 @@ def test_what_a_request_asks_for_in_vain_is_shown(agents, caplog):
     handler = ShownWarnings(SimpleNamespace(say=shown.append))
     for record in caplog.records:
         handler.emit(record)
-    for subject in ("tool_choice=required", "strict=true", "system message"):
+    for subject in ("tool_choice=required", "strict=true", "parallel_tool_calls=false", "system message"):
         assert subject in " ".join(shown)
 
 
@@ -613,7 +614,7 @@ def test_a_judge_reaches_its_own_server_and_adds_no_turn(agents, monkeypatch):
         {"frequency_penalty": 0.5},
         {"response_format": {"type": "json_object"}},
         {"tool_choice": {"type": "function", "function": {"name": "add"}}},
-        {"parallel_tool_calls": False},
+        {"parallel_tool_calls": "no"},
         {"previous_response_id": "resp_1"},
         {"min_p": 0.1},
         {"tools": [{"type": "web_search"}]},
@@ -624,6 +625,7 @@ def test_a_judge_reaches_its_own_server_and_adds_no_turn(agents, monkeypatch):
 )
 def test_a_parameter_that_would_change_sampling_is_rejected_by_name(parameter):
     harmless = {"model": "any", "temperature": 1, "n": 1, "user": "u", "parallel_tool_calls": True}
+    harmless["prompt_cache_options"] = {"mode": "implicit"}
     for api, body in (chat, {"messages": [QUESTION]}), (responses, {"input": "Hi."}):
         assert api.read_query(harmless | body, SAMPLING)["messages"] == [QUESTION]
         with pytest.raises(ApiError) as caught:

@@ -13,7 +13,7 @@ MAX_DEPTH = 64  # of JSON values, which the rank compares and pickles recursivel
 # These change nothing about a response.
 IGNORED = (
     *("user", "metadata", "store", "service_tier", "safety_identifier", "stream_options"),
-    *("prompt_cache_key", "prompt_cache_retention"),
+    *("prompt_cache_key", "prompt_cache_retention", "prompt_cache_options"),
 )
 # These are accepted only with the value that asks for nothing.
 NEUTRAL: Json = {
@@ -23,7 +23,6 @@ NEUTRAL: Json = {
     "logit_bias": {},
     "logprobs": False,
     "top_logprobs": 0,
-    "parallel_tool_calls": True,
     "response_format": {"type": "text"},
     "modalities": ["text"],
     "text": {"format": {"type": "text"}},
@@ -103,13 +102,14 @@ def make_query(
         sampling: The run's temperature, top_p and top_k.
     """
     limit_names = [name for name in ("max_completion_tokens", "max_tokens", "max_output_tokens") if name in body]
-    known = {"model", "stream", "stop", "tools", "tool_choice", *limit_names, *read, *IGNORED}
+    known = {"model", "stream", "stop", "tools", "tool_choice", "parallel_tool_calls", *limit_names, *read, *IGNORED}
     for name in sorted(body.keys() - known):
         _check_has_no_effect(name, body[name], sampling)
     if not isinstance(body.get("model"), str):
         raise ApiError("model must be a string; any name reaches the policy", "model")
-    if not isinstance(body.get("stream", False), bool):
-        raise ApiError("stream must be true or false", "stream")
+    for name in ("stream", "parallel_tool_calls"):
+        if not isinstance(body.get(name, False), bool):
+            raise ApiError(f"{name} must be true or false", name)
     for name in limit_names:
         if type(body[name]) is not int or body[name] < 1:
             raise ApiError(f"{name} must be a positive integer", name)
@@ -119,6 +119,8 @@ def make_query(
     unenforced = ["tool_choice=required"] if choice == "required" else []
     if any(function.get("strict") for function in tools):
         unenforced.append("strict=true")
+    if tools and body.get("parallel_tool_calls") is False:
+        unenforced.append("parallel_tool_calls=false")
     return Query(
         model=body["model"],
         messages=messages,
