@@ -29,8 +29,8 @@ from tests.support.data_tokenizers import byte_bpe
 from tests.support.ranks import RankFailed
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows, weights
 from tests.support.stage_cases import run_stage, write_rows
-from tests.support.stand_in_vllm import write_python
 from tests.support.tool_cases import write_calling_policy, write_tools
+from tests.support.vllm_cases import python as python
 
 pytestmark = pytest.mark.distributed
 
@@ -99,8 +99,8 @@ def test_ranks_agree_and_a_killed_run_resumes_bitwise(method, ppo, root, tmp_pat
 
 
 @pytest.mark.slow
-def test_vllm_samples_what_the_trainer_reads(ppo, root, tmp_path):
-    engine = ["generation.engine=vllm", f"generation.vllm.python={write_python(tmp_path / 'python')}"]
+def test_vllm_samples_what_the_trainer_reads(ppo, root, python, tmp_path):
+    engine = ["generation.engine=vllm", f"generation.vllm.python={python}"]
     ppo.run(tmp_path / "run", *words(root), source(root, "results"), *engine, "ppo.num_iterations=1")
     for line in lines(tmp_path / "run"):
         assert line["tools/calls"] > 0.5
@@ -216,8 +216,8 @@ def agent_words(root, function):
     return [*words(root)[:-1], *agent]
 
 
-def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, tmp_path):
-    engine = ["generation.engine=vllm", f"generation.vllm.python={write_python(tmp_path / 'python')}"]
+def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, python, tmp_path):
+    engine = ["generation.engine=vllm", f"generation.vllm.python={python}"]
     options = ["reward.sources=[]", "ppo.num_iterations=2", "ppo.lag=1", "ppo.rollout_batch_size=8"]
     ppo.run(tmp_path / "run", *agent_words(root, "reward"), *engine, *options)
     first, second = lines(tmp_path / "run")

@@ -27,6 +27,7 @@ TEXT_CHANGES = {
 
 @pytest.mark.slow
 @pytest.mark.distributed
+@pytest.mark.vllm
 @pytest.mark.skipif(not REAL_VLLM, reason="RLHF_VLLM does not name an environment with vLLM")
 @pytest.mark.parametrize("family", TEXT_CHANGES)
 def test_vllm_reads_images_as_transformers_does(family, run_on_ranks, tmp_path):

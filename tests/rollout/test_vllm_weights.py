@@ -22,12 +22,12 @@ from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
 from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
-from rlhf_cli.schema.generation import RolloutVllmConfig, VllmConfig
+from rlhf_cli.schema.generation import RolloutVllmConfig
 from tests.support.families import write_family
 from tests.support.generation import generate_all
-from tests.support.stand_in_vllm import write_python
 from tests.support.tiny_models import noisy, tiny_tokenizer
 from tests.support.vllm_cases import REAL_VLLM, sent_weights
+from tests.support.vllm_cases import python as python
 
 # vLLM's CPU kernels need heads of at least this width.
 SHAPE = {
@@ -116,10 +116,9 @@ def load_without_last_block(ranks, path, python):
 
 
 @pytest.mark.distributed
-def test_weights_that_do_not_arrive_end_the_run(run_on_ranks, tmp_path):
-    python = VllmConfig().python_path if REAL_VLLM else write_python(tmp_path / "python")
+def test_weights_that_do_not_arrive_end_the_run(run_on_ranks, python, tmp_path):
     path = write_model("llama", tmp_path / "model")
-    (error,) = run_on_ranks(1, f"{__name__}:load_without_last_block", path=str(path), python=str(python))
+    (error,) = run_on_ranks(1, f"{__name__}:load_without_last_block", path=str(path), python=python)
     assert "received no weights: model.layers.1." in error
 
 
@@ -159,6 +158,7 @@ def compare(model, request, response):
 
 
 @pytest.mark.distributed
+@pytest.mark.vllm
 @pytest.mark.skipif(not REAL_VLLM, reason="RLHF_VLLM does not name an environment with vLLM")
 @pytest.mark.parametrize(
     ("family", "zero_stage", "with_adapter", "tensor_parallel"),

@@ -10,7 +10,7 @@ from rlhf_cli.rollout.vllm.weights import write_weights
 from rlhf_cli.schema.generation import VllmConfig
 from tests.support.stand_in_vllm import write_python
 
-REAL_VLLM = "RLHF_VLLM" in os.environ and VllmConfig().python_path.is_file()
+REAL_VLLM = "RLHF_VLLM" in os.environ  # a wrong path fails the tests, instead of selecting the stand-in
 
 
 def sent_weights(model, num_parts=1):
@@ -24,8 +24,9 @@ def sent_weights(model, num_parts=1):
     return weights
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", params=[pytest.param("vllm" if REAL_VLLM else "stand_in", marks=pytest.mark.vllm)])
 def python(tmp_path_factory: Any) -> str:
-    if "RLHF_VLLM" in os.environ and VllmConfig().python_path.is_file():
+    """The engine's interpreter. Its parameter gives the mark `vllm` to every test that uses it."""
+    if REAL_VLLM:
         return str(VllmConfig().python_path)
     return str(write_python(tmp_path_factory.mktemp("vllm") / "python"))

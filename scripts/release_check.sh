@@ -1,0 +1,46 @@
+#!/usr/bin/env bash
+# The checks before a release that are too slow for CI. Every selected part runs, and a skipped test is a failure.
+#
+#   scripts/release_check.sh                 both parts
+#   scripts/release_check.sh ranks           100 random runs on several ranks, each compared with one rank
+#   scripts/release_check.sh vllm -k agent   the tests with real vLLM; further arguments go to pytest
+#
+# vLLM is installed into $RLHF_VLLM, or ~/.cache/rlhf/vllm, unless it is there already.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+parts=()
+while [[ $# -gt 0 && "$1" != -* ]]; do
+    [[ "$1" == ranks || "$1" == vllm ]] || { echo "error: unknown part '$1'; allowed: ranks, vllm" >&2; exit 2; }
+    parts+=("$1")
+    shift
+done
+[[ ${#parts[@]} -gt 0 ]] || parts=(ranks vllm)
+
+source scripts/setup.sh
+setup test
+export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
+
+# run_tests PART ARGUMENT...
+run_tests() {
+    local results="build/release_check/$1.xml"
+    python -m pytest --junitxml="$results" "${@:2}" || return
+    grep -q '<testsuite [^>]* skipped="0"' "$results" || { echo "error: tests were skipped; see $results" >&2; return 1; }
+}
+
+check_ranks() {
+    RLHF_TEST_DRAWS=100 run_tests ranks tests/end_to_end/test_any_ranks.py "$@"
+}
+
+check_vllm() {
+    export RLHF_VLLM="${RLHF_VLLM:-$HOME/.cache/rlhf/vllm}"
+    [[ -x "$RLHF_VLLM/bin/python" ]] || rlhf install-vllm || return
+    run_tests vllm -m vllm "$@"
+}
+
+failed=()
+for part in "${parts[@]}"; do
+    "check_$part" "$@" || failed+=("$part")
+done
+[[ ${#failed[@]} -eq 0 ]] || { echo "FAILED: ${failed[*]}" >&2; exit 1; }
+echo "passed: ${parts[*]}"
