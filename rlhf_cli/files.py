@@ -32,11 +32,12 @@ SETTLED_SECONDS = 2.0  # a newer file could change again within the resolution o
 Stamps = Mapping[str, Mapping[str, Any]]  # the size, mtime_ns and digest of files, by name
 
 
-def write_text(path: Path, text: str) -> None:
-    """Write aside, then rename over `path`."""
+def write_text(path: Path, text: str | Iterable[str]) -> None:
+    """Write a text or its pieces aside, then rename over `path`."""
     path.parent.mkdir(parents=True, exist_ok=True)
     aside = path.with_name(f".{path.name}.tmp")
-    aside.write_text(text, encoding="utf-8")
+    with aside.open("w", encoding="utf-8") as file:
+        file.writelines([text] if isinstance(text, str) else text)
     sync(aside)
     os.replace(aside, path)
 
@@ -46,7 +47,7 @@ def write_json(path: Path, value: Any) -> None:
 
 
 def write_rows(path: Path, rows: Iterable[Any]) -> None:
-    write_text(path, json_lines(rows))
+    write_text(path, (json_lines([row]) for row in rows))
 
 
 def json_lines(rows: Iterable[Any]) -> str:

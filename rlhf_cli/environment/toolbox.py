@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeVar
 from transformers.utils.chat_template_utils import get_json_schema
 
 from rlhf_cli.data.parse.messages import template_inputs
+from rlhf_cli.data.prepare.prompts import ToolsOfRow
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
@@ -75,7 +76,11 @@ class Toolbox:
             )
         return self.environments[name]
 
-    def tools_of(self, columns: Mapping[str, Any], source: str) -> list[Schema]:
+    @property
+    def tools_of(self) -> ToolsOfRow:
+        return ToolsOfRow(self._definitions, repr((bool(self.config.agent), self.environments)))
+
+    def _definitions(self, columns: Mapping[str, Any], source: str) -> list[Schema]:
         """The definitions in a row's prompt. An agent sends its own, so the row keeps those that it has."""
         if self.config.agent:
             own = template_inputs(columns, source)[0] or []

@@ -11,7 +11,7 @@ from PIL import Image
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.prepare import parallel, workers
 from rlhf_cli.data.prepare.images import TEXT_ONLY
-from rlhf_cli.data.prepare.prompts import prepare_prompts
+from rlhf_cli.data.prepare.prompts import ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.data.render.images import WITHOUT_IMAGE
@@ -191,7 +191,9 @@ def test_paths_without_support_reject_images(model, folder, images):
         prepare_text(DataConfig(path=str(path)), model.tokenizer, "t", TEMPLATES["chatml"], print)
     data = PromptDataConfig(path=str(path))
     with pytest.raises(DataError, match=r"rows.jsonl:1: has images.*tools"):
-        prepare_prompts(data, model.tokenizer, TEMPLATES["chatml"], print, None, lambda *_: [], model.processor)
+        prepare_prompts(
+            data, model.tokenizer, TEMPLATES["chatml"], print, None, ToolsOfRow(lambda *_: [], ""), model.processor
+        )
 
 
 def test_workers_give_the_same_rows(model, folder, images, monkeypatch):

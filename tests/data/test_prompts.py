@@ -107,7 +107,7 @@ def test_evaluation_prompts_are_the_last_ones_or_others(run: Run) -> None:
 
 def test_cached_prompts_equal_fresh_ones(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def values(prompts: PreparedPrompts) -> Any:
-        return [(p.token_ids.tolist(), *p[1:]) for p in prompts.train + prompts.eval], prompts.info, prompts.digest
+        return [(p.token_ids.tolist(), *p[1:]) for p in (*prompts.train, *prompts.eval)], prompts.info, prompts.digest
 
     rows = [{"prompt": LONG, "response": "a"}, {"prompt": "b", "response": "c", "gold": [1]}]
     options = {"max_prompt_length": 30, "overlong": "truncate", "eval_rows": [LONG]}

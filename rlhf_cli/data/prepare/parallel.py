@@ -53,7 +53,7 @@ class Tokenization:
     ):
         self._on_bad_row = data.on_bad_row
         self._encode = partial(tokenize_rows, encoder, template, purpose=purpose, loss_on=loss_on)
-        self._progress = _Progress(sources, data.limit, report)
+        self._progress = RowProgress("tokenizing", sources, data.limit, report)
 
     def chunks(self, examples: Iterable[Example], fit: Fit) -> Iterator[list[Example]]:
         """Yield all examples in order, each with its sequences; a dropped example has none.
@@ -144,10 +144,11 @@ def _texts(chunk: list[Example]) -> list[rows.TrainingRow]:
     return [replace(text, columns=dict(text.columns)) for text in texts]
 
 
-class _Progress:
+class RowProgress:
     """Prints a line after a few seconds, then at growing intervals."""
 
-    def __init__(self, sources: Sequence[Source], limit: int | None, report: Report):
+    def __init__(self, activity: str, sources: Sequence[Source], limit: int | None, report: Report):
+        self._activity = activity
         self._sources = sources
         self._limit = limit
         self._report = report
@@ -173,5 +174,5 @@ class _Progress:
         if self._total is not None and self._total >= self._done:
             left = timedelta(seconds=round((self._total - self._done) / rate))
             line = f"{self._done:,} of {self._total:,} rows, {rate:,.0f} rows/s, about {left} left"
-        self._report(f"data: tokenizing: {line}")
+        self._report(f"data: {self._activity}: {line}")
         sys.stdout.flush()

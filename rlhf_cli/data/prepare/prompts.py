@@ -7,7 +7,9 @@ tokens are those of training; or a raw text that the policy continues. A plain .
 from __future__ import annotations
 
 import json
+import logging
 import os
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -19,15 +21,22 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli import __version__
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens, repeats_from_weights
 from rlhf_cli.data.images import ImagePath, ImageRef, Images, ImageTokens, without_paths
+from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
-from rlhf_cli.data.prepare.images import require_processor
-from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
+from rlhf_cli.data.prepare.images import require_processor, watching
+from rlhf_cli.data.prepare.parallel import RowProgress, Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_notes, report_stats
+from rlhf_cli.data.prompts.mapped import MappedFile
+from rlhf_cli.data.prompts.sequence import LazyPrompts, longest_prompt
+from rlhf_cli.data.prompts.sequence import Prompt as Prompt
+from rlhf_cli.data.prompts.sequence import Reply as Reply
+from rlhf_cli.data.prompts.table import PromptWriter, StoredPrompts
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Encoder, encode_pieces, make_encoder
@@ -37,7 +46,13 @@ from rlhf_cli.schema import PromptDataConfig
 from rlhf_cli.schema.data import MAX_PROMPT_LENGTH
 from rlhf_cli.schema.options import AUTO, AutoLength, known_length
 
+log = logging.getLogger(__name__)
+
 CACHE_VERSION = 1  # of the columns in an entry
+TABLE_VERSION = 1  # of the file of parsed prompts; another release never reads it
+TABLES = "prompts"  # their folder in the cache
+TABLE_FILE = "table.uint8"
+TABLE_INFO_FILE = "table_info.uint8"  # JSON; as a column, it is covered by a checksum
 EMPTY = "empty"
 REFERENCE = "reference"  # the column that rouge reads unless told otherwise
 HALF_CHARACTER = "\ufffd"  # what decoding makes of a part of a character's bytes
@@ -45,34 +60,15 @@ CHUNK_STARTS = 4096
 # Tokenizers cut a text into words and runs of blanks first; the last few tokens of a piece may be of a cut word.
 SPARE_TOKENS, CHARS_PER_TOKEN = 8, 5
 
-ToolsOfRow = Callable[[Mapping[str, Any], str], list[dict[str, Any]]]  # of a row's columns and its source
 
+class ToolsOfRow(NamedTuple):
+    """definitions: of a row's columns and its source; identity: all else that they depend on, for the cache."""
 
-class Reply(str):
-    """What the assistant says in a row that became a prompt: the column `reference`, unless the row has its own."""
+    definitions: Callable[[Mapping[str, Any], str], list[dict[str, Any]]]
+    identity: str
 
-
-class Prompt(NamedTuple):
-    """token_ids (P,) int32, BOS and generation prompt included; messages: the dialogue, None = raw text that the
-    response continues; text: the raw text, or the dialogue without a template; columns: the further columns of the row;
-    source: where it stands; row_number: of the row among those that were read, which identifies the problem.
-    draw: tells apart the times that training takes a row, at each of which an environment may make up another task.
-
-    A dialogue that lost its start (data.overlong=truncate) has all its messages here, and the tokens that are left.
-    """
-
-    token_ids: np.ndarray
-    messages: tuple[rows.Message, ...] | None
-    text: str
-    columns: Mapping[str, Any]
-    source: str
-    row_number: int = 0
-    draw: int = 0
-
-    @property
-    def images(self) -> Images:
-        """Those whose tokens are in `token_ids`, in order."""
-        return rows.images_in(self.messages)
+    def __call__(self, columns: Mapping[str, Any], source: str) -> list[dict[str, Any]]:
+        return self.definitions(columns, source)
 
 
 class PreparedPrompts(NamedTuple):
@@ -87,8 +83,8 @@ class PreparedPrompts(NamedTuple):
         eval_paths: For each evaluation prompt, the entry of `data.path` or `data.eval_path` that it comes from.
     """
 
-    train: list[Prompt]
-    eval: list[Prompt] | None
+    train: Sequence[Prompt]
+    eval: Sequence[Prompt] | None
     info: list[dict[str, Any]]
     digest: str
     entry: Path | None = None
@@ -99,8 +95,24 @@ class PreparedPrompts(NamedTuple):
         """The prompt length that, with `max_new_tokens`, makes the longest sequence of a run."""
         if self.longest_row and self.eval is None:  # nothing is generated, so it may be negative
             return self.longest_row - max_new_tokens
-        prompts = [*self.train, *(self.eval or ())]
-        return max(self.longest_row - max_new_tokens, *(len(prompt.token_ids) for prompt in prompts))
+        return max(self.longest_row - max_new_tokens, longest_prompt(self.train), longest_prompt(self.eval or ()))
+
+
+class TableInfo(NamedTuple):
+    """What the cache stores with parsed prompts.
+
+    Attributes:
+        boundary: The number of the first evaluation row.
+        notes: The lines that parsing reported.
+        token_entry: The name of `PreparedPrompts.entry`.
+        sources, digest: `PreparedPrompts.info` and `digest`.
+    """
+
+    boundary: int
+    notes: list[str]
+    token_entry: str
+    sources: list[dict[str, Any]]
+    digest: str
 
 
 def prepare_prompts(
@@ -112,10 +124,10 @@ def prepare_prompts(
     tools: ToolsOfRow | None = None,
     processor: ImageTokens | None = None,
 ) -> PreparedPrompts:
-    """Read the prompts, and tokenize them or take their tokens from the cache.
+    """Parse and tokenize the prompts, or open them from the cache.
 
     The last `data.validation_split_percentage` of the prompts are for evaluation, before overlong ones are dropped.
-    The cache holds only tokens. The files are always parsed, because reward functions need their columns unchanged.
+    Tokens have a cache entry of their own, which stays valid when the files move and in later releases.
 
     Args:
         entry: Take the tokens from exactly this cache entry.
@@ -128,44 +140,37 @@ def prepare_prompts(
     sources = open_sources(data, data.path)
     eval_sources = open_eval_sources(data)
     report_notes([*sources, *eval_sources], report)
-    examples = list(prompt_examples(data, sources, encoder, report, tools))
-    boundary = len(examples) - eval_count(len(examples), data.validation_split_percentage)
-    examples += prompt_examples(data, eval_sources, encoder, report, tools)
-    of_images = {}
-    if first := next((example for example in examples if example.images), None):
-        of_images = {"processor": require_processor(processor, first.texts[0].source).digest}
-        encoder = encoder._replace(has_images=True)
-    tokens = PromptTokens(data, [*sources, *eval_sources], examples, encoder, template, report, of_images)
-    entry, infos, found = tokens.load(entry)
+    reader = PromptReader(data, sources, eval_sources, encoder, template, report, tools)
+    table, info, entry = (reader.open_cached() if entry is None else None) or reader.read(entry)
 
-    kept = [number for number in found if number < boundary]
-    repeats = _repeats(data, [examples[number] for number in kept])
-    prompts = [found[number] for number in np.repeat(np.array(kept, np.int64), repeats).tolist()]
-    eval_prompts = [prompt for number, prompt in found.items() if number >= boundary]
+    prompts, eval_prompts = _split(data, table, info.boundary)
+    infos = info.sources
     if not prompts:
         raise nothing_left("no prompt is left", infos[: len(sources)], data)
     has_evaluation = bool(eval_sources or data.validation_split_percentage)
     if has_evaluation and not eval_prompts:
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
-    report_stats(infos, report, "data.max_prompt_length", tokens.limit)
-    _report_leakage(examples[:boundary], examples[boundary:], bool(eval_sources), report)
-    digest = _digest(data, of_images, prompts, eval_prompts)
-    paths = [examples[prompt.row_number].source.path for prompt in eval_prompts]
-    return PreparedPrompts(prompts, eval_prompts if has_evaluation else None, infos, digest, entry, eval_paths=paths)
+    report_stats(infos, report, "data.max_prompt_length", reader.limit)
+    digests = table.index["digest"]
+    _report_leakage(digests[: info.boundary], digests[info.boundary :], bool(eval_sources), report)
+    paths = [infos[source]["path"] for source in table.index["source"][eval_prompts.row_numbers]]
+    held_out = eval_prompts if has_evaluation else None
+    return PreparedPrompts(prompts, held_out, infos, info.digest, entry, eval_paths=paths)
 
 
-def _repeats(data: PromptDataConfig, examples: Sequence[Example]) -> np.ndarray:
-    """Return how often one pass over the data takes each prompt."""
-    if data.weights is None:
-        return np.ones(len(examples), np.int64)
-    weights = np.array([data.weights[example.source.number] for example in examples])
-    digests = np.array([example.digests[0] for example in examples], np.uint64)
-    return repeats_from_weights(weights, digests, np.arange(len(examples)))
+def _split(data: PromptDataConfig, table: StoredPrompts, boundary: int) -> tuple[LazyPrompts, LazyPrompts]:
+    """Return the training prompts, each as often as one pass over the data takes it, and the evaluation prompts."""
+    kept = np.flatnonzero(table.lengths)
+    train = kept[kept < boundary]
+    if data.weights is not None:
+        weights = np.array(data.weights)[table.index["source"][train]]
+        train = np.repeat(train, repeats_from_weights(weights, table.index["digest"][train], np.arange(len(train))))
+    return LazyPrompts(table, train), LazyPrompts(table, kept[kept >= boundary])
 
 
-def _report_leakage(train: Sequence[Example], evaluation: Sequence[Example], is_separate: bool, report: Report) -> None:
-    known = {example.digests for example in train} if evaluation else set()
-    if repeated := sum(example.digests in known for example in evaluation):
+def _report_leakage(train: np.ndarray, evaluation: np.ndarray, is_separate: bool, report: Report) -> None:
+    """Warn of evaluation rows whose digests are among those of the training rows."""
+    if repeated := int(np.isin(evaluation, train).sum()):
         advice = "Remove them from one side" if is_separate else "Set data.deduplicate=true"
         report(
             f"warning: {repeated} of {len(evaluation)} evaluation prompts are also in the training data, so evaluation"
@@ -173,7 +178,7 @@ def _report_leakage(train: Sequence[Example], evaluation: Sequence[Example], is_
         )
 
 
-def _digest(data: PromptDataConfig, of_images: dict[str, str], *sides: list[Prompt]) -> str:
+def _digest(data: PromptDataConfig, of_images: dict[str, str], *sides: Sequence[Prompt]) -> str:
     """Digest of the settings and of everything that a run takes from the files: tokens, messages and columns."""
     settings = cache.token_settings(data) | of_images
     if isinstance(data.max_prompt_length, AutoLength):  # evaluating one more policy may change the number
@@ -321,71 +326,172 @@ def _tokens_from(text: str, starts: list[int], encoder: Encoder, length: int) ->
     return tokens
 
 
-# --- tokens
+# --- the cache
+
+
+def cached_table(entry: Path) -> tuple[StoredPrompts, TableInfo] | None:
+    """Open parsed prompts in the cache. Returns None if they are absent or corrupt."""
+    if (found := cache.load_entry(entry)) is None:
+        return None
+    try:
+        info = TableInfo(**json.loads(found[1][entry.name][Path(TABLE_INFO_FILE).stem].tobytes()))
+        return StoredPrompts(MappedFile(entry / TABLE_FILE), entry), info
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+def _store_table(table: StoredPrompts, info: TableInfo, entry: Path) -> StoredPrompts:
+    """Return the table's copy in the cache, or the table itself if the cache is read-only or full."""
+    try:
+        with cache.new_entry(entry) as (folder, _):
+            shutil.copyfile(table.file.path, folder / TABLE_FILE)
+            (folder / TABLE_INFO_FILE).write_text(json.dumps(info._asdict()), encoding="utf-8")
+    except DataError as error:
+        log.info("the prompts will be parsed again at the next start: %s", error)
+        return table
+    cached = cached_table(entry)
+    return cached[0] if cached and cached[1] == info else table
 
 
 @dataclass
-class PromptTokens:
-    """The tokens of all `examples`, from the cache if possible. `of_images`: settings that only images depend on."""
+class PromptReader:
+    """Makes the table of all prompts, with few rows in memory. `of_images`: settings that only images depend on."""
 
     data: PromptDataConfig
-    sources: Sequence[Source]
-    examples: Sequence[Example]
+    train_sources: Sequence[Source]
+    eval_sources: Sequence[Source]
     encoder: Encoder
     template: Template
     report: Report
-    of_images: dict[str, str] = field(default_factory=dict)
+    tools: ToolsOfRow | None
+    of_images: dict[str, str] = field(default_factory=dict, init=False)
+    _may_have_images: bool = field(default=False, init=False)
+    _notes: list[str] = field(default_factory=list, init=False)
+
+    @property
+    def sources(self) -> list[Source]:
+        return [*self.train_sources, *self.eval_sources]
 
     @property
     def limit(self) -> int:
         """`data.max_prompt_length`. If no model has resolved "auto", only the cap applies."""
         return known_length(self.data.max_prompt_length, AutoLength(MAX_PROMPT_LENGTH))
 
-    def load(self, entry: Path | None) -> tuple[Path | None, list[dict[str, Any]], dict[int, Prompt]]:
-        """Return the cache entry, the statistics of the sources, and each prompt that fits by its example's number."""
+    def open_cached(self) -> tuple[StoredPrompts, TableInfo, Path | None] | None:
+        """What `read` returned for the same inputs, if the cache has it intact."""
+        if (cached := cached_table(self._table_entry)) is None:
+            return None
+        table, info = cached
+        entry = cache.cache_root(self.data.cache_dir) / info.token_entry
+        if cache.load_entry(entry) is None:  # a later release would need it to resume the run
+            return None
+        for line in [*info.notes, f"data: tokens from the cache {entry}"]:
+            self.report(line)
+        return table, info, entry
+
+    def read(self, original_entry: Path | None) -> tuple[StoredPrompts, TableInfo, Path | None]:
+        """Parse the files. Returns the prompts, and the cache entry of their tokens."""
+        progress = RowProgress("parsing", self.sources, self.data.limit, self.report)
+        self._parse(self.train_sources, 0, progress)
+        num_rows = len(self._writer.index)
+        boundary = num_rows - eval_count(num_rows, self.data.validation_split_percentage)
+        self._parse(self.eval_sources, len(self.train_sources), progress)
+        for _, first, _ in self._writer.read(np.flatnonzero(self._writer.index["has_images"])[:1]):
+            self.of_images = {"processor": require_processor(self.encoder.processor, first.source).digest}
+            self.encoder = self.encoder._replace(has_images=True)
+        entry, infos = self._load_tokens(original_entry)
+        table = self._writer.finish()
+        digest = _digest(self.data, self.of_images, *_split(self.data, table, boundary))
+        info = TableInfo(boundary, self._notes, entry.name if entry else "", infos, digest)
+        # Image files can change, appear or vanish while the data files stay the same.
+        if entry and original_entry is None and not self._may_have_images:
+            table = _store_table(table, info, self._table_entry)
+        return table, info, entry
+
+    @cached_property
+    def _writer(self) -> PromptWriter:
+        return PromptWriter()
+
+    def _parse(self, sources: Sequence[Source], first_source: int, progress: RowProgress) -> None:
+        def note(line: str) -> None:
+            self._notes.append(line)
+            self.report(line)
+
+        def on_media(source: Source, images: Images, fault: str) -> None:
+            self._may_have_images = True
+
+        with watching(sources, on_media):
+            for example in prompt_examples(self.data, sources, self.encoder, note, self.tools):
+                (row,) = example.texts
+                token_ids = example.sequences[0].input_ids if example.sequences else None
+                self._writer.add(row, example.digests[0], first_source + example.source.number, token_ids)
+                self._may_have_images |= self.data.images == "auto" and _has_image_column(row)
+                progress.advance(1)
+
+    def _load_tokens(self, entry: Path | None) -> tuple[Path | None, list[dict[str, Any]]]:
+        """Give the rows their tokens. Returns the cache entry and the statistics of the sources."""
         found = None if entry is None else cache.require_entry(entry)
         entry = entry or cache.entry_path(self.data.cache_dir, self._identity(), self.template)
         if found := found or cache.load_entry(entry):
             if found[0].get("rows") != self._rows_digest:
                 raise DataError(f"the prompts in data.path differ from those that were tokenized in {entry}")
             self.report(f"data: tokens from the cache {entry}")
-            return entry, *self._prompts(found)
+            return entry, self._take_tokens(found)
         if not _is_writable(entry.parent):
             self.report(f"data: the prompts are not cached, because {entry.parent} is not writable")
             with tempfile.TemporaryDirectory() as scratch:
-                return None, *self._prompts(self._write(Path(scratch) / entry.name))
-        return entry, *self._prompts(self._write(entry))
+                return None, self._take_tokens(self._write(Path(scratch) / entry.name))
+        return entry, self._take_tokens(self._write(entry))
 
     @cached_property
     def _rows_digest(self) -> str:
-        digests = np.array([example.digests[0] for example in self.examples], np.uint64)
-        return blake2b(digests.tobytes(), digest_size=16).hexdigest()
+        return blake2b(self._writer.index["digest"].tobytes(), digest_size=16).hexdigest()
+
+    @cached_property
+    def _table_entry(self) -> Path:
+        identity = self._inputs | {
+            "table": [TABLE_VERSION, __version__],
+            "options": repr(vars(self.data) | {"cache_dir": None}),  # the order of data.columns matters
+            "auto_length": isinstance(self.data.max_prompt_length, AutoLength),
+            "files": [list(map(str, source.files)) for source in self.sources],  # each row names its own
+            "tools": self.tools.identity if self.tools else None,
+        }
+        entry = cache.entry_path(self.data.cache_dir, identity, self.template)
+        return entry.parent / TABLES / entry.name
 
     def _identity(self) -> dict[str, Any]:
+        return self._inputs | {"rows": self._rows_digest, "settings": self._inputs["settings"] | self.of_images}
+
+    @cached_property
+    def _inputs(self) -> dict[str, Any]:
+        """The part of the tokens' identity that is known before parsing."""
         tokenizer = self.encoder.tokenizer
         backend = getattr(tokenizer, "backend_tokenizer", None)
         definition = backend.to_str() if backend else repr((type(tokenizer), sorted(tokenizer.get_vocab().items())))
         return {
             "prompts": CACHE_VERSION,
             "sources": [(source.key, source.digest) for source in self.sources],
-            "rows": self._rows_digest,
-            "settings": cache.token_settings(self.data) | {"max_prompt_length": self.limit} | self.of_images,
+            "settings": cache.token_settings(self.data) | {"max_prompt_length": self.limit},
             "template": self.template,
             "tokenizer": blake2b(definition.encode()).hexdigest(),
             "special_tokens": [self.encoder.bos_id, repr(sorted(tokenizer.special_tokens_map.items()))],
         }
 
+    def _examples(self) -> Iterator[Example]:
+        sources = self.sources
+        source_numbers = self._writer.index["source"]
+        for number, row, ids in self._writer.read(np.arange(len(source_numbers))):
+            known = [Tokens(ids, np.zeros(len(ids), np.bool_))] if len(ids) else []
+            yield Example(sources[source_numbers[number]], (_for_template(row),), number=number, sequences=known)
+
     def _write(self, entry: Path) -> cache.Entry:
-        for number, example in enumerate(self.examples):
-            example.number = number
         truncated: set[int] = set()
         tokenization = Tokenization(self.data, self.sources, self.encoder, self.template, self.report, "prompt")
         with cache.new_entry(entry) as (folder, info):
-            for chunk in tokenization.chunks(self.examples, partial(self._fit, truncated)):
+            for chunk in tokenization.chunks(self._examples(), partial(self._fit, truncated)):
                 if used := [example for example in chunk if example.sequences]:
                     cache.append_columns(folder / "prompts", _columns(used, truncated))
-                for example in used:
-                    example.sequences = []
+                truncated.clear()
             info |= {"rows": self._rows_digest, "sources": [source.as_info() for source in self.sources]}
         return cache.require_entry(entry)
 
@@ -400,23 +506,25 @@ class PromptTokens:
             ids = np.concatenate([ids[:num_bos], ids[len(ids) - self.limit + num_bos :]])
         return [Tokens(ids, trained[: len(ids)])] if len(ids) else EMPTY  # a tokenizer may drop characters
 
-    def _prompts(self, found: cache.Entry) -> tuple[list[dict[str, Any]], dict[int, Prompt]]:
+    def _take_tokens(self, found: cache.Entry) -> list[dict[str, Any]]:
         info, parts = found
-        infos = [stats | {"path": source.path} for stats, source in zip(info["sources"], self.sources, strict=True)]
-        if not parts:
-            return infos, {}
-        columns = parts["prompts"]
-        all_ids = np.split(np.array(columns["input_ids"]), columns["offsets"][1:-1])
-        prompts = {}
-        for number, ids, is_cut in zip(columns["row_numbers"].tolist(), all_ids, columns["truncated"], strict=True):
-            (row,) = self.examples[number].texts
+        columns = parts.get("prompts", {})
+        self._writer.set_tokens(columns)
+        for number, row, ids in self._writer.read(columns["row_numbers"][columns["truncated"]]) if columns else ():
             if isinstance(row, rows.TextRow):
-                text = _decode(self.encoder, ids[int(ids[0] == self.encoder.bos_id) :]) if is_cut else row.text
-                prompts[number] = Prompt(ids, None, text, row.columns, row.source, number)
-            else:
-                text = rows.plain_prompt(row.messages)
-                prompts[number] = Prompt(ids, row.messages, text, row.columns, row.source, number)
-        return infos, prompts
+                text = _decode(self.encoder, ids[int(ids[0] == self.encoder.bos_id) :])
+                self._writer.replace_row(number, replace(row, text=text))
+        return [stats | {"path": source.path} for stats, source in zip(info["sources"], self.sources, strict=True)]
+
+
+def _for_template(row: rows.TrainingRow) -> rows.TrainingRow:
+    """The row without the columns that only rewards read. They can be large, and many rows wait to be tokenized."""
+    names = (rows.TOOLS, rows.TEMPLATE_ARGUMENTS)
+    return replace(row, columns={name: row.columns[name] for name in names if name in row.columns})
+
+
+def _has_image_column(row: rows.TrainingRow) -> bool:
+    return any(name.strip().lower() in IMAGE_COLUMNS and value for name, value in row.columns.items())
 
 
 def _columns(examples: list[Example], truncated: set[int]) -> cache.Columns:

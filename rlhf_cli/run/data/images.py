@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import heapq
 from collections.abc import Iterator
 from functools import partial
 
@@ -12,6 +11,7 @@ from torch import nn
 from rlhf_cli.artifacts import find
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.prompts.sequence import image_prompts, prompt_lengths
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.models.vision.features import CACHE_BYTES
 from rlhf_cli.models.vision.inputs import vision_of
@@ -34,14 +34,16 @@ TRAINED_PARTS = {
 
 def has_images(data: Dataset | PreparedPrompts) -> bool:
     if isinstance(data, PreparedPrompts):
-        return any(prompt.images for prompt in (*data.train, *(data.eval or ())))
+        return bool(image_prompts(data.train) or image_prompts(data.eval or ()))
     return any(side is not None and side.images is not None for side in (data.train, data.eval))
 
 
 def most_image_tokens(data: Dataset | PreparedPrompts, token_id: int) -> int:
     """Of a training row, among the longest ones."""
     if isinstance(data, PreparedPrompts):
-        rows = heapq.nlargest(NUM_LONGEST, (prompt.token_ids for prompt in data.train if prompt.images), key=len)
+        prompts = image_prompts(data.train)
+        longest = np.argsort(-prompt_lengths(prompts), kind="stable")[:NUM_LONGEST]
+        rows = [prompts[index].token_ids for index in longest]
     else:
         offsets = data.train.offsets
         longest = np.argsort(-data.train.lengths)[:NUM_LONGEST]

@@ -35,8 +35,9 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.run.data.leakage import eval_rows_seen
 from rlhf_cli.run.data.record import Role, load_on_all_ranks, load_on_main_rank
+from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.distributed import broadcast_object, from_main, local_first, long_work
+from rlhf_cli.runtime.distributed import broadcast_object, local_first, long_work
 from rlhf_cli.runtime.manifest import ADDED_PAD
 from rlhf_cli.schema import (
     FeedbackDataConfig,
@@ -156,7 +157,7 @@ def load_prompts(
         return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, entry, tools, bundle.processor)
 
     run.announce("reading and tokenizing the prompts")
-    return from_main(lambda: load_on_main_rank(run, "data", data, prepare))
+    return prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
 
 
 def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]:

@@ -1,0 +1,1 @@
+"""Prompts in a memory-mapped file, from which a row is built when it is needed."""
