@@ -1,15 +1,12 @@
 """Merge an adapter into its base, a policy or a reward model.
 
 PEFT merges layer by layer, in memory that does not grow with the model: loaded weights stay mapped from their files,
-and merged ones go to files on the disk as they come.
+and merged or converted ones go to files on the disk as they come.
 """
 
 from __future__ import annotations
 
-import ctypes
 import logging
-import os
-import tempfile
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,6 +22,7 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 from rlhf_cli.artifacts import CONFIG, at_key, find, find_adapter, find_model, run_of
 from rlhf_cli.data.render.templates import Template, resolve_template, scored_templates
 from rlhf_cli.errors import ModelError, RunFailed
+from rlhf_cli.export.mapped import conversions_on_disk, on_disk
 from rlhf_cli.files import check_space, digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import auto_class, is_classifier
@@ -48,7 +46,6 @@ ROUNDING = {torch.float32: 1e-3, torch.float64: 1e-3, torch.bfloat16: 0.1, torch
 MOST_SHIFT = 0.25  # of a reward model's score without a warning, in standard deviations
 # Another vocabulary shares few numbers with the adapter's; one and the same has at most its reserved tokens renamed.
 LARGEST_SHARE_OF_OTHER_TOKENS = 0.05
-M_MMAP_THRESHOLD = -3  # malloc.h
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +66,8 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
         ModelError: The adapter does not fit the base.
         RunFailed: The merged model computes other outputs than base and adapter.
     """
-    model = load_base_with_adapter(inputs, settings)
+    with conversions_on_disk(run_dir):
+        model = load_base_with_adapter(inputs, settings)
     display.say(f"{settings.adapter} into {inputs.base_name}: {describe(model, settings)}")
     check_space(run_dir, 2 * num_bytes(model, settings), "the merged model and a temporary copy")
     dtype = plain_model(model).dtype
@@ -113,18 +111,19 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     template = find_template(inputs)
     if is_reward_model and inputs.manifest and template is not None:
         use_scoring_template(inputs.tokenizer, template)
-    save_model(
-        merged.config,
-        merged.state_dict(),
-        run_dir / "model",
-        inputs.tokenizer,
-        generation_config=None if is_reward_model else merged.generation_config,
-        stop=None if template is None else template.stop,
-        max_shard_size=settings.max_shard_size,
-        reward=inputs.manifest.get("reward"),
-        check=verify,
-        processor=Processor(find(str(inputs.adapter)), None, ReadModelConfig()),
-    )
+    with conversions_on_disk(run_dir):
+        save_model(
+            merged.config,
+            merged.state_dict(),
+            run_dir / "model",
+            inputs.tokenizer,
+            generation_config=None if is_reward_model else merged.generation_config,
+            stop=None if template is None else template.stop,
+            max_shard_size=settings.max_shard_size,
+            reward=inputs.manifest.get("reward"),
+            check=verify,
+            processor=Processor(find(str(inputs.adapter)), None, ReadModelConfig()),
+        )
     metrics["shards"] = float(sum(path.name != VALUE_HEAD_FILE for path in (run_dir / "model").glob("*.safetensors")))
     return MergeResult(metrics, verification, precision, is_reward_model)
 
@@ -311,9 +310,6 @@ def merge_layers(
 ) -> tuple[PreTrainedModel, dict[str, float]]:
     """The plain model and metrics. scratch: a directory on a disk that has space for the model."""
     num_layers = len(adapted_layers(model)) + len({layer.token_rows for layer in layers_with_rows(model).values()})
-    # glibc never finds room again for the copies below in memory that it has kept from earlier ones, unless large
-    # blocks go back to the system at once.
-    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2**20)
     memory = [private_memory_gb()]  # before, and after each layer
 
     def store(weight: Tensor, dtype: torch.dtype) -> Tensor:
@@ -329,15 +325,6 @@ def merge_layers(
         if dtype != parameter.dtype:
             parameter.data = on_disk(parameter.data, dtype, scratch)
     return merged, {"layers_merged": float(num_layers), "perf/peak_memory_gb": max(memory)}
-
-
-def on_disk(tensor: Tensor, dtype: torch.dtype, directory: Path) -> Tensor:
-    """The values in another precision, in memory that a nameless file backs: gone with the process, however it ends."""
-    with tempfile.NamedTemporaryFile(dir=directory) as file:
-        # Room is taken now, since writing to a mapped file on a full disk would kill the process.
-        os.posix_fallocate(file.fileno(), 0, tensor.numel() * dtype.itemsize)
-        mapped = torch.from_file(file.name, shared=True, size=tensor.numel(), dtype=dtype)
-    return mapped.view(tensor.shape).copy_(tensor)
 
 
 def in_fp32(model: nn.Module, scratch: Path) -> nn.Module:
