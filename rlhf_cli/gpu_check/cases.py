@@ -7,12 +7,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.gpu_check import checks
+from rlhf_cli.gpu_check import chain_checks, checks
 from rlhf_cli.gpu_check.checks import Check, has_gradients
 from rlhf_cli.gpu_check.inputs import LONG_PROMPT, LONG_ROW, PACKED_DOCUMENTS, SHORT_RESPONSE
 from rlhf_cli.gpu_check.sizes import SIZES, Size
 
 COMMON = ["data.template=none", "optim.lr=1e-4", "logging.tensorboard=false", "launch.launcher=local"]
+# A run chooses the memory options that are unset. Runs that are compared or predicted start from these instead.
+FIXED_MEMORY = ["deepspeed=zero2", "model.gradient_checkpointing=false", "model.tiled_mlp=false"]
 VLLM = "generation.engine=vllm"
 ZERO3 = "deepspeed=zero3"
 CHECKPOINTING = "model.gradient_checkpointing=true"
@@ -24,7 +26,7 @@ class Case(NamedTuple):
 
     Attributes:
         name: Also its directory.
-        baseline: An earlier case that its checks compare it with.
+        baseline: An earlier case that it builds on, or that its checks compare it with.
         is_timed: Report its speed and memory beside the predictions.
         is_stopped: Stop it after its first steps, and resume it.
         is_large: It trains the timed model, so its weights are deleted at once.
@@ -39,10 +41,15 @@ class Case(NamedTuple):
     is_stopped: bool = False
     is_large: bool = False
 
+    def with_overrides(self, overrides: list[str]) -> Case:
+        """Add the user's overrides, which are options of the training stages."""
+        return self if self.stage == "merge-lora" else self._replace(overrides=self.overrides + overrides)
+
 
 def all_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> list[Case]:
     """The cases that this node can run, on the files that `write_inputs` puts into `folder`."""
     return [
+        *_chain_cases(folder, size, num_ranks),
         *_timed_cases(folder, size, num_ranks, has_vllm),
         *_gain_cases(folder, size, num_ranks),
         *_supervised_cases(folder, num_ranks),
@@ -56,8 +63,55 @@ def select(cases: list[Case], names: Sequence[str]) -> list[Case]:
     known = [case.name for case in cases]
     if unknown := [name for name in names if name not in known]:
         raise ConfigError(Problem("cases", f"got {unknown[0]!r}; allowed on this node: {', '.join(known)}"))
-    wanted = {*(names or known), *(case.baseline for case in cases if case.name in names)}
+    wanted = {*(names or known)}
+    for case in reversed(cases):
+        if case.name in wanted and case.baseline:
+            wanted.add(case.baseline)
     return [case for case in cases if case.name in wanted]
+
+
+def _chain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
+    """The README's five stages on the timed model, without any memory option."""
+    policy = folder / "chain_sft"
+    adapter = folder / chain_checks.REWARD_RUN
+    merged = folder / chain_checks.MERGE_RUN
+
+    def training(model: Path, data: str) -> list[str]:
+        return [
+            *COMMON,
+            f"model.path={quoted(model)}",
+            f"data.path={quoted(folder / f'chain_{data}.jsonl')}",
+            f"data.cache_dir={quoted(folder / 'cache')}",
+            "data.validation_split_percentage=10",
+            f"optim.lr={0.04 / size.shape['hidden_size']:.1e}",  # the effect of an Adam step grows with the width
+        ]
+
+    batch = f"train.global_batch_size={4 * num_ranks}"
+    sft = [*training(folder / "models/timed", "demonstrations"), batch, "train.max_steps=6", "generation.num_prompts=0"]
+    # The best step could be step 0, whose adapter would leave nothing to merge.
+    rm = [*training(policy, "pairs"), batch, "train.max_steps=3", "lora=r16", "rm.result=last"]
+    rl = [
+        *training(policy, "prompts"),
+        f"reward.sources=[{{path: {quoted(merged)}}}]",
+        f"generation.max_new_tokens={size.response_length // 8}",
+        "train.save_every=0",
+    ]
+    ppo = [*rl, "ppo.num_iterations=2", f"ppo.rollout_batch_size={size.responses // 2 * num_ranks}"]
+    raft = [*rl, batch, "raft.num_iterations=2", f"raft.batch_size={4 * num_ranks}"]
+    rl_checks = (
+        has_gradients,
+        chain_checks.evaluates_each_prompt,
+        chain_checks.rewards_match_transformers,
+        chain_checks.policy_leaves_reference,
+    )
+    merge = [f"merge.adapter={quoted(adapter)}"]
+    return [
+        Case(policy.name, "sft", sft, (has_gradients, chain_checks.sft_learns)),
+        Case(adapter.name, "rm", rm, (has_gradients, chain_checks.reward_model_ranks), policy.name),
+        Case(merged.name, "merge-lora", merge, (chain_checks.merge_keeps_scores,), adapter.name),
+        Case("chain_ppo", "ppo", ppo, (*rl_checks, chain_checks.critic_has_gradients), merged.name, is_large=True),
+        Case("chain_raft", "raft", raft, (*rl_checks, chain_checks.raft_keeps_the_best), merged.name, is_large=True),
+    ]
 
 
 def _timed_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> list[Case]:
@@ -149,7 +203,7 @@ def _image_cases(folder: Path, num_ranks: int) -> list[Case]:
     sft = [*_supervised(folder, "vision", "image_text", 128), template, "model.train_vision=all", "train.max_steps=4"]
     sft += [f"train.global_batch_size={4 * num_ranks}", "train.micro_batch_size=1"]
     grpo = [*_grpo(folder, "vision", "image_text", 128, SHORT_RESPONSE), template, ZERO3, "ppo.num_iterations=2"]
-    grpo += [f"ppo.rollout_batch_size={16 * num_ranks}", "ppo.num_mini_batches=1"]
+    grpo += [f"ppo.rollout_batch_size={16 * num_ranks}", "ppo.num_mini_batches=1", "ppo.frozen=shard"]
     return [
         Case("images_zero2", "sft", sft),
         Case(
@@ -160,7 +214,7 @@ def _image_cases(folder: Path, num_ranks: int) -> list[Case]:
 
 
 def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
-    batch = [f"ppo.rollout_batch_size={16 * num_ranks}", "ppo.num_mini_batches=1", "train.micro_batch_size=8"]
+    batch = [f"ppo.rollout_batch_size={16 * num_ranks}", "ppo.num_mini_batches=1"]
     # One iteration: after an update, rounding could change which tokens are sampled.
     long = [*_grpo(folder, "small", "long_prompts", 2 * LONG_PROMPT, SHORT_RESPONSE), *batch, "ppo.num_iterations=1"]
     long += [CHECKPOINTING, "optim.lr=1e-3", "optim.warmup_ratio=0"]
@@ -189,7 +243,7 @@ def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
 
 def _distill_cases(folder: Path, num_ranks: int) -> list[Case]:
     student = [*_inputs(folder, "small", "long_prompts"), ZERO3, f"generation.max_new_tokens={SHORT_RESPONSE}"]
-    student += [f"distill.batch_size={4 * num_ranks}", "distill.num_iterations=2"]
+    student += [f"distill.batch_size={4 * num_ranks}", "distill.num_iterations=2", "distill.frozen=shard"]
 
     def taught_by(teacher: str) -> list[str]:
         return [*student, f"distill.teacher={quoted(folder / 'models' / teacher)}"]
@@ -201,7 +255,8 @@ def _distill_cases(folder: Path, num_ranks: int) -> list[Case]:
 
 
 def _inputs(folder: Path, model: str, data: str) -> list[str]:
-    return [*COMMON, f"model.path={quoted(folder / 'models' / model)}", f"data.path={quoted(folder / f'{data}.jsonl')}"]
+    paths = [f"model.path={quoted(folder / 'models' / model)}", f"data.path={quoted(folder / f'{data}.jsonl')}"]
+    return [*COMMON, *FIXED_MEMORY, *paths]
 
 
 def _supervised(folder: Path, model: str, data: str, length: int) -> list[str]:
@@ -212,6 +267,9 @@ def _supervised(folder: Path, model: str, data: str, length: int) -> list[str]:
 def _grpo(folder: Path, model: str, data: str, prompt_length: int, response_length: int) -> list[str]:
     return [
         *_inputs(folder, model, data),
+        "train.micro_batch_size=8",
+        "train.micro_batch_tokens=null",
+        "ppo.frozen=offload",
         f"data.max_prompt_length={prompt_length}",
         f"generation.max_new_tokens={response_length}",
         f"reward.sources=[{{type: function, path: {quoted(folder / 'functions.py')}, function: score}}]",

@@ -20,18 +20,20 @@ rlhf check-gpu: test this node's GPUs, and compare their speed and memory with t
 
 usage: rlhf check-gpu [size=auto] [cases=NAME,...] [run_dir=DIR] [key=value ...]
 
-  size=SIZE    the model that is timed: tiny, 0.6b, 1.7b or 8b (default: the largest that fits; tiny on a CPU)
-  cases=NAMES  run only these cases, named as in the report, and those that they are compared with (default: all)
+  size=SIZE    the model that is chained and timed: tiny, 0.6b, 1.7b or 8b (default: the largest that fits; CPU: tiny)
+  cases=NAMES  run only these cases, named as in the report, and those that they depend on (default: all)
   run_dir=DIR  a new directory for the logs, the metrics and report.txt (default: runs/gpu_check/DATE_TIME)
-  key=value    an override for every run, such as launch.num_processes=4
+  key=value    an override for every training run, such as launch.num_processes=4
 
-It trains models with random weights on random text, so nothing is downloaded. It times SFT with ZeRO-3, GRPO with the
+It trains models with random weights on random text, so nothing is downloaded. It begins with the chain of sft, rm,
+merge-lora, ppo and raft, whose runs choose their own memory options. It times SFT with ZeRO-3, GRPO with the
 built-in engine and, if vLLM is installed, GRPO with vLLM. It measures the gain of each fast path: varlen attention,
 cuDNN for long rows, compilation, the token budget and partial recomputation. On small models, it then checks the
 results of a stop and resume, sliding windows, sequence parallelism, experts with LoRA under ZeRO-3, images, DPO, KTO,
-distillation, shared prompts, tools and ppo.lag. The estimated time on GPUs is 45 minutes. The models are deleted
-afterwards; size=8b needs 35 GB of disk space meanwhile.
+distillation, shared prompts, tools and ppo.lag. The estimated time on GPUs is an hour. The models are deleted
+afterwards; size=8b needs 120 GB of disk space meanwhile.
 The exit code is 1 if a run or a check fails. Attach report.txt to a bug report."""
+WEIGHTS = ("model", "critic", "best_policy", "last_policy", "checkpoints")  # the folders of a run that hold weights
 
 
 def main(words: list[str]) -> int:
@@ -67,31 +69,40 @@ def _check_node(size_name: str, names: list[str], folder: Path, overrides: list[
     if num_ranks % 2:
         lines.append("sequence and tensor parallelism were not checked, because they need an even number of ranks")
     failed: list[str] = []
+    causes: dict[str, str] = {}  # for each failed or skipped case, the one that failed
     tails: list[str] = []
     folder.mkdir(parents=True)
     try:
         inputs.write_inputs(folder, size, num_ranks)
         for case in selected:
             tell(f"--- {case.name}")
-            if case.baseline in failed:
-                lines += ["", f"{case.name}: skipped, because {case.baseline} failed"]
+            if case.baseline in causes:
+                causes[case.name] = causes[case.baseline]
+                lines += ["", f"{case.name}: skipped, because {causes[case.name]} failed"]
                 continue
             # What stays if this run hangs and the command is killed.
             write_text(folder / "report.txt", report.redacted([*lines, "", f"{case.name}: did not finish", *tails]))
-            result = runs.run_case(case._replace(overrides=case.overrides + overrides), folder, size, num_ranks, device)
+            result = runs.run_case(case.with_overrides(overrides), folder, size, num_ranks, device)
             lines += report.describe_result(case.name, result)
             if case.is_timed or case.is_large:
-                shutil.rmtree(folder / case.name / "model", ignore_errors=True)
+                _delete_weights(folder / case.name)
             if not result.passed:
                 failed.append(case.name)
+                causes[case.name] = case.name
                 tails += report.log_tails(folder / case.name)
     finally:
-        for weights in [folder / "models", *folder.glob("*/model"), *folder.glob("*/checkpoints")]:
-            shutil.rmtree(weights, ignore_errors=True)
+        shutil.rmtree(folder / "models", ignore_errors=True)
+        for case in selected:
+            _delete_weights(folder / case.name)
     lines += ["", f"FAILED: {', '.join(failed)}" if failed else f"all {len(selected)} cases passed"]
     write_text(folder / "report.txt", report.redacted([*lines, *tails]))
     print("", report.redacted(lines), message(f"Report: {folder / 'report.txt'}"), sep="\n")
     return EXIT_FAILED if failed else EXIT_DONE
+
+
+def _delete_weights(run_dir: Path) -> None:
+    for name in WEIGHTS:
+        shutil.rmtree(run_dir / name, ignore_errors=True)
 
 
 def _parse(words: list[str]) -> tuple[str, list[str], Path, list[str]]:

@@ -31,6 +31,7 @@ LONG_PROMPT = 96  # tokens; with SHORT_RESPONSE, sharing a prompt saves most of 
 SHORT_RESPONSE = 16
 LONG_ROW = 20000  # tokens, enough for cuDNN's attention
 PACKED_DOCUMENTS = 24  # per rank and step
+CHAIN_PAIRS = 130
 WINDOWS = {"use_sliding_window": True, "sliding_window": 8, "max_window_layers": 1}
 IMAGE_MARKS = ["<image>", "<fake_token_around_image>", "<global-img>", "<end_of_utterance>"]
 IMAGE_PIXELS = 32
@@ -63,7 +64,10 @@ def square(x: int) -> int:
 def write_inputs(folder: Path, size: Size, num_ranks: int) -> None:
     """Write the models into `folder`/models, and the other files into `folder`."""
     dense = {"architectures": ["Qwen3ForCausalLM"]}
-    _write_model(folder / "models/timed", Qwen3Config(**dense, **size.shape), WORDS)
+    timed = Qwen3Config(**dense, **size.shape)
+    # Every id is a word, so that the text of a response has all its tokens.
+    all_words = [f"w{number}" for number in range(timed.vocab_size - len(FIRST_TOKENS))]
+    _write_model(folder / "models/timed", timed, all_words)
     _write_model(folder / "models/small", Qwen3Config(**dense, **SMALL), WORDS)
     _write_model(folder / "models/agent", Qwen3Config(**dense, **SMALL | {"vocab_size": 16}), AGENT_WORDS)
     _write_model(folder / "models/windows", Qwen3Config(**dense, **SMALL, **WINDOWS), WORDS)
@@ -96,6 +100,28 @@ def write_inputs(folder: Path, size: Size, num_ranks: int) -> None:
         with_images.append({"prompt": text(6), "images": images, "response": text(8)})
     write_rows(folder / "image_text.jsonl", with_images)
     write_text(folder / "functions.py", FUNCTIONS)
+    _write_chain_data(folder, size, num_ranks)
+
+
+def _write_chain_data(folder: Path, size: Size, num_ranks: int) -> None:
+    """Demonstrations mix good and bad words, and pairs prefer the good ones."""
+    generator = random.Random(0)
+    good = WORDS[:2]
+    bad = WORDS[2:4]
+
+    def prompt() -> str:
+        return " ".join(generator.choices(WORDS, k=generator.randint(3, 12)))
+
+    def response(words: list[str], longest: int = SHORT_RESPONSE) -> str:
+        return " " + " ".join(generator.choices(words, k=generator.randint(longest // 2, longest)))
+
+    # A tenth is held out: one prompt more than there are ranks.
+    rows = range(10 * (num_ranks + 1))
+    write_rows(folder / "chain_prompts.jsonl", [{"prompt": prompt()} for _ in rows])
+    demonstrations = [{"prompt": prompt(), "response": response(good + bad, size.response_length)} for _ in rows]
+    write_rows(folder / "chain_demonstrations.jsonl", demonstrations)
+    pairs = [{"prompt": prompt(), "chosen": response(good), "rejected": response(bad)} for _ in range(CHAIN_PAIRS)]
+    write_rows(folder / "chain_pairs.jsonl", pairs)
 
 
 def _write_vision_model(directory: Path) -> None:

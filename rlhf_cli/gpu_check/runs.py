@@ -55,13 +55,19 @@ def run_case(case: Case, folder: Path, size: Size, num_ranks: int, device: Devic
         return Result([*findings, Finding(str(error), passed=False)])
     if exit_code:
         return Result([*findings, _failure(exit_code)])
-    is_fp32 = planned_dtype(config.model, device.num_bytes is not None) == torch.float32
-    finished = checks.FinishedRun(run_dir, Path(config.model.path), checks.FP32 if is_fp32 else checks.LOW_PRECISION)
+    finished = _finished(case, config, run_dir, device)
     findings += [finding for check in (checks.keeps_fast_paths, *case.checks) for finding in check(finished)]
     if predicted is None:
         return Result(findings)
     last = [row for row in read_metrics(run_dir) if "perf/train_s" in row][-1]
     return Result(findings, compare(case, last, predicted, max(used_bytes, default=None), size, num_ranks))
+
+
+def _finished(case: Case, config: Any, run_dir: Path, device: Device) -> checks.FinishedRun:
+    if case.stage == "merge-lora":  # it rounds to the dtype of its base
+        return checks.FinishedRun(run_dir, Path(config.merge.adapter), checks.LOW_PRECISION)
+    is_fp32 = planned_dtype(config.model, device.num_bytes is not None) == torch.float32
+    return checks.FinishedRun(run_dir, Path(config.model.path), checks.FP32 if is_fp32 else checks.LOW_PRECISION)
 
 
 def _predict(case: Case, config: Any, size: Size, num_ranks: int, device: Device) -> Prediction:

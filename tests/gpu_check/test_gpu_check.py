@@ -10,20 +10,23 @@ from unittest import mock
 import pytest
 import torch
 from safetensors.torch import save_file
+from transformers import AutoModelForSequenceClassification
 
 from rlhf_cli import cli
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_rows, write_text
-from rlhf_cli.gpu_check import cases, checks, report, runs
+from rlhf_cli.gpu_check import cases, chain_checks, checks, report, runs
 from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
 from rlhf_cli.launch import job
 from rlhf_cli.plan.predict import Prediction
 from rlhf_cli.runtime.process import requested_stop
+from tests.support.tiny_models import small_config, tiny_tokenizer
 from tests.support.vllm_cases import REAL_VLLM
 
 
 @pytest.mark.slow
+@pytest.mark.vllm
 def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, monkeypatch, capsys):
     if not REAL_VLLM:
         monkeypatch.setenv("RLHF_VLLM", str(tmp_path / "absent"))
@@ -39,13 +42,15 @@ def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, 
     monkeypatch.setattr(job, "run_job", failing)
     folder = tmp_path / "it's here"
     timed = ["sft_zero3", "grpo_lora", *["grpo_vllm_offload"] * REAL_VLLM]
-    selected = ",".join([*timed, "resume", "tools"])
+    chain = ["chain_sft", "chain_rm", "chain_merge", "chain_ppo", "chain_raft"]
+    selected = ",".join([*timed, "chain_ppo", "chain_raft", "resume", "tools"])
     assert cli.main(["check-gpu", f"cases={selected}", f"run_dir={folder}", "logging.progress=none"]) == 1
     text = (folder / "report.txt").read_text()
     results, _, tail = text.partition("\n--- end of packed/logs/rank_0.log\n")
     assert results in capsys.readouterr().out
     verdicts = dict(re.findall(r"^(\w+): (ok|FAILED|skipped)", results, re.M))
-    assert verdicts == dict.fromkeys([*timed, "tools"], "ok") | {"packed": "FAILED", "resume": "skipped"}
+    assert list(verdicts)[:5] == chain
+    assert verdicts == dict.fromkeys([*chain, *timed, "tools"], "ok") | {"packed": "FAILED", "resume": "skipped"}
     assert len(re.findall(r"^  training, tokens/s +[\d,.]+ +[\d,.]+ +[\d.]+$", results, re.M)) == len(timed)
     assert ("vLLM was not checked" in results) != REAL_VLLM
     assert f"torch {torch.__version__.partition('+')[0]}" in results
@@ -58,10 +63,22 @@ def test_every_case_composes_and_follows_its_baseline(tmp_path):
     for number, case in enumerate(found):
         composed = compose_stage(case.stage, case.overrides)
         assert composed.problems + composed.unmet == [], case.name
+        if "deepspeed=zero3" in case.overrides:
+            assert composed.config.deepspeed.zero_stage == 3, case.name
         assert case.baseline in [None, *(earlier.name for earlier in found[:number])]
     assert [case.name for case in cases.select(found, ["sequence_parallel"])] == ["packed", "sequence_parallel"]
     with pytest.raises(ConfigError, match=r"cases.*sequence_parallel"):
         cases.select(cases.all_cases(tmp_path, SIZES["8b"], num_ranks=3, has_vllm=True), ["sequence_parallel"])
+
+
+def test_only_the_chain_leaves_its_memory_options_to_the_run(tmp_path):
+    fixed = {"deepspeed", "model.gradient_checkpointing", "model.tiled_mlp"}
+    for case in cases.all_cases(tmp_path, SIZES["8b"], num_ranks=8, has_vllm=True):
+        keys = {word.partition("=")[0] for word in case.overrides}
+        if case.name.startswith("chain_"):
+            assert not [key for key in keys if key in fixed or "micro_batch" in key or "frozen" in key]
+        else:
+            assert keys >= fixed, case.name
 
 
 def finished(folder, weights=(1.0, 1.0), **metrics):
@@ -101,6 +118,9 @@ def test_a_run_must_equal_its_baseline(tmp_path, losses, weights, wanted):
         (checks.dpo_learns, "loss", [math.log(2), 0.6], [[0.8, 0.6], [math.log(2)] * 2]),
         (checks.kto_learns, "loss", [0.5, 0.4], [[0.6, 0.4], [0.5, 0.5]]),
         (checks.teacher_is_student, "loss", [0.001, 0.5], [[0.5, 0.0], []]),
+        (chain_checks.sft_learns, "eval_loss", [2.0, 1.0], [[2.0, 2.0], [2.0, None]]),
+        (chain_checks.reward_model_ranks, "eval_accuracy", [0.9], [[0.9, 0.6], []]),
+        (chain_checks.critic_has_gradients, "critic_grad_norm", [0.0, 1.0], [[0.0], [1.0, None], []]),
         (checks.tokens_lag, "rollout/max_lag", [0, 1], [[0, 0], [1, 2]]),
         (checks.weights_are_mild, "rollout/capped_weights", [0.0, 0.001], [[0.0, 0.2]]),
     ],
@@ -109,6 +129,34 @@ def test_wrong_metrics_fail_their_check(tmp_path, check, name, right, wrong):
     assert all(verdicts(check, finished(tmp_path, **{name: right})))
     for values in wrong:
         assert not all(verdicts(check, finished(tmp_path, **{name: values}))), values
+
+
+def test_wrong_responses_fail_the_checks_of_the_chain(tmp_path):
+    run = finished(tmp_path / "run", eval_kl=[0.5, 0.5], eval_length=[4, 4])
+    assert verdicts(chain_checks.policy_leaves_reference, run) == [False, False]
+    write_rows(tmp_path / "chain_prompts.jsonl", [{"prompt": str(number)} for number in range(20)])
+    for numbers, passes in ([18, 19], True), ([18], False), ([18, 19, 19], False):
+        write_rows(run.run_dir / "samples/eval_0.jsonl", [{"prompt": str(number)} for number in numbers])
+        assert verdicts(chain_checks.evaluates_each_prompt, run) == [passes]
+    for kept in range(3):
+        rows = [{"prompt": "", "prompt_row": 0, "reward": reward, "kept": reward == kept} for reward in (0, 1)]
+        write_rows(run.run_dir / "samples/iteration_01/generated.jsonl", rows)
+        assert verdicts(chain_checks.raft_keeps_the_best, run) == [kept == 1]
+
+
+def test_wrong_scores_fail_the_checks_of_the_chain(tmp_path):
+    finished(tmp_path / "chain_rm", eval_margin=[2.0])
+    run = finished(tmp_path / "run", loss=[1.0])
+    config = small_config("llama", vocab_size=len(tiny_tokenizer()), num_labels=1)
+    model = AutoModelForSequenceClassification.from_config(config)
+    torch.nn.init.zeros_(model.score.weight)
+    model.save_pretrained(tmp_path / "chain_merge/model")
+    tiny_tokenizer().save_pretrained(tmp_path / "chain_merge/model")
+    for error, passes in (0.4, True), (0.6, False):  # a quarter of the margin is allowed
+        write_rows(run.run_dir / "samples/eval_0.jsonl", [{"prompt": "a", "response": " b", "reward/model": error}])
+        assert verdicts(chain_checks.rewards_match_transformers, run) == [passes]
+        with mock.patch.object(chain_checks, "read_manifest", return_value={"metrics": {"max_abs_difference": error}}):
+            assert verdicts(chain_checks.merge_keeps_scores, run) == [passes]
 
 
 def test_the_gain_of_a_fast_path_and_its_fallback_are_reported(tmp_path):
