@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
@@ -9,6 +10,7 @@ import torch
 from rlhf_cli import schema
 from rlhf_cli.artifacts import find_readable
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import load_config, meta_model
@@ -25,7 +27,7 @@ WritingStageConfig = schema.GenerateConfig | schema.EvaluateConfig
 
 
 def describe_plan(
-    prompts: list[Prompt], config: WritingStageConfig, models: list[schema.ReadModelConfig], ranks: int
+    prompts: Sequence[Prompt], config: WritingStageConfig, models: list[schema.ReadModelConfig], ranks: int
 ) -> Rows:
     """The dry run's lines about the responses of these policies. No weights are read.
 
@@ -37,7 +39,7 @@ def describe_plan(
     per_prompt = config.responses.samples_per_prompt
     for_gpu = torch.cuda.is_available() or ranks > 1  # several ranks are several GPUs, also when planned without any
     gpu_bytes = fit.gpu_bytes()
-    longest = max(len(prompt.token_ids) for prompt in prompts)
+    longest = longest_prompt(prompts)
     responses = (
         f"{count * per_prompt:,} per policy, {per_prompt} per prompt, of at most {sampling.max_new_tokens} tokens"
     )
@@ -45,7 +47,7 @@ def describe_plan(
         ("prompts", f"{count}, the longest has {longest} tokens"),
         ("responses", f"{responses}, shared by {num_ranks(ranks)}"),
     ]
-    has_images = any(prompt.images for prompt in prompts)
+    has_images = bool(image_prompts(prompts))
     if sampling.engine == "auto":
         engine, why = choose_engine(config, for_gpu, [open_processor(model) for model in models if has_images])
         sampling = replace(sampling, engine=engine)

@@ -13,6 +13,7 @@ import torch
 
 from rlhf_cli.analysis.rollout_log import describe_limit
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
+from rlhf_cli.data.prompts.sequence import longest_prompt
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import visible
@@ -94,7 +95,7 @@ def show_plan(
         check_reward_models_read_images(config.reward)
         rewards.expect_images()
     rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
-    num_tokens = max(len(prompt.token_ids) for prompt in prompts.train)
+    num_tokens = longest_prompt(prompts.train)
     held_out = len(prompts.eval) if prompts.eval is not None else "none"
     rows = [
         ("prompts", f"{len(prompts.train)} to train on, {held_out} to evaluate on, the longest has {num_tokens} tokens")
