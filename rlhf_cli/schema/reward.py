@@ -63,6 +63,12 @@ class RewardSourceConfig(Options):
     tokenizer: str | None = opt(
         None, "function: the model whose tokenizer gives completion_ids and chat template for responses from a file"
     )
+    responses_per_call: int | None = opt(
+        None,
+        "function: divide a batch into calls of whole groups with up to this many responses, which the ranks share;"
+        " null = one call",
+        ge=1,
+    )
     reference: str = opt(
         "reference",
         "math, rouge, judge, function: the column with the reference answer; the default also finds answer,"
@@ -135,7 +141,7 @@ class RewardSourceConfig(Options):
             "processor_kwargs",
         ),
         ("model", "classifier", "judge", "http"): ("images",),
-        ("function",): ("function", "convention", "messages", "tokenizer"),
+        ("function",): ("function", "convention", "messages", "tokenizer", "responses_per_call"),
         ("rouge", "math", "judge", "function"): ("reference",),
         ("rouge",): ("rouge",),
         ("http", "judge"): ("url", "headers_env", "timeout", "retries", "dry_run_request"),

@@ -98,3 +98,10 @@ def test_raft_scores_stored_parts_again_if_they_split_groups(run_on_ranks, sourc
     run_on_ranks(1, f"{__name__}:run_with_split_parts", run_dir=str(tmp_path / "run"), words=words)
     (generated,) = tmp_path.glob("run/samples/*/generated.jsonl")
     assert [row["reward"] for row in rows(generated)] == [50, 51, 52, 53, 54] * 4
+
+
+def test_responses_per_call_spreads_whole_groups():
+    assert calls_by_rank(lambda completions: [], responses_per_call=5) == [[[0, 1, 2, 3]], [[4, 5]]]
+    assert calls_by_rank(lambda completions: [], responses_per_call=1) == [[[0, 1], [4, 5]], [[2, 3]]]
+    reward = open_reward(lambda prompts, responses: [len(responses)] * len(responses), responses_per_call=3)
+    assert reward.score(list("aabcc"), list("vwxyz")) == [3, 3, 3, 2, 2]

@@ -35,7 +35,7 @@ from rlhf_cli.reward.function import arguments, conventions
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
-from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards
+from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards, group_indices, pack_groups
 from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
@@ -109,6 +109,8 @@ class FunctionSource:
             log.warning("%s.reference: has no effect, since %s requires none of %s", self.key, self.label, names)
         if self.tokenizer is not None and self.convention in ("rlhf", "verl") and not self._fits_ours_and_trl:
             log.warning("%s.tokenizer: has no effect in the %s convention", self.key, self.convention)
+        if self.config.responses_per_call is not None and self.calls([]) is None:
+            log.warning("%s.responses_per_call: has no effect, since %s takes one response", self.key, self.label)
 
     @property
     def _fits_ours_and_trl(self) -> bool:
@@ -126,12 +128,16 @@ class FunctionSource:
         is_verl_single = self.convention == "verl" and "solution_strs" not in self.parameters.by_name
         if is_verl_single or self.convention == "openrlhf":
             return None
-        return [slice(0, len(texts))]
+        size = self.config.responses_per_call
+        return [slice(0, len(texts))] if size is None else pack_groups(map(len, group_indices(texts)), size)
 
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         """Raises RunFailed if the function raises or returns an invalid result, DataError for a missing column."""
         if not texts:
             return []
+        return [reward for call in self.calls(texts) or [slice(None)] for reward in self._score(texts[call], progress)]
+
+    def _score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
         values = self._call_convention(texts) if self.is_settled else self._first_call(texts)
         rewards = check_rewards(values, texts, self._who, nan_is_none=self.convention == "trl")
         progress(len(texts))
