@@ -16,6 +16,7 @@ from torch import Tensor
 
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.code.source import CodeSource
@@ -76,7 +77,7 @@ class Rewards:
         """Raise DataError if a source cannot score the prompts that it will get; see `check_columns`, `check_tests`."""
         for rewards, prompts in ((self.subset(held_out_only=False), train), (self, held_out)):
             if prompts:
-                rewards.check_columns([prompt.columns for prompt in prompts], has_tools)
+                rewards.check_columns(PromptColumns(prompts), has_tools)
                 rewards.check_tests(prompts)
 
     def expect_images(self) -> None:
@@ -182,7 +183,7 @@ class Rewards:
         """For each column that a source requires, the names it may have."""
         return [names for source in self.sources for names in getattr(source, "needs", ())]
 
-    def check_columns(self, rows: Sequence[Mapping[str, Any]], has_tools: bool = False) -> None:
+    def check_columns(self, rows: Sequence[Mapping[str, Any]] | PromptColumns, has_tools: bool = False) -> None:
         """Raise DataError if no prompt row has a column that a source needs, before any response is generated."""
         for source in self.sources:
             for names in getattr(source, "needs", ()):

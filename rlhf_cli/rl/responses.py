@@ -5,14 +5,14 @@ Shapes: N prompts, K responses to each; response number i answers prompt i // K.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, nullcontext
-from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import schema
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
+from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, with_columns
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
@@ -44,19 +44,22 @@ from rlhf_cli.run.partial import Progress, input_digest, open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, long_work
 
+# A rank holds only this many prompts at a time. They far outnumber an engine's batch, so it seldom runs empty.
+PROMPTS_AT_ONCE = 8192
+
 
 class Questions(NamedTuple):
     """Prompts as a policy reads them. format: what its tokens mean; info: of each entry of data.path, for the manifest;
     digest: of all that the prompts come from, tokenizer and template among it."""
 
-    prompts: list[Prompt]
+    prompts: Sequence[Prompt]
     format: ResponseFormat
     info: list[dict[str, Any]]
     digest: str
 
     @property
     def has_images(self) -> bool:
-        return any(prompt.images for prompt in self.prompts)
+        return bool(image_prompts(self.prompts))
 
 
 def read_questions(
@@ -122,18 +125,11 @@ def generate_responses(
     count = settings.samples_per_prompt
     total = len(prompts) * count
     known = broadcast_object(set(read_responses(folder)) if ranks.is_main else set[int]())
-    missing = [i for i in range(total) if i not in known]
+    missing = [row for row in range(len(prompts)) if not known.issuperset(range(row * count, (row + 1) * count))]
     if not missing:
         return
-    by_prompt = [list(group) for _, group in groupby(missing, lambda i: i // count)]
-    mine = [i for group in by_prompt[ranks.rank :: ranks.world_size] for i in group]
-    # The sample number does not depend on K, so raising K keeps the first responses.
-    jobs = {}
-    for i in mine:
-        prompt = prompts[i // count]
-        jobs[i] = Job(prompt, request_for(prompt, (i // count) << 32 | i % count, sampling.max_new_tokens))
     rollout = schema.RolloutConfig(**vars(sampling))
-    length = max(len(prompt.token_ids) for prompt in prompts) + sampling.max_new_tokens
+    length = longest_prompt(prompts) + sampling.max_new_tokens
     length += run.config.environment.num_extra_tokens
 
     def check_fit(gpu_bytes: int) -> None:
@@ -170,16 +166,37 @@ def generate_responses(
         def should_stop() -> bool:
             return bool(run.watch.requested)
 
-        workload = stack.enter_context(closing(new_workload(episodes)))
-        run_jobs(engine, workload, jobs, rollout, policy.stop, on_sample=on_sample, should_stop=should_stop)
+        size = PROMPTS_AT_ONCE * ranks.world_size
+        for start in range(0, len(missing), size):
+            mine = missing[start + ranks.rank : start + size : ranks.world_size]
+            jobs = dict(_jobs(prompts, mine, count, known, sampling.max_new_tokens))
+            with closing(new_workload(episodes)) as workload:
+                run_jobs(engine, workload, jobs, rollout, policy.stop, on_sample=on_sample, should_stop=should_stop)
     run.raise_if_stop_requested()
     progress.show(total)
 
 
+def _jobs(
+    prompts: Sequence[Prompt], rows: Sequence[int], count: int, known: set[int], max_new_tokens: int
+) -> Iterator[tuple[int, Job]]:
+    """The responses to some of the prompts that are not `known`, with their numbers. count: K."""
+    for row in rows:
+        prompt = prompts[row]
+        for sample in range(count):
+            if (number := row * count + sample) not in known:
+                # The request's number does not depend on K, so raising K keeps the first responses.
+                yield number, Job(prompt, request_for(prompt, row << 32 | sample, max_new_tokens))
+
+
+def stream_samples(folder: Path, prompts: Sequence[Prompt], per_prompt: int) -> Iterator[Sample]:
+    """As `read_samples`, with one prompt in memory at a time."""
+    rows = read_responses(folder)
+    return (sample_of(prompts[i // per_prompt], rows.pop(i)) for i in range(len(prompts) * per_prompt))
+
+
 def read_samples(folder: Path, prompts: Sequence[Prompt], per_prompt: int) -> list[Sample]:
     """The N x K samples in `folder`, in order."""
-    rows = read_responses(folder)
-    samples = [sample_of(prompts[i // per_prompt], rows[i]) for i in range(len(prompts) * per_prompt)]
+    samples = list(stream_samples(folder, prompts, per_prompt))
     warn_of_unshared_tasks(samples)
     return samples
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -11,6 +13,7 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
+from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.files import write_rows
 from rlhf_cli.models.policy import open_processor
@@ -20,15 +23,17 @@ from rlhf_cli.rl.responses import (
     Questions,
     generate_responses,
     read_questions,
-    read_samples,
     response_columns,
     responses_folder,
+    stream_samples,
 )
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.rollout.storage import Row
+from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run, as_rank
-from rlhf_cli.runtime.distributed import broadcast_object, from_main
+from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import GenerateConfig
@@ -40,7 +45,9 @@ def generate(config: GenerateConfig, run: Run[GenerateConfig]) -> dict[str, floa
     """Write responses as the config says. Returns the metrics, which are also in the manifest; {} when interrupted."""
     ranks, began = run.ranks, time.monotonic()
     toolbox = open_toolbox(config.environment)
-    questions = from_main(lambda: read_questions(config.model, config.data, run.say, toolbox))
+    questions = prompts_from_main(
+        lambda: read_questions(config.model, config.data, run.say, toolbox), ranks, run.run_dir
+    )
     template = questions.format.template
     run.update_manifest(**template.manifest_entries, data=questions.info)
     run.say(f"template: {describe(template)}")
@@ -65,18 +72,27 @@ run = as_rank(generate)
 def join_responses(config: GenerateConfig, questions: Questions, folder: Path, run_dir: Path) -> dict[str, float]:
     """All responses in the order of the prompts as one file, which appears when it is complete. Returns the metrics."""
     per_prompt = config.generate.samples_per_prompt
-    samples = read_samples(folder, questions.prompts, per_prompt)
-    rows = []
-    for number, sample in enumerate(samples):
-        text = scored_response(sample, questions.format)
-        rows.append(response_columns(text, sample, str(config.model.path), number % per_prompt))
-    write_rows(run_dir / OUTPUT, with_kept_images(rows, run_dir))
+    total = len(questions.prompts) * per_prompt
+    sums = Counter[str]()
+    episodes = []
+
+    def rows() -> Iterator[Row]:
+        for number, sample in enumerate(stream_samples(folder, questions.prompts, per_prompt)):
+            sums.update(tokens=sample.num_sampled, ended=int(sample.is_finished))
+            if sample.episode is not None:
+                episodes.append(sample)
+            text = scored_response(sample, questions.format)
+            row = response_columns(text, sample, str(config.model.path), number % per_prompt)
+            yield from with_kept_images([row], run_dir)
+
+    write_rows(run_dir / OUTPUT, rows())
+    warn_of_unshared_tasks(episodes)
     return {
         "prompts": len(questions.prompts),
-        "responses": len(rows),
-        "length": sum(row["num_tokens"] for row in rows) / len(rows),
-        "ended": sum(sample.is_finished for sample in samples) / len(rows),
-        **episode_metrics(samples),
+        "responses": total,
+        "length": sums["tokens"] / total,
+        "ended": sums["ended"] / total,
+        **episode_metrics(episodes),
     }
 
 

@@ -29,6 +29,7 @@ from rlhf_cli.rl.responses import Questions
 from rlhf_cli.runtime.output.tables import comparison
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages import evaluate, generate
+from tests.support import response_runs
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.http_server import Server
 from tests.support.report_cases import cells, texts
@@ -100,6 +101,23 @@ def test_a_killed_run_writes_the_same_file_and_nothing_twice(
         "complete", "responses.jsonl", "hh"
     )  # fmt: skip
     assert [parent["role"] for parent in manifest["parents"]] == ["policy"]
+
+
+def run_with_small_parts(ranks: Any, **case: Any) -> Any:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("rlhf_cli.rl.responses.PROMPTS_AT_ONCE", 2)
+        return response_runs.run(ranks, **case)
+
+
+@pytest.mark.distributed
+def test_prompts_taken_in_parts_get_the_same_responses(
+    run_on_ranks: Any, place: Path, whole: Path, tmp_path: Path
+) -> None:
+    """Five prompts on two ranks: the second part has none for rank 1."""
+    case = {"stage": "generate", "run_dir": str(tmp_path), "overrides": generate_words(place, "data.limit=5")}
+    found = run_on_ranks(2, f"{__name__}:run_with_small_parts", **case)
+    assert [of_rank["written"] for of_rank in found] == [6, 4]
+    assert rows(tmp_path / "responses.jsonl") == rows(whole / "responses.jsonl")[:10]
 
 
 def test_what_stands_in_a_row_and_who_reads_it(place: Path, whole: Path, tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.prompts.sequence import prompt_of_row
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.movement import PROBE_TOKENS, probe_rows
@@ -41,7 +42,7 @@ def measure_probe(passes: ForwardPasses, probe: Sequence[Mapping[str, Any]], pro
     for row in probe:
         sample = Sample.from_tokens(np.array(row["prompt_ids"], np.int32), np.array(row["response_ids"], np.int32))
         if "row_number" in row:
-            sample = replace(sample, prompt=next(found for found in prompts if found.row_number == row["row_number"]))
+            sample = replace(sample, prompt=prompt_of_row(prompts, row["row_number"]))
         is_sampled = ~np.isin(np.arange(len(sample.response_ids)), row["tool_results"])
         samples.append(replace(sample, loss_mask=is_sampled))
     logprobs = passes.logprobs(passes.models.policy.forward, samples, passes.config.generation.temperature)

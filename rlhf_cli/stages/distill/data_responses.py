@@ -9,6 +9,7 @@ import numpy as np
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import DataConfig, DistillConfig, LearningSourceConfig
@@ -16,6 +17,18 @@ from rlhf_cli.schema import DataConfig, DistillConfig, LearningSourceConfig
 
 class _RowSettings(DataConfig):
     LENGTH_KEY = "data.max_prompt_length + generation.max_new_tokens"
+
+
+class _RowPrompts:
+    """The `PromptTable` of tokenized rows."""
+
+    def __init__(self, rows: TokenRows):
+        self._rows = rows
+        self.lengths = np.fromiter((len(_prompt_ids(rows, row)) for row in range(len(rows))), np.int64)
+        self.has_images = np.zeros(len(rows), np.bool_)
+
+    def prompt(self, row_number: int) -> Prompt:
+        return Prompt(_prompt_ids(self._rows, row_number), None, "", {}, "", row_number)
 
 
 def text_settings(config: DistillConfig) -> DataConfig:
@@ -33,8 +46,7 @@ def prompts_of(text: PreparedText, config: DistillConfig, bundle: TokenizerBundl
 
     Only the held-out prompts that are evaluated get a text, and are truncated so that a response has room.
     """
-    rows = np.repeat(np.arange(len(text.train)), text.train.repeats).tolist()
-    train = [Prompt(_prompt_ids(text.train, row), None, "", {}, "", row) for row in rows]
+    train = LazyPrompts(_RowPrompts(text.train), np.repeat(np.arange(len(text.train)), text.train.repeats))
     held_out = None
     if text.eval is not None:
         held_out = []

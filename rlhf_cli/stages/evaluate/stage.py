@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
+from hashlib import blake2b
 from typing import Any
 
 import numpy as np
@@ -23,6 +24,7 @@ from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import import_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
+from rlhf_cli.data.prompts.sequence import PromptColumns, select_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import DataError
@@ -57,6 +59,7 @@ from rlhf_cli.rl.samples import show_changes
 from rlhf_cli.rl.scoring import crashed
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.partial import Progress, input_digest, once, open_unfinished
 from rlhf_cli.run.revisions import commit_of
@@ -78,9 +81,9 @@ SCORED_AT_ONCE = 256  # responses to prompts with images, which a reward functio
 def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, float]:
     """Evaluate as the config says. Returns the metrics in the manifest; {} when interrupted."""
     run_dir = run.run_dir
-    candidates = from_main(lambda: open_candidates(run, config))
+    candidates = prompts_from_main(lambda: open_candidates(run, config), run.ranks, run_dir)
     questions = candidates[0].questions
-    columns = [prompt.columns for prompt in questions.prompts]
+    columns = PromptColumns(questions.prompts)
     unloaded = open_rewards(config.reward, device=None)
     if questions.has_images:
         unloaded.expect_images()
@@ -132,7 +135,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     rewards = open_rewards(config.reward, device=None)
     if questions[0].has_images:
         rewards.expect_images()
-    rewards.check_columns([prompt.columns for prompt in questions[0].prompts], config.environment.is_enabled)
+    rewards.check_columns(PromptColumns(questions[0].prompts), config.environment.is_enabled)
     rewards.check_tests(questions[0].prompts)
     rows += rewards.descriptions.items()
     responses = len(models) * len(questions[0].prompts) * config.evaluate.samples_per_prompt
@@ -177,7 +180,11 @@ def read_common(
 def common_questions(read: Sequence[Questions]) -> list[Questions]:
     """Of the prompts that each policy reads those that all of them have, in the same order. Raises DataError when there
     is none."""
-    keys = lambda questions: {(prompt.source, prompt.text, prompt.images): prompt for prompt in questions.prompts}
+
+    def keys(questions: Questions) -> dict[bytes, int]:
+        names = (ascii((prompt.source, prompt.text, prompt.images)) for prompt in questions.prompts)
+        return {blake2b(name.encode(), digest_size=16).digest(): index for index, name in enumerate(names)}
+
     found = [keys(questions) for questions in read]
     shared = [key for key in found[0] if all(key in prompts for prompts in found)]
     if not shared:
@@ -186,8 +193,8 @@ def common_questions(read: Sequence[Questions]) -> list[Questions]:
             " tokenizer, so store them as rows, or raise data.max_prompt_length"
         )
     return [
-        questions._replace(prompts=[prompts[key] for key in shared])
-        for questions, prompts in zip(read, found, strict=True)
+        questions._replace(prompts=select_prompts(questions.prompts, np.array([indices[key] for key in shared])))
+        for questions, indices in zip(read, found, strict=True)
     ]
 
 
