@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from tests.support.family_runs import ZERO3
 from tests.support.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.support.stage_cases import write_rows
 from tests.support.tiny_models import tiny_model
@@ -13,9 +12,10 @@ from tests.support.tiny_models import tiny_model
 # Draws take these and NUM_RANKS in turn. The stages with the most models come twice.
 STAGES = ("grpo", "raft", "ppo", "dpo", "score", "distill", "rm", "evaluate", "kto", "sft", "grpo", "raft", "ppo")
 NUM_RANKS = (2, 3, 2, 3, 8)
-# The released ZeRO-3 groups keep weights as small as these unsharded; ZERO3 shards all.
+# ZeRO-3 then shards the matrices and keeps the norms whole, as in real models.
+SHARDED = "deepspeed.json.zero_optimization.stage3_param_persistence_threshold=40"
 ZERO = [("deepspeed=zero0",), ("deepspeed=zero1",), ("deepspeed=zero2",), ("deepspeed=zero2_offload",)]
-ZERO += [("deepspeed=zero3",), ZERO3, ZERO3, ("deepspeed=zero3_offload", *ZERO3[1:])]
+ZERO += [("deepspeed=zero3",), *[("deepspeed=zero3", SHARDED)] * 2, ("deepspeed=zero3_offload", SHARDED)]
 FUNCTIONS = """
 def checksum(text):
     return sum(str(text).encode()) % 101 / 100
@@ -134,7 +134,7 @@ class Draw:
         self.options += [f"data.eval_path={self._data('eval', self.uneven())}", "logging.tensorboard=false"]
         # Adam's first moment is then the gradient, and its step does not magnify the rounding of a tiny gradient.
         self.options += ["optim.betas=[0.0,0.9]", "optim.eps=0.01", "optim.lr=0.003"]
-        self.options += self.pick((), ("lora=r16",))
+        self.options += self.pick((), ("lora=r16", "lora.target_modules=[v_proj]"))  # each weight costs collectives
         self.layout += [*self.pick(*ZERO), *self.maybe(f"model.gradient_checkpointing={self.pick('true', 0.5)}")]
         if self.has_budget:
             self.layout.append(f"train.micro_batch_tokens={self.pick(32, 64, 256)}")
