@@ -178,7 +178,7 @@ def _report_leakage(train: np.ndarray, evaluation: np.ndarray, is_separate: bool
         )
 
 
-def _digest(data: PromptDataConfig, of_images: dict[str, str], *sides: Sequence[Prompt]) -> str:
+def _digest(data: PromptDataConfig, of_images: dict[str, str], progress: RowProgress, *sides: Sequence[Prompt]) -> str:
     """Digest of the settings and of everything that a run takes from the files: tokens, messages and columns."""
     settings = cache.token_settings(data) | of_images
     if isinstance(data.max_prompt_length, AutoLength):  # evaluating one more policy may change the number
@@ -190,6 +190,7 @@ def _digest(data: PromptDataConfig, of_images: dict[str, str], *sides: Sequence[
             digest.update(f"{len(prompt.token_ids)}:".encode() + prompt.token_ids.tobytes())
             columns = without_paths(dict(prompt.columns)) if of_images else dict(prompt.columns)
             digest.update(repr((prompt.messages, prompt.text, columns)).encode("utf-8", "surrogatepass"))
+            progress.advance(1)
     return digest.hexdigest()
 
 
@@ -401,7 +402,8 @@ class PromptReader:
             self.encoder = self.encoder._replace(has_images=True)
         entry, infos = self._load_tokens(original_entry)
         table = self._writer.finish()
-        digest = _digest(self.data, self.of_images, *_split(self.data, table, boundary))
+        progress = RowProgress("hashing", self.sources, self.data.limit, self.report)
+        digest = _digest(self.data, self.of_images, progress, *_split(self.data, table, boundary))
         info = TableInfo(boundary, self._notes, entry.name if entry else "", infos, digest)
         # Image files can change, appear or vanish while the data files stay the same.
         if entry and original_entry is None and not self._may_have_images:
