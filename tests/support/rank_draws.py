@@ -65,7 +65,7 @@ class Draw:
         self.urls = urls
         self.random = random.Random(seed)
         self.num_ranks = num_ranks
-        self.has_budget = self.pick(False, True)
+        self.micro_batches = self.pick("tokens", "tokens", "unset", "rows")
         self.options = ["logging.progress=none"]
         self.layout = [f"launch.num_processes={self.num_ranks}"]
         if stage in ("score", "evaluate"):
@@ -87,8 +87,8 @@ class Draw:
         return self.pick(1, self.num_ranks - 1, self.num_ranks + 1, 2 * self.num_ranks + 1)
 
     def batch(self) -> int:
-        """Without a token budget, a batch that the ranks do not divide is rejected."""
-        return max(2, self.uneven()) if self.has_budget else self.num_ranks
+        """With train.micro_batch_size, a batch that the ranks do not divide is rejected."""
+        return self.num_ranks if self.micro_batches == "rows" else max(2, self.uneven())
 
     def _text(self) -> str:
         return "".join(self.random.choices("adehilnorst", k=self.random.randint(4, 12)))
@@ -136,10 +136,10 @@ class Draw:
         self.options += ["optim.betas=[0.0,0.9]", "optim.eps=0.01", "optim.lr=0.003"]
         self.options += self.pick((), ("lora=r16", "lora.target_modules=[v_proj]"))  # each weight costs collectives
         self.layout += [*self.pick(*ZERO), *self.maybe(f"model.gradient_checkpointing={self.pick('true', 0.5)}")]
-        if self.has_budget:
+        if self.micro_batches == "tokens":
             self.layout.append(f"train.micro_batch_tokens={self.pick(32, 64, 256)}")
-        else:
-            self.layout += self.maybe("train.micro_batch_size=1")
+        elif self.micro_batches == "rows":
+            self.layout.append("train.micro_batch_size=1")
         if self.num_ranks == 2 and self.stage != "distill":
             self.layout += self.maybe("train.sequence_parallel=2")
 
