@@ -107,14 +107,17 @@ def with_killed_engine(ranks: Ranks, run_dir: str, words: list[str]) -> Any:
         return run_stage("ppo", ranks, run_dir, words, refused=True)
 
 
-def test_an_engine_dies_with_its_rank(ppo: Runs, python: str) -> None:
+def test_an_engine_dies_with_its_rank(ppo: Runs, python: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Even where nobody tells it that the rank has hung up: here the test holds the other end."""
+    monkeypatch.setenv("VLLM_CPU_KVCACHE_SPACE", "1")  # GiB; by default, vLLM demands nearly all CPU memory
+    monkeypatch.setenv("VLLM_CPU_OMP_THREADS_BIND", "nobind")
+    monkeypatch.setenv("VLLM_ENABLE_V1_MULTIPROCESSING", "0")
     start = "import os, subprocess, sys; subprocess.run([*sys.argv[1:], str(os.getpid())], close_fds=False)"
     ours, theirs = socket.socketpair()
     descriptor = theirs.fileno()
     rank = subprocess.Popen([sys.executable, "-c", start, python, "-I", SERVER, str(descriptor)], pass_fds=[descriptor])
     theirs.close()
-    arguments = {"model": str(ppo.policy / "model"), "seed": 0, "load_format": "dummy"}
+    arguments = {"model": str(ppo.policy / "model"), "seed": 0, "load_format": "dummy", "enforce_eager": True}
     ours.sendall(json.dumps({"start": arguments}).encode() + b"\n")
     assert json.loads(ours.recv(100)) == {"done": True, "weight_loads": 0}
     rank.kill()
