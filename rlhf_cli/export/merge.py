@@ -22,7 +22,6 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 from rlhf_cli.artifacts import CONFIG, at_key, find, find_adapter, find_model, run_of
 from rlhf_cli.data.render.templates import Template, resolve_template, scored_templates
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.export.mapped import conversions_on_disk, on_disk
 from rlhf_cli.files import check_space, digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import auto_class, is_classifier
@@ -33,6 +32,7 @@ from rlhf_cli.models.lora import adapted_names, load_adapter
 from rlhf_cli.models.lora.merge import adapted_layers, merge_adapter
 from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, is_adapter_tensor, without_duplicates
 from rlhf_cli.models.save import save_model
+from rlhf_cli.models.save.mapped import conversions_on_disk, on_disk
 from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.models.vision.processor import Processor

@@ -58,8 +58,8 @@ class PrivateTensors(TorchDispatchMode):
     ],
 )
 def test_a_base_in_one_file_is_merged_within_the_memory_of_one_shard(family, task, stored_dtype, tmp_path, monkeypatch):
-    monkeypatch.setattr("rlhf_cli.export.mapped.LARGE_BYTES", LARGE_BYTES)
-    monkeypatch.setattr("rlhf_cli.export.mapped.M_MMAP_THRESHOLD", 0)  # leave this process's allocator alone
+    monkeypatch.setattr("rlhf_cli.models.save.mapped.LARGE_BYTES", LARGE_BYTES)
+    monkeypatch.setattr("rlhf_cli.models.save.mapped.M_MMAP_THRESHOLD", 0)  # leave this process's allocator alone
     shape = {"hidden_size": 64, "intermediate_size": 256, "num_hidden_layers": 8, "num_labels": 1}
     base = AutoModelForCausalLM.from_config(small_config(family, vocab_size=len(tiny_tokenizer()), **shape))
     shard_bytes = base.get_memory_footprint() // 4
