@@ -89,9 +89,17 @@ class Engine:
         with self._experts.saving_references():
             output = self.inner(*args, **kwargs)
         if self.zero_stage == 3 and not torch.is_grad_enabled():
-            # It has begun to gather weights for a backward pass, which does not come: nobody could read or save them.
-            self.inner.optimizer.parameter_offload.get_param_coordinator()._clean_inflight_param_registry()
+            self._release_gathered()
         return output
+
+    def _release_gathered(self) -> None:
+        """Free the weights that ZeRO-3 has kept or begun to gather for a backward pass that does not come."""
+        self.inner.optimizer.parameter_offload.get_param_coordinator()._clean_inflight_param_registry()
+        parameter: Any
+        for parameter in self.module.parameters():
+            is_needed = parameter.ds_persist or parameter.ds_active_sub_modules
+            if parameter.ds_status == ZeroParamStatus.AVAILABLE and not is_needed:
+                parameter.partition()
 
     def backward(self, loss: torch.Tensor) -> None:
         """Add the gradient of loss () to what has gathered since the last step.
