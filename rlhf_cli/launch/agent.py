@@ -39,6 +39,7 @@ LOST_SECONDS = 30.0
 # milliseconds, so that two runs, or a run and a browser, on the same cores hold each other up: measured with two runs
 # of two threads on two cores, 58 s for what takes 17 s with this, and 6 s alone with or without it.
 SPIN_COUNT = "10000"
+MAX_RESTARTS = 10  # a safeguard: the ranks give up earlier (run/out_of_memory.py)
 SETTLE_SECONDS = 0.5  # from reading the nodes' files to answering them, on a slow file system
 
 
@@ -48,7 +49,7 @@ class NodeJob(NamedTuple):
     module: each rank runs `python -m module RUN_DIR/config.yaml`; ranks: on every node; node: the rank of this one, -1
     where Slurm sets it; join_seconds: for all nodes to appear; master_addr, master_port: of rank 0, "" and 0 where the
     nodes are to find them; host: the name by which the others know this node, "" for its own; env: to be added to the
-    agent's.
+    agent's; num_restarts: how often the agent has started its ranks again.
     """
 
     run_dir: str
@@ -60,6 +61,7 @@ class NodeJob(NamedTuple):
     master_port: int = 0
     host: str = ""
     env: dict[str, str] = {}
+    num_restarts: int = 0
 
     @property
     def first_rank(self) -> int:
@@ -67,7 +69,8 @@ class NodeJob(NamedTuple):
 
     @property
     def rendezvous_dir(self) -> Path:
-        return Path(self.run_dir) / ".nodes"
+        """Each restart has its own, since a slower node may still be reading the previous one."""
+        return Path(self.run_dir) / (f".nodes_{self.num_restarts}" if self.num_restarts else ".nodes")
 
 
 class NodeMissing(RlhfError):
@@ -109,11 +112,11 @@ def main() -> int:
     node = int(os.environ["SLURM_NODEID"]) if job.node < 0 else job.node
     job = job._replace(node=node, host=job.host or socket.gethostname())
     try:
-        rendezvous = join(job, stop.wait) if len(job.ranks) > 1 else single_node_environment()
-        if rendezvous is not None:
-            run_ranks(job, rendezvous, stop)
-        elif stop.stop_signal and node == 0:  # Slurm's signal: the launcher has to know
-            process.request_stop(Path(job.run_dir), stop.stop_signal)
+        while (reason := start_once(job, stop)) and job.num_restarts < MAX_RESTARTS:
+            job = job._replace(num_restarts=job.num_restarts + 1)
+            if node == 0:
+                with contextlib.suppress(OSError):  # a closed terminal
+                    os.write(1, f"\n{reason.message}; restarting from the last checkpoint, if any\n".encode())
     except (NodeMissing, OSError) as error:  # OSError: a full disk
         tell(f"{job.host}: {error}")  # the launcher shows our last words
         return EXIT_BAD_REQUEST if isinstance(error, NodeMissing) else EXIT_FAILED
@@ -123,6 +126,28 @@ def main() -> int:
         with contextlib.suppress(OSError):
             mark_finished(job)
     return EXIT_DONE
+
+
+def start_once(job: NodeJob, stop: StopInput) -> FailureReport | None:
+    """Join the other nodes and run the ranks. Returns the report that asks for a restart, the same on every node."""
+    run_dir = Path(job.run_dir)
+    if len(job.ranks) > 1:
+        rendezvous = join(job, stop.wait)
+    else:
+        rendezvous = single_node_environment()
+        _clear_failed_start(job)
+    if rendezvous is None:
+        if stop.stop_signal and job.node == 0:  # Slurm's signal: the launcher has to know
+            process.request_stop(run_dir, stop.stop_signal)
+        return None
+    run_ranks(job, rendezvous, stop)
+    return None if stop.closed or stop.stop_signal else process.requested_restart(run_dir)
+
+
+def _clear_failed_start(job: NodeJob) -> None:
+    """Node 0 calls it once all nodes have read the records, and before any starts its ranks."""
+    if job.num_restarts:
+        process.clear_records(Path(job.run_dir))
 
 
 def report(job: NodeJob, kind: process.FailureKind, message: str, exit_code: int) -> None:
@@ -270,6 +295,7 @@ def join(job: NodeJob, stopped: Callable[[], bool]) -> dict[str, str] | None:
         written = _read_nodes(folder)
         others = [written.get(node) for node in range(1, len(job.ranks))]
         if job.node == 0 and all(others):
+            _clear_failed_start(job)
             return _answer(job, [other for other in others if other])
         if job.node and token in written.get(0, {}).get("tokens", ()):
             return _rank_environment(written[0]["address"], written[0]["port"], address_towards(written[0]["address"]))

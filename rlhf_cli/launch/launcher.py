@@ -344,6 +344,8 @@ def _first_cause(start: JobStart, reports: list[FailureReport], exits: list[Proc
     elif isinstance(cause, ProcessExit):
         log = _log_of(start, cause)
         words = _describe_exit(cause, log)
+    elif cause.kind == "restart":
+        return JobResult(cause.exit_code, f"{cause.message}; run the same command to resume")
     elif cause.kind == "user":
         return JobResult(cause.exit_code, cause.message)
     else:

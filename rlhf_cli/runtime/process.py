@@ -47,7 +47,7 @@ TQDM_IN_LOGS = {"TQDM_MININTERVAL": "10", "TQDM_ASCII": " #"}
 # ECMA-48 control sequences (colours, cursor) and the OSC ones (titles, links).
 ESCAPES = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\)|[@-Z\\^_])")
 
-FailureKind = Literal["user", "crash", "interrupted"]
+FailureKind = Literal["user", "crash", "interrupted", "restart"]
 
 
 # --- a rank
@@ -55,6 +55,10 @@ FailureKind = Literal["user", "crash", "interrupted"]
 
 class StopRequested(Exception):
     """Some rank was asked to stop in the middle of something long; raised on all ranks."""
+
+
+class RestartRequested(RunFailed):
+    """A rank has failed in a way that the job's next start can avoid, so the agents start all ranks again."""
 
 
 class StopListener:
@@ -144,6 +148,8 @@ def report_failure(run_dir: Path, error: BaseException) -> int:
         error = RunFailed(f"the disk is full ({error}); free some space for {run_dir} and run the same command again")
     if isinstance(error, RlhfError):
         kind, text, frames, exit_code = "user", str(error), "", error.exit_code
+    if isinstance(error, RestartRequested):
+        kind = "restart"
     rank, host = int(os.environ["RANK"]), socket.gethostname()
     report = FailureReport(time.time(), rank, host, kind, message(text), frames, exit_code)
     # The report first: the agent may end us as soon as a peer notices that we are gone.
@@ -260,8 +266,9 @@ def _set_up_logging() -> None:
 class FailureReport(NamedTuple):
     """What a rank wrote about its own failure.
 
-    time: seconds since the epoch; kind: "user" (an RlhfError), "crash" (any other exception) or "interrupted" (stopped
-    before there was anything to save); traceback: of a crash only; exit_code: of the rank.
+    time: seconds since the epoch; kind: "user" (an RlhfError), "crash" (any other exception), "interrupted" (stopped
+    before there was anything to save) or "restart" (see RestartRequested); traceback: of a crash only; exit_code: of
+    the rank.
     """
 
     time: float
@@ -341,5 +348,18 @@ def requested_stop(run_dir: Path) -> int:
 
 def clear_last_start(run_dir: Path) -> None:
     """Remove stop request, failure reports and exits of an earlier start."""
-    for path in [*run_dir.glob(f"{STOP_PREFIX}*"), *(run_dir / "logs").glob(RECORDS)]:
+    for path in run_dir.glob(f"{STOP_PREFIX}*"):
         path.unlink(missing_ok=True)
+    clear_records(run_dir)
+
+
+def clear_records(run_dir: Path) -> None:
+    for path in (run_dir / "logs").glob(RECORDS):
+        path.unlink(missing_ok=True)
+
+
+def requested_restart(run_dir: Path) -> FailureReport | None:
+    """The first report that asks for a restart, unless the job is to stop or has lost a node."""
+    if requested_stop(run_dir) or any(ended.rank is None for ended in read_exits(run_dir)):
+        return None
+    return next((report for report in read_failures(run_dir) if report.kind == "restart"), None)

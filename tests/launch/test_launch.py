@@ -106,6 +106,21 @@ def test_ranks_meet_out_of_reach_and_one_that_gives_no_answer_ends_them(tmp_path
     assert not psutil.pid_exists(job.pid(1))
 
 
+@pytest.mark.parametrize("num_nodes", [1, 2])
+def test_all_ranks_start_again_when_one_asks_for_it(tmp_path, num_nodes):
+    nodes = [{"num_processes": 1, "nodes": 2, "node_rank": node} for node in range(2)] if num_nodes == 2 else [TWO]
+    jobs = [Job(tmp_path, {"do": "restart", "rank": 1, "times": 1}, launch) for launch in nodes]
+    assert [job.wait() for job in jobs] == [0] * num_nodes
+    assert [(tmp_path / f"starts_{rank}").read_text() for rank in (0, 1)] == ["xx", "xx"]
+    assert jobs[0].output.count("no memory") == 1
+
+
+def test_restarts_are_bounded(tmp_path):
+    job = Job(tmp_path, {"do": "restart", "times": 99}, {"num_processes": 1})
+    assert job.wait() == 1
+    assert len((tmp_path / "starts_0").read_text()) == 11
+
+
 def test_a_stop_saves_and_ends_every_rank_and_a_stray_machine_none(tmp_path: Path) -> None:
     job = Job(tmp_path, {"do": "train"}, TWO)
     job.wait_for_files("in_loop_0", "in_loop_1")

@@ -12,7 +12,7 @@ from typing import Any
 
 import yaml
 
-from rlhf_cli.runtime.process import RankProcess, end_rank, report_failure, start_rank
+from rlhf_cli.runtime.process import RankProcess, RestartRequested, end_rank, report_failure, start_rank
 
 ENVIRONMENT = (
     *("RANK", "LOCAL_RANK", "WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT", "GLOO_SOCKET_IFNAME"),
@@ -53,6 +53,14 @@ def act(config: dict[str, Any], me: RankProcess, run_dir: Path) -> None:
                 time.sleep(0.15)  # the bar is drawn ten times a second
             display.stop()
             return
+        case "restart", is_failing:
+            with (run_dir / f"starts_{me.rank}").open("a") as starts:
+                num_restarts = starts.tell()
+                starts.write("x")
+            if num_restarts == config["times"]:
+                return
+            if is_failing:
+                raise RestartRequested("no memory")
         case "crash", True:
             raise ValueError("the sum is odd")
         case "crash", False:
