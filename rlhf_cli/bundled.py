@@ -1,10 +1,21 @@
-"""The quickstart data, which ships inside the package and which recipes name as `data/quickstart/FILE`."""
+"""Files that ship inside the package: the configs, and the data that recipes name as `data/quickstart/FILE`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from rlhf_cli.errors import ConfigError, Problem
+
 QUICKSTART_DATA = Path("data/quickstart")  # relative to the working directory
+
+
+def conf_dir() -> Path:
+    """The config tree: inside the installed package, or beside it in a checkout."""
+    package = Path(__file__).resolve().parent
+    for found in (package / "conf", package.parent / "conf"):
+        if found.is_dir():
+            return found
+    raise ConfigError(Problem("", f"{package / 'conf'} is missing; install the package again"))
 
 
 def quickstart_dir() -> Path:

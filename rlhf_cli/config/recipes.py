@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from rlhf_cli.bundled import conf_dir
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import StageInfo, flatten, known_keys
 from rlhf_cli.schema.options import nearest
@@ -19,15 +20,6 @@ class Recipe(NamedTuple):
     name: str
     path: Path
     purpose: str
-
-
-def conf_dir() -> Path:
-    """The config tree: inside the installed package, or beside it in a checkout."""
-    package = Path(__file__).resolve().parent.parent
-    for found in (package / "conf", package.parent / "conf"):
-        if found.is_dir():
-            return found
-    raise ConfigError(Problem("", f"{package / 'conf'} is missing; install the package again"))
 
 
 def recipes(stage: StageInfo) -> list[Recipe]:
