@@ -37,6 +37,7 @@ MANIFEST_TYPES = {
     "commits": dict,
     "started_by": str,
     "derived": dict,
+    "memory_plan": dict,
     "made_from": dict,
     "output_files": dict,
     "code_changes": list,
@@ -47,6 +48,7 @@ OLD_PARTS = ".scores"  # the same in a run of score from release 0.1.0
 PARTS_VERSION_FILE = "version.json"  # in PARTS
 JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the same
 EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
+OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see run/out_of_memory.py
 REPLACED = ".replaced"  # beside a run: the runs that resume=redo has set aside
 COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
 # Options of a reward source or a judge that affect how it is called, but not its results.
@@ -80,6 +82,13 @@ def read_manifest(run_dir: Path) -> dict[str, Any]:
         if not isinstance(manifest.get(key), kind | None):
             raise ModelError(f"{path} is corrupt (its {key} is {manifest[key]!r}){RERUN}")
     return manifest
+
+
+def describe_memory_plan(manifest: Mapping[str, Any]) -> str:
+    """Return the memory options that a run chose at its last start; empty if it chose none."""
+    plan = manifest.get("memory_plan") or {}
+    restarts = f" (after running out of memory in {', '.join(phases)})" if (phases := plan.get("out_of_memory")) else ""
+    return f"{plan.get('arguments', '')}{restarts}"
 
 
 def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) -> dict[str, Any]:

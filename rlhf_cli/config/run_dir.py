@@ -23,6 +23,7 @@ from rlhf_cli.artifacts import (
     MANIFEST,
     MANIFEST_VERSION,
     OLD_PARTS,
+    OUT_OF_MEMORY,
     PARTS,
     PARTS_VERSION,
     PARTS_VERSION_FILE,
@@ -272,7 +273,8 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
         if state == "new":  # what a start that never reached a step has left would be in the way
             for name in ("tokenizer", "checkpoints", "tensorboard"):
                 shutil.rmtree(run_dir / name, ignore_errors=True)
-            (run_dir / MANIFEST).unlink(missing_ok=True)
+            for name in (MANIFEST, OUT_OF_MEMORY):
+                (run_dir / name).unlink(missing_ok=True)
         elif manifest.get("status") == "complete":
             # It has grown, or lost its model. Were this left to the ranks, an early end would leave it "complete".
             update_manifest(run_dir, status="running")

@@ -20,6 +20,7 @@ from rlhf_cli.rollout.generation import Counts, of_all_ranks
 from rlhf_cli.rollout.jobs import Job, Progress, Responses, Workload
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.run.out_of_memory import GENERATION, memory_phase
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.schema import RolloutConfig
 
@@ -62,6 +63,7 @@ class SampleGenerator:
         self.check_tasks(samples.values())
         return samples
 
+    @memory_phase(GENERATION)
     def run_jobs(
         self,
         workload: Workload,

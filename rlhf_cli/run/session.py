@@ -30,10 +30,20 @@ from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.edited_code import apply_code_changes
 from rlhf_cli.run.lengths import resolve_run_lengths
+from rlhf_cli.run.out_of_memory import Failures, record_failure
 from rlhf_cli.run.revisions import with_commits
 from rlhf_cli.runtime import checkpoint, manifest, zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts, seed_everything
-from rlhf_cli.runtime.distributed import Ranks, any_rank, barrier, broadcast_object, from_main, gather_objects, init
+from rlhf_cli.runtime.distributed import (
+    Ranks,
+    any_rank,
+    barrier,
+    broadcast_object,
+    from_main,
+    gather_objects,
+    init,
+    out_of_memory,
+)
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict
 from rlhf_cli.runtime.output.metrics import Display, MetricsLog, ShownWarnings, read_metrics
 from rlhf_cli.runtime.output.model_card import write_model_card
@@ -59,7 +69,13 @@ def engine_part(engine: Engine) -> CheckpointPart:
 class Run(Generic[ConfigT]):
     """A run as one rank sees it. display: the user's terminal, None on other ranks than 0;
     saved_at, unasked: when `save_unasked` last began, and whether it is at work; alarms: raised so far;
-    edited_options: those whose Python files were edited after the state that the run has resumed from."""
+    edited_options: those whose Python files were edited after the state that the run has resumed from.
+
+    Attributes:
+        requested: The config before any unset option was replaced.
+        memory_failures: Those that the memory plan has taken into account; None without a plan.
+        tries_largest_pass: See run/model/trial.py.
+    """
 
     config: ConfigT
     run_dir: Path
@@ -70,6 +86,9 @@ class Run(Generic[ConfigT]):
     unasked: bool = False
     alarms: list[Alarm] = field(default_factory=list)
     edited_options: list[str] = field(default_factory=list)
+    requested: Any = None
+    memory_failures: Failures | None = None
+    tries_largest_pass: bool = False
 
     def say(self, text: str) -> None:
         """A line for the user, from rank 0."""
@@ -339,7 +358,12 @@ def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, P
 
     def run(config: Any, run_dir: Path, process: RankProcess) -> None:
         opened = open_run(config, run_dir, process, init(config.launch.timeout))
-        work(opened.config, opened)
+        try:
+            work(opened.config, opened)
+        except Exception as error:
+            if isinstance(config, TrainingConfig) and (cause := out_of_memory(error)) is not None:
+                raise record_failure(run_dir, opened.memory_failures, cause, process.rank) from error
+            raise
         # Not after an error: then a rank must not wait for its peers, and the agent ends them.
         barrier()  # a rank that exits earlier can abort the others
         dist.destroy_process_group()
@@ -360,7 +384,7 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
         manifest.begin(run_dir, to_dict(config), ranks.world_size)
     template_time = broadcast_object(read_manifest(run_dir)["template_time"] if ranks.is_main else "")
     set_template_time(datetime.fromisoformat(template_time))
-    run = Run(with_commits(config, run_dir, ranks), run_dir, ranks, process.watch, display)
+    run = Run(with_commits(config, run_dir, ranks), run_dir, ranks, process.watch, display, requested=config)
     run.config = resolve_run_lengths(run.config, run_dir, run.say)
     if isinstance(config, RlConfig):  # a supervised stage has to wait for its data
         run.config = with_micro_batch(run.config, ranks.world_size)

@@ -81,6 +81,8 @@ def _probe(wrapper: Any, width: int, dtype: torch.dtype, device: torch.device) -
         expected = results()
         use_factors(experts)
         found = results()
+    except torch.OutOfMemoryError:
+        raise
     except (RuntimeError, ValueError, TypeError, AttributeError) as error:
         return f"cannot be checked ({type(error).__name__}: {message(str(error), MAX_ERROR_CHARS)})"
     finally:
