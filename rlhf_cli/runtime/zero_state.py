@@ -201,6 +201,26 @@ def set_weight(engine: Engine, parameter: Tensor, values: Tensor) -> None:
     _round_master(engine, fragment)
 
 
+def step_without_update(engine: Engine) -> None:
+    """Take a step that clears the gradients, and leaves the weights and the optimizer state. All ranks call it."""
+    if engine.is_in_place and engine.shares_masters:  # its step needs no memory, and does not go through `adam.step`
+        engine.inner.zero_grad()
+        return
+    assert not engine.is_in_place, "only a single CPU rank sums its gradients in place"
+    adam = engine.inner.optimizer.optimizer
+    scaler = dict(_loss_scaler(engine))
+
+    def skip() -> None:
+        pass
+
+    adam.step = skip
+    try:
+        engine.step(0.0)
+    finally:
+        del adam.step
+    _loss_scaler(engine).update(scaler)
+
+
 def forget_moments(engine: Engine) -> None:
     """Begin the optimizer anew: moments and step counts to zero; weights and master weights stay."""
     for fragment in fragments(engine).values():
