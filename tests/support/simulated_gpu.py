@@ -12,6 +12,7 @@ Not covered: NCCL, streams, nf4, the kernels of flash attention and cuDNN, fragm
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import types
 import weakref
@@ -34,6 +35,7 @@ from tests.support import flash_stand_in
 
 GPU, CPU = torch.device("cuda", 0), torch.device("cpu")
 GIB = 2**30
+UNTOUCHED = 2**21  # with shapes alone, CPU tensors of so many numbers are neither read nor written
 BASE: Any = torch._C.TensorBase
 DEVICE = BASE.device
 SET_DATA = BASE.data.__set__
@@ -94,6 +96,14 @@ def real_device(tensor: Tensor) -> torch.device:
 
 def has_no_values(tensor: Tensor) -> bool:
     return real_device(tensor).type == "meta"
+
+
+def is_offloaded(tensor: Tensor) -> bool:
+    return tensor.is_floating_point() and tensor.numel() >= UNTOUCHED and not has_no_values(tensor)
+
+
+def unknown_values(shape: torch.Size, dtype: torch.dtype, fill: Any = torch.ones) -> Tensor:
+    return (torch.empty if shape.numel() >= UNTOUCHED else fill)(shape, dtype=dtype)
 
 
 def mark(tensor: Tensor, gpu: bool) -> Tensor:
@@ -210,6 +220,10 @@ class Shapes(Operations):
     def compute(self, func: Any, args: Any, kwargs: Any) -> Any:
         """torch's kernels for shapes are slow Python, and every block and micro-batch repeats the same calls."""
         tensors = tensors_in((*args, *kwargs.values()))
+        if func is torch.ops.aten.zeros.default and math.prod(args[0]) >= UNTOUCHED:
+            return torch.empty(*args, **kwargs)
+        if any(map(is_offloaded, tensors)) and not func.is_view:
+            return self.without_touching(func, args, kwargs)
         if func.namespace != "aten" or func._schema.is_mutable or not tensors or not all(map(has_no_values, tensors)):
             return super().compute(func, args, kwargs)
         key = (func, signature(args), signature(tuple(kwargs.items())), torch.get_default_dtype())
@@ -222,6 +236,15 @@ class Shapes(Operations):
             if is_new and storage.nbytes() == made.nbytes:
                 self.layouts[key] = signature(made)
         return made
+
+    def without_touching(self, func: Any, args: Any, kwargs: Any) -> Any:
+        """Offloaded state has addresses but no pages, since a rank of an 8B model has up to 36 GiB of it."""
+        if func._schema.is_mutable:
+            return args[0] if func._schema.returns else None
+        target = kwargs.get("device") or CPU
+        bare = tree_map(lambda a: torch.empty_like(a, device="meta") if isinstance(a, Tensor) else a, args)
+        made = func(*bare, **{name: value for name, value in kwargs.items() if name != "device"})
+        return made if target.type == "meta" else unknown_values(made.shape, made.dtype, torch.zeros)
 
     def run(self, func: Any, args: Any, kwargs: Any) -> Any:
         name = func._schema.name.split("::")[1]
@@ -313,7 +336,7 @@ def move(tensor: Tensor, device: torch.device | None, dtype: torch.dtype | None 
     if has_no_values(tensor) and not gpu:
         return mark(tensor.to(dtype, copy=True), True)
     if has_no_values(tensor):
-        return torch.ones(tensor.shape, dtype=dtype)  # nobody knows
+        return unknown_values(tensor.shape, dtype)
     wait("copy between devices")
     return mark(tensor.to(CPU if gpu else place(dtype), dtype, copy=True), not gpu)
 
