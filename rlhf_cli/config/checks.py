@@ -167,24 +167,21 @@ def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.
         return
     data_size = config.train.data_size(world_size)
     ranks = "number of ranks" if group_ranks == 1 else "number of sequence-parallel groups"
-    if isinstance(config.train.micro_batch_tokens, int):
-        return  # any number of rows can be divided by a token budget
+    if isinstance(config.train.micro_batch_tokens, int) or isinstance(config.train.micro_batch_size, Unset):
+        return  # any number of rows can be divided into passes that have no fixed size
     key, size, steps, group_size = config.batch
     if size % steps or size % group_size:
         return  # reported by the schema
     rows = f"{size} / num_mini_batches {steps} = {size // steps}" if steps > 1 else str(size)
     if isinstance(size, Unset):
         return  # a derived batch is spread over any number of ranks, as the last batch of an epoch is
-    follows = isinstance(config.train.micro_batch_size, Unset)
-    micro = 1 if follows else config.train.micro_batch_size
+    micro = config.train.micro_batch_size
     per_forward = micro * data_size
     unit = math.lcm(per_forward * steps, group_size)
     whole, rest = divmod(size, unit)
     if rest:
         fits = " or ".join(str(number * unit) for number in (whole, whole + 1) if number)
         product = f"train.micro_batch_size x {ranks} = {micro} x {data_size} = {per_forward}"
-        if follows:
-            product = f"the {ranks}, {data_size}"
         per_rank, is_uneven = divmod(size // steps, data_size)
         smaller = "" if is_uneven else f", or set train.micro_batch_size={math.gcd(per_rank, micro)}"
         problems.add(key, f"{rows} is not a multiple of {product}; allowed: {fits}{smaller}")
