@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from statistics import fmean
 
+from rlhf_cli.artifacts import describe_memory_plan
 from rlhf_cli.report.runs import Group, RunRecord, entries
 from rlhf_cli.runtime.output.plots import Point
 from rlhf_cli.runtime.output.score_tables import score_tables
@@ -233,6 +234,7 @@ def time_and_memory(runs: Sequence[RunRecord]) -> Table:
         "MFU": _mean(".3f", "perf/mfu"),
         "peak memory (GB)": _peak_memory,
         "ranks": lambda run: str(run.manifest.get("world_size") or "–"),
+        "memory plan": lambda run: describe_memory_plan(run.manifest) or None,
     }
     caption = "Time and memory (means over steps; only the wall-clock time includes interruptions)"
     return _table(caption, columns, runs, words=2)

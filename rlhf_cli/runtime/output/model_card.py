@@ -22,6 +22,7 @@ from rlhf_cli.artifacts import (
     ADAPTER,
     WORSE_ALARMS,
     describe_code_changes,
+    describe_memory_plan,
     is_hub_id,
     read_manifest,
     with_derived_values,
@@ -305,6 +306,8 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
         chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings) and name not in custom]
         if settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")
+        if plan := describe_memory_plan(stage.manifest):
+            chosen.append(f"memory plan: {_code(plan)}")
         cells = (_data_cell(stage), _rewards_cell(stage), chosen)
         yield [str(number), stage.method_name, *map(", ".join, cells)]
 
