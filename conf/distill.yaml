@@ -6,5 +6,5 @@ defaults:
   - lora: none
   - generation: sample
   - optim: auto
-  - deepspeed: zero2
+  - deepspeed: auto
   - launch: auto

@@ -7,5 +7,5 @@ defaults:
   - lora: none
   - data: auto
   - optim: dpo
-  - deepspeed: zero2
+  - deepspeed: auto
   - launch: auto

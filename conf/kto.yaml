@@ -6,5 +6,5 @@ defaults:
   - lora: none
   - data: auto
   - optim: dpo
-  - deepspeed: zero2
+  - deepspeed: auto
   - launch: auto

@@ -10,5 +10,5 @@ defaults:
   - generation: sample
   - reward: sum
   - optim: ppo
-  - deepspeed: zero2
+  - deepspeed: auto
   - launch: auto

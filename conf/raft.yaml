@@ -9,5 +9,5 @@ defaults:
   - generation: sample
   - reward: sum
   - optim: raft
-  - deepspeed: zero2
+  - deepspeed: auto
   - launch: auto

@@ -9,5 +9,5 @@ defaults:
   - lora: none
   - data: auto
   - optim: auto
-  - deepspeed: zero2
+  - deepspeed: auto
   - launch: auto

@@ -1,4 +1,4 @@
-# Optimizer state and gradients sharded over the ranks. The default.
+# Optimizer state and gradients sharded over the ranks.
 name: zero2
 json:
   zero_optimization:

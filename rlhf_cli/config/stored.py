@@ -30,6 +30,7 @@ PER_START = (
     "resume",
     *(f"launch.{field.name}" for field in dataclasses.fields(LaunchConfig) if field.name != "timeout"),
 )
+PLANNED = ("micro_batch_size", "batch_size")  # of train and reward: the memory plan chooses them at every start
 MAX_LISTED = 8
 
 
@@ -184,9 +185,7 @@ def _overlay(
             result[name] = _overlay(field.type, today[name], stored[name], given.get(name, {}), is_complete)
         elif name not in given:
             result[name] = stored[name]
-        elif (
-            isinstance(field.default, Unset) and today[name] == AUTO and name != "micro_batch_size" and not is_complete
-        ):
+        elif isinstance(field.default, Unset) and today[name] == AUTO and name not in PLANNED and not is_complete:
             result[name] = stored[name]  # the run has made this choice already
         elif item := item_class(field.type):
             result[name] = _overlay_entries(item, today[name], stored[name], given[name])

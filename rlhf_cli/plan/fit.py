@@ -8,10 +8,11 @@ from functools import partial
 from typing import Any, ParamSpec, TypeVar
 
 import torch
+from transformers import PretrainedConfig
 
-from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, SPARE
-from rlhf_cli.plan.overrides import Suggestion
+from rlhf_cli.run.out_of_memory import GENERATION, SCORING, TRAINING
 from rlhf_cli.runtime.distributed import Ranks, broadcast_object, gather_objects
 from rlhf_cli.schema import RlConfig, SupervisedConfig
 
@@ -21,7 +22,6 @@ LENGTH_DEPENDENT = ("activations", "head", "KV cache", "logits")
 ACTIVATION_MARGIN = 0.1  # added to the estimated activations where they are chosen to fill a GPU
 NOTHING_FITS = "it does not fit with any overrides that leave the result unchanged"
 
-Search = Callable[[int], Suggestion | None]  # from the size of the GPUs
 Arguments = ParamSpec("Arguments")
 ResultT = TypeVar("ResultT")
 
@@ -37,11 +37,12 @@ class Memo:
     def call(
         self, function: Callable[Arguments, ResultT], *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> ResultT:
-        """Call a pure function unless it was called with arguments of the same `repr`."""
-        key = (function, repr((args, kwargs)))
+        """Call a pure function unless it was called with arguments of the same `repr`, and the same architectures."""
+        named = [id(argument) if isinstance(argument, PretrainedConfig) else argument for argument in args]
+        key = (function, repr((named, kwargs)))
         if key not in self._results:
-            self._results[key] = function(*args, **kwargs)
-        result: ResultT = self._results[key]
+            self._results[key] = (function(*args, **kwargs), args)  # the arguments keep their ids while they are held
+        result: ResultT = self._results[key][0]
         return result
 
 
@@ -64,31 +65,45 @@ def check_on_all_ranks(check: Callable[[int], ResultT], ranks: Ranks) -> ResultT
 
 
 def plan_on_main(plan: Callable[[], ResultT], ranks: Ranks) -> ResultT | None:
-    """Call `plan` on rank 0, and return its result or raise its ConfigError on all ranks. None if it fails."""
+    """Call `plan` on rank 0, and return its result or raise its ConfigError or RunFailed on all ranks; else None."""
     problems: list[Problem] = []
+    failure = None
     result = None
     try:
         if ranks.is_main:
             result = plan()
     except ConfigError as error:
         problems = list(error.problems)
+    except RunFailed as error:
+        failure = str(error)
     except Exception:  # a model that cannot be estimated may still run; one that cannot be loaded is reported then
         log.info("the memory plan could not be checked", exc_info=True)
-    problems, result = broadcast_object((problems, result))
+    problems, failure, result = broadcast_object((problems, failure, result))
+    if failure is not None:
+        raise RunFailed(failure)
     if problems:
         raise ConfigError(problems)
     return result
 
 
-def fits_with_margin(sizes: Mapping[str, int], total: int) -> bool:
-    """Whether a phase that was sized to fill GPUs of `total` bytes leaves enough for errors of the estimate."""
+def with_margin(sizes: Mapping[str, int]) -> float:
+    """Return the bytes of a phase, with an allowance for errors in its activations."""
     uncertain = sum(sizes.get(purpose, 0) for purpose in ("activations", "vision tower"))
-    return sum(sizes.values()) + ACTIVATION_MARGIN * uncertain + CUDA_CONTEXT <= (1 - SPARE) * total
+    return sum(sizes.values()) + ACTIVATION_MARGIN * uncertain
+
+
+def usable_bytes(total: float) -> float:
+    """Return how much of a GPU of `total` bytes a plan may fill."""
+    return (1 - SPARE) * total - CUDA_CONTEXT
+
+
+def peak_bytes(sizes: Mapping[str, int]) -> int:
+    return sum(sizes.values()) + CUDA_CONTEXT
 
 
 def fits(phases: Mapping[str, Mapping[str, int]], total: int) -> bool:
     """Whether each phase fits on GPUs of `total` bytes with the longest sequences."""
-    return max(sum(sizes.values()) for sizes in phases.values()) + CUDA_CONTEXT <= total
+    return max(map(peak_bytes, phases.values())) <= total
 
 
 def check_fit(
@@ -96,42 +111,33 @@ def check_fit(
     total: int,
     config: SupervisedConfig | RlConfig,
     warn: Callable[[str], None],
-    search: Search | None = None,
+    advise: Callable[[], str | None],
+    vllm_problem: Problem | None = None,
 ) -> None:
     """Reject a plan that cannot fit on GPUs of `total` bytes, and warn of one that fits only with short sequences.
 
     Args:
         phases: For each phase, a rank's bytes by purpose.
-        search: Finds the overrides to suggest. Without it, the advice is general.
+        advise: Returns the overrides to suggest, or None if the advice has to be general.
 
     Raises:
-        ConfigError: A phase needs more than the GPU has, however short its sequences are.
+        ConfigError: vLLM does not fit, or a phase needs more than the GPU has, however short its sequences are.
     """
     has = f"the GPU has {total / 2**30:.1f} GiB"
     for phase, sizes in phases.items():
         fixed = sum(size for purpose, size in sizes.items() if purpose not in LENGTH_DEPENDENT)
         if fixed > total:
             needs = f"{phase} needs {fixed / 2**30:.1f} GiB per GPU without activations, but {has}"
-            raise ConfigError(Problem("deepspeed", f"{needs}; {advice(search, total, _less_state(config, phase))}"))
+            advice = advise() or f"{NOTHING_FITS}; {_less_state(config, phase)}"
+            raise ConfigError(Problem("deepspeed", f"{needs}; {advice}"))
+    if vllm_problem is not None:
+        raise ConfigError(Problem(vllm_problem.key, f"{vllm_problem.message}; {advise() or NOTHING_FITS}"))
     if not fits(phases, total):
-        phase = max(phases, key=lambda name: sum(phases[name].values()))
-        peak = sum(phases[phase].values()) + CUDA_CONTEXT
+        phase = max(phases, key=lambda name: peak_bytes(phases[name]))
+        peak = peak_bytes(phases[phase])
         needs = f"with the longest sequences, {phase} needs an estimated {peak / 2**30:.1f} GiB per GPU, and {has}"
-        general = f"if it runs out of memory, {_fewer_activations(config, phase)}"
-        warn(f"warning: {needs}; {advice(search, total, general)}")
-
-
-def advice(search: Search | None, total: int, general: str = "") -> str:
-    """The overrides that make a plan fit on GPUs of `total` bytes, or else the general advice."""
-    if search is None:
-        return general
-    suggestion = search(total)
-    return "; ".join(filter(None, [NOTHING_FITS, general])) if suggestion is None else str(suggestion)
-
-
-def describe_planned_gpus(search: Search) -> list[str]:
-    """A line for each usual size of GPU. They are not part of a table, which would wrap the overrides."""
-    return [f"on GPUs of {total / 2**30:.0f} GiB, {advice(search, total)}" for total in PLANNED_GPUS]
+        advice = advise() or f"{NOTHING_FITS}; if it runs out of memory, {less_memory(config, phase)}"
+        warn(f"warning: {needs}; {advice}")
 
 
 def _less_state(config: SupervisedConfig | RlConfig, phase: str) -> str:
@@ -152,11 +158,12 @@ def _less_state(config: SupervisedConfig | RlConfig, phase: str) -> str:
     return f"use {', '.join([*options, 'more GPUs'])} or a smaller model"
 
 
-def _fewer_activations(config: SupervisedConfig | RlConfig, phase: str) -> str:
-    unit = "tokens" if config.train.micro_batch_tokens else "size"
-    options = ["lower generation.batch_size" if phase == "generation" else f"lower train.micro_batch_{unit}"]
-    if phase == "scoring":
-        options.append("lower reward.batch_size")
-    if phase == "training" and config.model.recomputed_fraction < 1:
+def less_memory(config: SupervisedConfig | RlConfig, phase: str) -> str:
+    """Name the options that lower the memory of a phase, including those that change the result."""
+    unit = "tokens" if isinstance(config.train.micro_batch_tokens, int) else "size"
+    batch = {GENERATION: "generation.batch_size", SCORING: "reward.batch_size"}.get(phase, f"train.micro_batch_{unit}")
+    length = "generation.max_new_tokens" if isinstance(config, RlConfig) else "data.max_length"
+    options = [f"lower {batch} or {length}"]
+    if phase == TRAINING and config.model.recomputed_fraction < 1:
         options.append("set model.gradient_checkpointing=true")
     return f"{', '.join(options)}, or {_less_state(config, phase)}"

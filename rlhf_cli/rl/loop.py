@@ -25,7 +25,8 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.plan.rl.dry_run import check_memory
+from rlhf_cli.plan.rl.dry_run import longest_context, plan_memory
+from rlhf_cli.plan.rl.memory import largest_pass
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.quality.verdict import WEAK_REWARD_MODEL
 from rlhf_cli.reward.source import TrainerState
@@ -59,8 +60,10 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import Alarm, few_steps, length_in_iterations
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
+from rlhf_cli.run.model.trial import try_largest_pass
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
+from rlhf_cli.run.out_of_memory import LOADING, memory_phase
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import any_rank
@@ -95,7 +98,7 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
 class IterationLoop(Generic[StateT]):
     """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
 
-    It loads the models, and resumes from the latest checkpoint if there is one.
+    It adds the memory plan to `run.config`, loads the models, and resumes from the latest checkpoint if there is one.
 
     Args:
         state: That of a new run. A checkpoint's state replaces its content.
@@ -116,17 +119,20 @@ class IterationLoop(Generic[StateT]):
         run: Run[RlConfig],
     ):
         checkpoint = run.resume(state)
+        longest = longest_context(config, prompts)
+        config = plan_memory(config, bundle, longest, run)
+        run.config = config
         self.config = config
         self.run = run
         self.state = state
-        planned = check_memory(config, bundle, prompts, run)
         run.warn(few_steps(length_in_iterations(config)))
         run.record_alarms(Alarm(*stored) for stored in state.alarms)
         for verdict in stored_verdicts(config.reward):
             run.say(f"reward {verdict.name}: {verdict.text}")
             run.warn(Alarm(WEAK_REWARD_MODEL, 0, verdict.warning) if verdict.warning else None)
         run.announce("loading the models")
-        self.models = models = Models(planned, bundle, run, checkpoint)
+        with memory_phase(LOADING):
+            self.models = models = Models(config, bundle, run, checkpoint)
         self.parts = models.parts()
         self._checkpoint = checkpoint
         if checkpoint is not None:
@@ -140,6 +146,8 @@ class IterationLoop(Generic[StateT]):
         self.generator = SampleGenerator(models, prompts.train, episodes)
         self.scorer = SampleScorer(models)
         self.passes = ForwardPasses(models)
+        size = largest_pass(config, longest + config.generation.max_new_tokens)
+        try_largest_pass(models.trained, size, run, per_token=True)
         self.held_out = HeldOutPrompts(prompts, self.generator, self.scorer, self.passes)
         self.eval_prompts = self.held_out.prompts
         self.tax_meter = open_tax_meter(models, state)

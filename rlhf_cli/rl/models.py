@@ -33,7 +33,6 @@ from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.plan.rl.memory import agree_on_training_engine
 from rlhf_cli.plan.rl.sources import (
     AT_REST,
     CriticSource,
@@ -53,6 +52,7 @@ from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.run.model.start import Start, find_start, load_base, load_reference, make_trainable
 from rlhf_cli.run.model.untrained_tokens import warn_of_untrained_tokens
 from rlhf_cli.run.model.writer import ModelWriter
+from rlhf_cli.run.out_of_memory import SCORING, memory_phase
 from rlhf_cli.run.revisions import pinned
 from rlhf_cli.run.session import Run, engine_part
 from rlhf_cli.runtime import engine as engines
@@ -100,7 +100,7 @@ class Models:
         self._handed_over = run.run_dir / ".vllm"
         if run.ranks.is_main:  # a start that was killed may have left it
             shutil.rmtree(self._handed_over, ignore_errors=True)
-        self.engine_name = agree_on_training_engine(config, bundle, run.ranks, run.say)
+        self.engine_name = config.generation.engine  # the memory plan has replaced `auto`
         self.writers: dict[str, ModelWriter] = {}
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
         self._start = find_start(config.model.path, config.model.revision)
@@ -132,7 +132,7 @@ class Models:
         if self.engine_name == "own":
             return BuiltinEngine(partial(engines.gathered_for_generation, self.policy), tokenizer, config.train.seed)
         self.run.say("starting vLLM; runs with it are not bitwise reproducible")
-        for engine in self._trained:
+        for engine in self.trained:
             zero_state.allocate_moments(engine)
         length = config.data.max_prompt_length + config.environment.num_extra_tokens + config.generation.max_new_tokens
         # A resumed run must not replay the sampling noise of the first iterations.
@@ -142,7 +142,7 @@ class Models:
         )
 
     @property
-    def _trained(self) -> list[Engine]:
+    def trained(self) -> list[Engine]:
         return [engine for engine in (self.policy, self.critic) if engine is not None]
 
     @contextmanager
@@ -150,7 +150,7 @@ class Models:
         """Inside, the trainer's state is in CPU memory if generation.vllm.offload_trainer is set."""
         with ExitStack() as stack:
             if self.config.generation.vllm.offload_trainer:
-                for engine in self._trained:
+                for engine in self.trained:
                     stack.enter_context(engines.offloaded(engine))
             yield
 
@@ -168,7 +168,7 @@ class Models:
         """`rewards`, their models with gathered weights. All ranks enter and leave; inside, the engines must
         not be called. Models that are held_out_only are gathered only if `is_held_out`."""
         sources = [source for source in self.config.reward.sources if source.is_model]
-        with ExitStack() as stack:
+        with memory_phase(SCORING), ExitStack() as stack:
             for source, model in zip(sources, self.frozen_rewards, strict=True):
                 if is_held_out or not source.held_out_only:
                     stack.enter_context(model.gathered())

@@ -30,8 +30,8 @@ def choose_batching(models: Models) -> Batching:
     config = models.config
     train = config.train
     has_router_loss = router.has_router_loss(models.policy.module)
-    unshared = Batching(train.micro_batch_size, train.micro_batch_tokens, read_last_token=has_router_loss)
-    one_at_a_time = train.micro_batch_size == 1 and train.micro_batch_tokens is None
+    unshared = Batching(train.micro_batch_size, train.token_budget, read_last_token=has_router_loss)
+    one_at_a_time = train.micro_batch_size == 1 and train.token_budget is None
     if train.share_prompts == "never" or config.iterations.group_size == 1 or one_at_a_time:
         return unshared
 
@@ -45,7 +45,7 @@ def choose_batching(models: Models) -> Batching:
         models.run.say(f"prompts are computed again for each response: {reason}")
         return unshared
     models.run.say("prompts are computed once for all of their responses in a micro-batch, where that is faster")
-    return Batching(train.micro_batch_size, train.micro_batch_tokens, share_prompts=True)
+    return Batching(train.micro_batch_size, train.token_budget, share_prompts=True)
 
 
 def _probe_each(models: Models, probe: Callable[..., str | None]) -> str | None:

@@ -106,15 +106,18 @@ class ReadModelConfig(ModelLoadingConfig, ModelPlaceConfig):
 class LoadedModelConfig(ReadModelConfig):
     """A model that exists, and what of it is trained."""
 
-    gradient_checkpointing: bool | float | Literal["auto"] = opt(
-        False,
+    gradient_checkpointing: bool | float | Literal["auto"] | None = opt(
+        None,
         "recompute activations in the backward pass: less memory, up to a third slower; true = all blocks; a number ="
-        " that fraction of them; auto = as many as the GPU's memory requires (on a CPU, all)",
+        " that fraction of them; null = chosen to fit the GPU, and none on a CPU; auto = the same, but all on a CPU",
         ge=0,
         le=1,
     )
-    tiled_mlp: bool = opt(
-        False, "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows"
+    tiled_mlp: bool | None = opt(
+        None,
+        "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows; null ="
+        " chosen to fit the GPU",
+        before=False,
     )
     compile: bool | None = opt(
         None,
@@ -155,7 +158,7 @@ class LoadedModelConfig(ReadModelConfig):
     @property
     def recomputed_fraction(self) -> float:
         """The fraction of the blocks under gradient checkpointing; all, until a memory plan has replaced `auto`."""
-        return 1.0 if self.gradient_checkpointing == "auto" else float(self.gradient_checkpointing)
+        return 1.0 if self.gradient_checkpointing == "auto" else float(self.gradient_checkpointing or 0)
 
 
 @dataclass

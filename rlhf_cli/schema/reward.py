@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from rlhf_cli.errors import Problem, masked
 from rlhf_cli.schema.data import TemplateName, template_problems
-from rlhf_cli.schema.options import Options, Unread, distinct, opt, unread
+from rlhf_cli.schema.options import IntOrAuto, Options, Unread, UnsetInt, distinct, opt, unread
 
 
 @dataclass
@@ -383,6 +383,12 @@ class RewardConfig(Options):
 
 @dataclass
 class RlRewardConfig(RewardConfig):
+    batch_size: IntOrAuto = opt(
+        UnsetInt(16),
+        "sequences per forward pass of a reward model, or per request to an http source; auto = 16, or fewer to fit"
+        " the GPU if there is no http source",
+        ge=1,
+    )
     moments: Literal["manifest", "running"] = opt(
         "manifest",
         "statistics for normalize: manifest = the mean and std that `rlhf rm` stored with each reward model; running ="

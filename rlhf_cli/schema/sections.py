@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, Options, UnsetFloat, UnsetInt, opt, section, unread
+from rlhf_cli.schema.options import AUTO, FloatOrAuto, IntOrAuto, Options, UnsetFloat, UnsetInt, opt, section, unread
 
 
 @dataclass
@@ -121,7 +121,7 @@ def mapping(value: Any) -> dict[str, Any]:
 
 @dataclass
 class DeepspeedConfig(Options):
-    name: str = opt("zero2", "name of the selected group: zero0 zero1 zero2 zero3 zero2_offload zero3_offload")
+    name: str = opt("zero2", "name of the selected group: auto zero0 zero1 zero2 zero3 zero2_offload zero3_offload")
     json: dict[str, Any] = opt(
         {},
         "settings passed through to DeepSpeed; batch sizes, accumulation, precision, optimizer,"
@@ -144,9 +144,16 @@ class DeepspeedConfig(Options):
 
     @property
     def zero_stage(self) -> int:
-        """The ZeRO stage that was asked for, 0 to 3."""
+        """The ZeRO stage that was asked for, 0 to 3; 2 until a memory plan has replaced `auto`."""
         stage = self.zero.get("stage", 0)
+        if stage == AUTO:
+            return 2
         return stage if stage in (0, 1, 2, 3) else 0
+
+    @property
+    def is_unset(self) -> bool:
+        """Whether the memory plan chooses the stage and the offloading."""
+        return self.zero.get("stage") == AUTO and not any("offload" in key for key in self.zero)
 
     def offloads(self, what: Literal["optimizer", "param"]) -> bool:
         """Whether these live in host memory."""
@@ -157,8 +164,8 @@ class DeepspeedConfig(Options):
             if key in self.json:
                 yield Problem(f"json.{key}", "is derived from model, optim and train; remove it")
         place, stage = "json.zero_optimization", self.zero.get("stage", 0)
-        if stage not in (0, 1, 2, 3):
-            yield Problem(f"{place}.stage", f"is {stage!r}; allowed: 0, 1, 2, 3")
+        if stage not in (0, 1, 2, 3, AUTO):
+            yield Problem(f"{place}.stage", f"is {stage!r}; allowed: 0, 1, 2, 3, auto")
         offloads = {f"{place}.{key}": self.zero.get(key) for key in ("offload_optimizer", "offload_param")}
         for key, value in {place: self.json.get("zero_optimization"), **offloads}.items():
             if value and not isinstance(value, dict):

@@ -20,7 +20,7 @@ from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.ops.schedule import learning_rate
-from rlhf_cli.plan.supervised import plan_memory
+from rlhf_cli.plan.supervised import RowSizes, plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
@@ -29,7 +29,9 @@ from rlhf_cli.run.derived import SupervisedT, resolve_run_options
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_path
 from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
+from rlhf_cli.run.model.trial import try_largest_pass
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.run.out_of_memory import LOADING, memory_phase
 from rlhf_cli.run.session import Run, TrainingConfig, engine_part
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
@@ -56,7 +58,7 @@ SUMMARY = (
 
 
 def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT, TokenizerBundle, Any]:
-    """Load the data, derive the unset options from it, and check the memory plan. Must be called on all ranks.
+    """Load the data, derive the unset options from it, and choose the memory plan. Must be called on all ranks.
 
     Returns:
         The config with numbers for its unset options, the tokenizer, and the prepared data. `run.config` is set to the
@@ -112,7 +114,8 @@ def train_model(
     if labels:
         run.update_manifest(labels=list(labels))  # for export/checkpoint_model.py
     run.announce("loading the model")
-    model = build_model(config, bundle, data.train, labels, run, checkpoint)
+    with memory_phase(LOADING):
+        model = build_model(config, bundle, data.train, labels, run, checkpoint)
     if checkpoint is not None and uses_lisa:
         lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
     saved_config = None
@@ -123,7 +126,8 @@ def train_model(
     prepare_expert_adapters(model, run)
     steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
     groups = param_groups(model, config.optim.weight_decay, steps)
-    engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
+    with memory_phase(LOADING):
+        engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
     engine.module.train()
     base = model_path(config) if config.lora.enabled else None
     writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD)
@@ -136,6 +140,7 @@ def train_model(
     run.update_manifest(compiled=is_compiled)
     check_image_inputs(engine.module, engine.forward, run.ranks)
     prepare_attention(engine.module, engine.forward, run, is_packed=config.packs_rows)
+    try_largest_pass([engine], RowSizes.of(config, data).largest_pass(config), run, per_token=config.HAS_REFERENCE)
     objective = make_objective(engine)
     loop = Loop(
         run,

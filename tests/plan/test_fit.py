@@ -1,7 +1,6 @@
 """Plans that cannot fit on the GPUs are rejected with what to change; those of the large recipes fit as planned."""
 
 import copy
-import sys
 from concurrent.futures import ProcessPoolExecutor
 
 import pytest
@@ -12,15 +11,17 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.memory.estimate import cache_bytes, estimate_memory
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.inference import PolicyPlan
-from rlhf_cli.plan.rl.memory import Estimate, choose_training_engine
+from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
 from rlhf_cli.schema.generation import VllmConfig
+from tests.support import simulated_plans
 from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.families import FAMILIES, family_config, family_model
 from tests.support.ranks import fork_context
 from tests.support.simulated_runs import (
     GIB,
+    LLAMA3_1_8B,
     LLAMA3_70B,
     QWEN3_8B,
     QWEN3_32B,
@@ -37,7 +38,8 @@ def check(folder, model, recipe, gpu, *words):
     given = [f"conf={recipe}", f"model.path={write_model(folder, model)}", "data.path=x", *words]
     warnings = []
     config = compose_stage("grpo", given).config
-    Estimate(config, BUNDLE, 1024, 8, for_gpu=True, gpu_bytes=USABLE[gpu]).check_fit(warnings.append)
+    needs = RlWorkload(config, BUNDLE, 1024, 8, for_gpu=True).needs(config, USABLE[gpu])
+    fit.check_fit(needs.phases, USABLE[gpu], config, warnings.append, lambda: None, needs.problem)
     return warnings
 
 
@@ -92,16 +94,6 @@ def test_a_plan_that_fits_only_with_short_responses_gets_a_warning(tmp_path):
     assert check(tmp_path, QWEN3_8B, "qwen3_8b_lora", 40) == []
     (warning,) = check(tmp_path, QWEN3_8B, "qwen3_8b_lora", 40, "model.gradient_checkpointing=false")
     assert "model.gradient_checkpointing=true" in warning
-
-
-def test_auto_takes_the_builtin_engine_where_vllm_does_not_fit(tmp_path, monkeypatch):
-    words = ["conf=qwen3_8b_lora", f"model.path={write_model(tmp_path, QWEN3_8B)}", "data.path=x", "deepspeed=zero2"]
-    config = compose_stage(
-        "grpo", [*words, "generation.engine=auto", f"generation.vllm.python={sys.executable}"]
-    ).config
-    for gib, engine in ((32, "own"), (80, "vllm")):
-        monkeypatch.setattr(fit, "gpu_bytes", lambda gib=gib: gib * GIB)
-        assert choose_training_engine(config, BUNDLE, 8, for_gpu=True)[0] == engine
 
 
 def test_a_70b_generates_only_with_tensor_parallelism(tmp_path):
@@ -169,3 +161,19 @@ def test_each_phase_takes_what_the_dry_run_says(recipe, num_blocks, overrides):
     assert len(phases) >= (2 if recipe.startswith("sft") else 3)
     for name, (simulated, planned) in phases.items():
         assert name == "load" or planned == pytest.approx(simulated, rel=0.1), name
+
+
+@pytest.mark.slow
+@pytest.mark.distributed
+@pytest.mark.parametrize(("gib", "group"), [(24, "zero2"), (20, "zero3_offload")])
+def test_ppo_stays_within_the_gpu_that_it_was_planned_for(gib, group):
+    """With two blocks; `python -m tests.support.simulated_plans` runs all of them, in every stage."""
+    model = copy.deepcopy(LLAMA3_1_8B)
+    model.num_hidden_layers = 2
+    with ProcessPoolExecutor(1, fork_context()) as pool:
+        planned, peaks = pool.submit(
+            simulated_plans.simulate, "ppo", gib * GIB, 128, model, f"deepspeed={group}"
+        ).result()
+    assert peaks["train"] < planned["train"] + 2 * GIB
+    assert 0.7 * gib < max(peaks.values()) / GIB < gib - 1
+    assert peaks["train"] <= 1.01 * peaks["trial"], "the trial is the largest pass, and scoring leaves nothing behind"

@@ -96,7 +96,7 @@ def test_four_separate_7b_models_by_hand(llama: Path) -> None:
     assert (two.at_rest["policy"], two.at_rest["frozen"]) == (2 * PARAMS, 0)
     assert two.host == found.at_rest["frozen"]
     assert two.phases["generate"]["gathered"] == 0
-    assert two.phases["train"]["gradients"] == found.at_rest["gradients"]
+    assert two.phases["train"]["gradients"] == eighth(4 * PARAMS), "the critic's exist only after the policy's step"
 
 
 def test_the_raft_articles_recipe(llama: Path) -> None:

@@ -21,8 +21,9 @@ from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeCon
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.plan import fit
-from rlhf_cli.plan.rl.memory import Estimate
+from rlhf_cli.plan import choice
+from rlhf_cli.plan.overrides import with_overrides
+from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout.vllm import client as vllm
@@ -38,6 +39,8 @@ from rlhf_cli.stages import dpo, sft
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo import rollout as ppo_rollout
 from rlhf_cli.stages.ppo.update import Updater
+from rlhf_cli.stages.raft import algorithm as raft
+from rlhf_cli.stages.rm import objective as rm
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised import text as language_model
 from rlhf_cli.supervised.responses import ResponseReader
@@ -48,6 +51,7 @@ from tests.support.stage_cases import compose, quick, write_rows
 from tests.support.tiny_models import tiny_tokenizer
 
 WORLD_SIZE = 8
+HOST_BYTES = 1024 * GIB  # of a DGX A100
 USABLE = {40: int(39.4 * GIB), 80: int(79.2 * GIB)}  # what CUDA reports for an A100 of that size
 QWEN3 = {"num_key_value_heads": 8, "head_dim": 128, "max_position_embeddings": 40960, "pad_token_id": 0}
 QWEN3_8B = Qwen3Config(hidden_size=4096, num_hidden_layers=36, num_attention_heads=32, intermediate_size=12288, **QWEN3)
@@ -183,7 +187,7 @@ def load_without_values(config, settings, path, dtype, device, *_, **__):
     for module in model.modules():
         for name, buffer in module.named_buffers(recurse=False):
             setattr(module, name, torch.ones(buffer.shape, dtype=buffer.dtype, device="cuda"))
-    return model, {"missing_keys": []}
+    return model, {"missing_keys": [], "unexpected_keys": []}
 
 
 def loss_without_values(objective, engine, rows):
@@ -211,6 +215,7 @@ def convert_nothing(shell, weights):
 def without_values():
     with ExitStack() as stack:
         stack.enter_context(mock.patch.object(load, "load_weights", load_without_values))
+        stack.enter_context(mock.patch.object(choice, "total_host_bytes", return_value=HOST_BYTES / WORLD_SIZE))
         stack.enter_context(mock.patch.object(vllm, "VllmProcess", StandInProcess))
         stack.enter_context(mock.patch.object(vllm, "tied_head_name", return_value=None))
         stack.enter_context(mock.patch.object(vllm_weights, "checkpoint_weights", convert_nothing))
@@ -274,7 +279,24 @@ def run_stage(stage, ranks, run_dir, words):
     process = RankProcess(0, WORLD_SIZE, io.StringIO(), StopListener(Path(run_dir), 0))
     with quick(plots=False):
         run = open_run(composed.config, Path(run_dir), process, ranks)
-        {"sft": sft, "dpo": dpo, "grpo": ppo}[stage].train(run.config, run)
+        {"sft": sft, "rm": rm, "dpo": dpo, "ppo": ppo, "grpo": ppo, "raft": raft}[stage].train(run.config, run)
+
+
+def noting_plan(planned):
+    """A patch that fills `planned` with the chosen options and the bytes of each phase."""
+
+    def note(chosen, *args, check=choice.check):
+        search = chosen.search
+        names = {"training": "train", "the reference": "reference"}
+        planned.update({names.get(name, name): sum(sizes.values()) for name, sizes in chosen.plan.needs.phases.items()})
+        planned["options"] = chosen.arguments
+        if isinstance(search.workload, RlWorkload):
+            plan = search.workload.estimate(with_overrides(search.config, chosen.overrides), search.hardware.gpu_bytes)
+            planned.update({phase: plan.total(phase) for phase in plan.phases})
+            planned["vLLM's share"] = plan.phases["generate"].get("vLLM")
+        check(chosen, *args)
+
+    return mock.patch.object(choice, "check", note)
 
 
 def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=()) -> dict[str, Phase]:
@@ -285,24 +307,11 @@ def simulate(recipe: str, model: PretrainedConfig, gpu_bytes: int, overrides=())
     peaks = Peaks()
     planned = {}
 
-    def note_rl_plan(plan, warn):
-        planned.update({phase: plan.total(phase) for phase in plan.phases})
-        planned["vLLM's share"] = plan.phases["generate"].get("vLLM")
-        check_rl_plan(plan, warn)
-
-    def note_plan(phases, *args):
-        names = {"training": "train", "the reference": "reference"}
-        planned.update({names[name]: sum(sizes.values()) for name, sizes in phases.items() if stage != "grpo"})
-        check_plan(phases, *args)
-
-    check_rl_plan = Estimate.check_fit
-    check_plan = fit.check_fit
     patches = [
-        mock.patch.object(Estimate, "check_fit", note_rl_plan),
+        noting_plan(planned),
         for_all_ranks(SampleGenerator, "generate"),
         for_all_ranks(ResponseReader, "measure"),
         mock.patch.object(language_model.TextObjective, "probe", return_value=[]),  # other ranks' rows are missing
-        mock.patch.object(fit, "check_fit", note_plan),
         peaks.around(ppo_rollout, "scored_batch", "generate", "score"),  # the reward function needs no GPU
         peaks.around(Updater, "update", "train", "score", last_call=2),
         peaks.around(dpo, "reference_logprobs", "reference", "load"),

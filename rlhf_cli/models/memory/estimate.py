@@ -18,7 +18,7 @@ P parameters, T of them trained, N ranks, w bytes of a weight (2 in bf16 and fp1
     vision tower see models/memory/tower_sizes.py
     libraries   on a CPU, where they count as the run's memory
 
-Without a backward: `reading_bytes` (one block's activations, and what the head makes), `cache_bytes` (keys and values,
+Without a backward: `ReadingMemory` (one block's activations, and what the head makes), `cache_bytes` (keys and values,
 2·blocks·kv·d·w of a token), `logit_bytes` (of one token a sequence). `rows_at_once` makes generation.batch_size=auto of
 them.
 """
@@ -274,14 +274,23 @@ def block_bytes(model: PreTrainedModel, dtype: torch.dtype, sequences: int, leng
     return sequences * length * dtype.itemsize * per_position
 
 
-def reading_bytes(
-    config: PretrainedConfig, dtype: torch.dtype, sequences: int, length: int, on_cpu: bool, sequence_parallel: int = 1
-) -> int:
+class ReadingMemory:
     """A forward pass that keeps nothing: the larger of one block's activations and the head's logits or scores."""
-    length = -(-length // sequence_parallel)
-    shell = meta_model(config)
-    head = _head(shell, dtype.itemsize, sequences * length, on_cpu, False)
-    return max(block_bytes(shell, dtype, sequences, length) // 2, head)  # about half of a block's are alive at a time
+
+    def __init__(
+        self, config: PretrainedConfig, dtype: torch.dtype, length: int, on_cpu: bool, sequence_parallel: int = 1
+    ):
+        self._shell = meta_model(config)
+        self._dtype = dtype
+        self._on_cpu = on_cpu
+        self._positions_per_row = -(-length // sequence_parallel)
+        self._per_row = block_bytes(self._shell, dtype, 1, self._positions_per_row) / 2  # about half are alive at once
+
+    def estimate(self, num_rows: float) -> int:
+        """Return the bytes for the tokens of `num_rows` rows of full length."""
+        positions = math.ceil(num_rows * self._positions_per_row)
+        head = _head(self._shell, self._dtype.itemsize, positions, self._on_cpu, False)
+        return max(int(num_rows * self._per_row), head)
 
 
 def refilled_columns(columns: int) -> int:

@@ -1,10 +1,9 @@
-"""The dry run of the stages that generate responses, and the check of their memory plan at the start of a run."""
+"""The dry run of the stages that generate responses, and their memory plan at the start of a run."""
 
 from __future__ import annotations
 
 import math
 import sys
-from bisect import bisect_left
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TypeVar
@@ -17,19 +16,20 @@ from rlhf_cli.data.prompts.sequence import longest_prompt
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import visible
-from rlhf_cli.models.architecture import context_length, num_layers
+from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.kernels import slow_kernel_warnings
 from rlhf_cli.models.layout.sequence_shard import check_split
-from rlhf_cli.plan import budget, fit
-from rlhf_cli.plan.overrides import Overrides, as_requested, with_overrides
-from rlhf_cli.plan.rl.memory import Estimate, agree_on_training_engine, choose_training_engine, with_engine
-from rlhf_cli.plan.rl.models import PlannedModels, find_models
-from rlhf_cli.plan.rl.search import override_search
-from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.plan.overrides import with_overrides
+from rlhf_cli.plan.rl.memory import with_engine
+from rlhf_cli.plan.rl.workload import RlWorkload
+from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks
 from rlhf_cli.reward.dry_run import training_workload, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
 from rlhf_cli.reward.source import response_format
+from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
 from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.commands import command_name
 from rlhf_cli.run.data.images import describe_images, for_data, load_text
@@ -40,8 +40,10 @@ from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import DataConfig, RlConfig
-from rlhf_cli.schema.options import AUTO, Unset
+from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
+
+NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 
 ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
@@ -72,23 +74,25 @@ def show_plan(
     )
     bundle = for_data(bundle, prompts, config)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
-    longest = prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
+    longest = longest_context(config, prompts)
     # Several ranks are several GPUs, also when they are planned on a node without any.
     for_gpu = torch.cuda.is_available() or world_size > 1
-    models = find_models(config, bundle, planned_dtype(config.model, for_gpu))
+    planned = RlWorkload(config, bundle, longest, world_size, for_gpu)
+    models = planned.models
     if config.train.sequence_parallel > 1:
         for name, architecture in models.split.items():
             check_split(attention_shell(architecture, config.model), name)
-    search = override_search(requested, bundle, longest, world_size, models)
     engine: Rows = []
     if config.generation.engine == "auto":
-        chosen, why = choose_training_engine(config, bundle, world_size, for_gpu, found=models)
+        chosen, why = choose_engine(config, for_gpu, [bundle.used_processor])
         config = with_engine(config, chosen)
         engine = [("generation.engine=auto", f"{chosen}, since {why}")]
-    planned_gpu = fit.planned_gpu_bytes(for_gpu)
-    choices, recomputation = choose_recomputation(config, bundle, longest, world_size, planned_gpu, models)
-    config = with_overrides(config, choices)
-    found = Estimate(config, bundle, longest, world_size, for_gpu, fit.gpu_bytes(), models, search)
+    unplanned = config
+    choice = plan_dry_run(planned, config, requested, for_gpu)
+    if choice.engine:
+        engine = [("generation.engine=auto", NO_ROOM_FOR_VLLM)]
+    config = with_overrides(config, choice.overrides)
+    found = planned.estimate(config, fit.gpu_bytes())
     others = [source for source in config.reward.sources if source.type not in ("model", "classifier")]
     rewards = open_rewards(replace(config.reward, sources=others), device=None)
     if bundle.has_images:
@@ -123,8 +127,6 @@ def show_plan(
         rows.append(describe_limit(config.logging.max_rollouts_mb))
     command = command_name(config)
     Display(sys.stdout, "none", command).table(f"rlhf {command} --dry-run: nothing was started", rows)
-    if recomputation:
-        print(recomputation)
     if alarm := few_steps(length_in_iterations(config)):
         print(alarm.text)
     for verdict in verdicts:
@@ -132,61 +134,33 @@ def show_plan(
             print(visible(f"warning: {verdict.warning}"))
     for warning in slow_kernel_warnings(models.trained[0].config) if for_gpu else []:
         print(warning)
-    found.check_fit(print)
-    if found.gpu_bytes is None and world_size > 1:
-        print(*fit.describe_planned_gpus(search), sep="\n")
+    finish_dry_run(choice, unplanned, requested)
 
 
-def check_memory(config: ConfigT, bundle: TokenizerBundle, prompts: PreparedPrompts, run: Run) -> ConfigT:
-    """Before any weights are loaded, name missing GPU kernels and reject a run that cannot fit. All ranks call it.
+def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
+    """Return the most tokens of a sequence that are not sampled: its prompt and the results of tools."""
+    return prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
 
-    Returns:
-        The config with a fraction for model.gradient_checkpointing=auto, if the ranks have GPUs.
 
-    Raises:
-        ConfigError: On all ranks; see `Estimate.check_fit`.
+def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run) -> ConfigT:
+    """Return the config with its generation engine and its memory plan; see `plan_run`.
+
+    Args:
+        longest: The result of `longest_context`.
     """
-    planned = with_engine(config, agree_on_training_engine(config, bundle, run.ranks, lambda choice: None))
-    longest = prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
 
-    def check(gpu_bytes: int) -> Overrides:
-        world_size = run.ranks.world_size
-        models = find_models(planned, bundle, planned_dtype(config.model, for_gpu=True))
-        for warning in slow_kernel_warnings(models.trained[0].config):
+    def open_workload(has_gpu: bool) -> RlWorkload:
+        workload = RlWorkload(config, bundle, longest, run.ranks.world_size, has_gpu)
+        for warning in slow_kernel_warnings(workload.models.trained[0].config) if has_gpu else []:
             run.say(warning)
-        search = override_search(as_requested(config, run.run_dir), bundle, longest, world_size, models)
-        choices, recomputation = choose_recomputation(planned, bundle, longest, world_size, gpu_bytes, models)
-        if recomputation:
-            run.say(recomputation)
-        chosen = with_overrides(planned, choices)
-        Estimate(chosen, bundle, longest, world_size, True, gpu_bytes, models, search).check_fit(run.say)
-        return choices
+        return workload
 
-    return with_overrides(config, fit.check_on_all_ranks(check, run.ranks) or {})
-
-
-def choose_recomputation(
-    config: RlConfig,
-    bundle: TokenizerBundle,
-    longest: int,
-    world_size: int,
-    gpu_bytes: int | None,
-    models: PlannedModels,
-) -> tuple[Overrides, str]:
-    """Replace model.gradient_checkpointing=auto with the fewest blocks that let the update fit, and describe that."""
-    if config.model.gradient_checkpointing != AUTO or gpu_bytes is None:
-        return {}, ""
-
-    def fits(fraction: float) -> bool:
-        changed = with_overrides(config, {budget.CHECKPOINTING: fraction})
-        plan = Estimate(changed, bundle, longest, world_size, True, gpu_bytes, models)
-        return fit.fits_with_margin({"at rest": sum(plan.at_rest.values())} | plan.phases["train"], gpu_bytes)
-
-    num_blocks = num_layers(models.trained[0].config)
-    fractions = budget.block_fractions(num_blocks)
-    fraction = fractions[bisect_left(fractions, True, hi=num_blocks, key=fits)]
-    line = budget.describe_choices([budget.describe_recomputation(fraction, num_blocks)], gpu_bytes)
-    return {budget.CHECKPOINTING: fraction}, line
+    lines: list[str] = []
+    engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])
+    planned = plan_run(with_engine(config, engine), run, open_workload)
+    for line in lines:
+        run.say(line if planned.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
+    return planned
 
 
 def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
@@ -222,8 +196,9 @@ def describe_batch(config: RlConfig, world_size: int) -> tuple[str, str]:
     size = config.batch.rows_per_step
     train = config.train
     ranks = describe_data_ranks(train, world_size)
-    if train.micro_batch_tokens is not None:
-        passes = f"in passes of at most {train.micro_batch_tokens:,} tokens"
+    if train.token_budget is not None:
+        passes = f"in passes of at most {train.token_budget:,} tokens"
         return "batch", f"{size} responses per step on {ranks}, {passes}"
     accumulation = math.ceil(size / (train.micro_batch_size * train.data_size(world_size)))
-    return "batch", f"{size} responses per step = {train.micro_batch_size} x {ranks} x {accumulation} accumulation"
+    sign = "=" if accumulation * train.micro_batch_size * train.data_size(world_size) == size else "<="
+    return "batch", f"{size} responses per step {sign} {train.micro_batch_size} x {ranks} x {accumulation} accumulation"

@@ -9,22 +9,21 @@ that:
                 is `auto` and the GPU is unknown, the least that works is counted.
     score       the largest of: the reward models with one of their batches; the reference; a trained model. Sharded
                 models are gathered block by block.
-    train       gradients and buckets of the trained models (at rest under ZeRO-3), and for one of them the gathered
-                blocks, activations and head
+    train       for one trained model at a time: gradients and buckets (at rest under ZeRO-3, and those of all models
+                under ZeRO-1), gathered blocks, activations and head
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from functools import cached_property
 from typing import NamedTuple, TypeVar
 
 import torch
 from transformers import PretrainedConfig
 
-from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.errors import Problem
 from rlhf_cli.models.architecture import hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
@@ -37,18 +36,18 @@ from rlhf_cli.plan.rl.sources import (
 )
 from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, gib, planned_dtype
 from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
-from rlhf_cli.rollout.engine import EngineName, agree_on_engine, choose_engine
+from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.client import GPU_ROWS
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import RESIDENT, VllmNeeds, plan_vllm
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.run.out_of_memory import GENERATION, LOADING, SCORING, TRAINING
 from rlhf_cli.runtime.frozen import Placement
 from rlhf_cli.schema import DeepspeedConfig, RlConfig
 
 ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
-PHASE_NAMES = {"generate": "generation", "score": "scoring", "train": "training"}
+PHASE_NAMES = {"generate": GENERATION, "score": SCORING, "train": TRAINING}
 
 
 class FrozenEstimate(NamedTuple):
@@ -68,12 +67,12 @@ class Estimate:
         for_gpu: Plan for GPUs, where model.dtype=auto means bf16.
         gpu_bytes: The size of the GPUs, if it is known.
         found: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
-        search: Finds the overrides that `check_fit` suggests.
 
     Attributes:
         at_rest: Bytes on the device between the phases, by purpose.
         phases: What each phase adds to that, by purpose.
         host: Bytes that are offloaded to CPU memory.
+        trained, frozen: The estimates of the policy and the critic, and of the reference and the reward models.
         models: A line of the dry run for each model.
 
     Raises:
@@ -89,10 +88,8 @@ class Estimate:
         for_gpu: bool,
         gpu_bytes: int | None = None,
         found: PlannedModels | None = None,
-        search: fit.Search | None = None,
     ):
         self.config = config
-        self.search = search
         self.image_tokens = bundle.image_tokens
         self.world_size = world_size
         self.on_cpu = not for_gpu
@@ -102,8 +99,8 @@ class Estimate:
         self.is_sharded = config.deepspeed.zero_stage == 3 and world_size > 1
         self.at_rest: dict[str, int] = {}
         self.models: Rows = []
-        self._trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
-        self._frozen: list[FrozenEstimate] = []
+        self.trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
+        self.frozen: list[FrozenEstimate] = []
         self.found = found or find_models(config, bundle, self.dtype)
         for trained in self.found.trained:
             self._add_trained(trained)
@@ -117,24 +114,26 @@ class Estimate:
             settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
             check_images(settings, bundle.used_processor, for_gpu)
             self.vllm = self.found.memo.call(
-                plan_vllm, settings, self._trained[0][0], self.dtype, length, world_size, self.length, bundle.has_images
+                plan_vllm, settings, self.trained[0][0], self.dtype, length, world_size, self.length, bundle.has_images
             )
 
-        needs = [needed for _, needed in self._trained]
+        needs = [needed for _, needed in self.trained]
         gradients = {name: sum(m.device[name] for m in needs) for name in ("gradients", "buckets")}
-        names = ("gathered", "activations", "head", "vision tower")
+        names = ["gathered", "activations", "head", "vision tower"]
+        if config.deepspeed.zero_stage == 2:  # it frees a model's gradients at its step, before the next model's pass
+            names = [*gradients, *names]
         passes = [{name: m.device[name] for name in names if name in m.device} for m in needs]
         training = max(passes, key=lambda sizes: sum(sizes.values()))
         if config.deepspeed.zero_stage == 3:
             self.at_rest |= gradients
-        else:
+        elif config.deepspeed.zero_stage < 2:
             training = gradients | training
         self.at_rest["optimizers"] = sum(m.device["optimizer"] for m in needs)
-        self.at_rest["frozen"] = sum(self._resident(model) for model in self._frozen)
+        self.at_rest["frozen"] = sum(self._resident(model) for model in self.frozen)
         if self.on_cpu:
             self.at_rest["libraries"] = memory.LIBRARIES
         self.host = sum(m.host for m in needs) + self._offloaded
-        self.host += sum(self._share(m.num_bytes) for m in self._frozen if m.placement in ("offload", "stream"))
+        self.host += sum(self._share(m.num_bytes) for m in self.frozen if m.placement in ("offload", "stream"))
         self.checkpoint = 12 * sum(m.trainable_params for m in needs)
         if config.models.ema_decay is not None:
             average = 4 * needs[0].trainable_params
@@ -158,26 +157,11 @@ class Estimate:
         return max(self.total(phase) for phase in self.phases)
 
     @property
-    def fits(self) -> bool:
-        """Whether `check_fit` has nothing to report on GPUs of the given size."""
-        assert self.gpu_bytes is not None
-        return fit.fits(self._checked_phases, self.gpu_bytes) and self.vllm_problem() is None
-
-    def check_fit(self, warn: Callable[[str], None]) -> None:
-        """Reject a plan that cannot fit on GPUs of the given size, if there is one; see `fit.check_fit`."""
-        if self.gpu_bytes is None:
-            return
-        problem = self.vllm_problem()
-        warn = warn if problem is None else lambda warning: None
-        fit.check_fit(self._checked_phases, self.gpu_bytes, self.config, warn, self.search)
-        if problem is not None:
-            messages = [problem.message, fit.advice(self.search, self.gpu_bytes)]
-            raise ConfigError(Problem(problem.key, "; ".join(filter(None, messages))))
-
-    @property
-    def _checked_phases(self) -> dict[str, dict[str, int]]:
+    def checked_phases(self) -> dict[str, dict[str, int]]:
+        """The bytes of each phase, as `Needs.phases`. vLLM's phase has its own check, `vllm_problem`."""
+        at_rest = {"at rest": sum(self.at_rest.values())}
         checked = [phase for phase in self.phases if phase != "generate" or self.vllm is None]
-        return {PHASE_NAMES[name]: {"at rest": sum(self.at_rest.values())} | self.phases[name] for name in checked}
+        return {PHASE_NAMES[name]: at_rest | self.phases[name] for name in checked} | {LOADING: at_rest}
 
     def vllm_problem(self) -> Problem | None:
         """Why vLLM does not fit beside the trainer; None if it does, is not used, or the GPUs are unknown."""
@@ -196,7 +180,7 @@ class Estimate:
 
     def rows_at_once(self, gpu_bytes: int) -> int:
         """generation.batch_size=auto on GPUs of this size; rollout/builtin/sampler.py asks the GPU itself."""
-        sampling, policy = self.config.generation, self._trained[0][0]
+        sampling, policy = self.config.generation, self.trained[0][0]
         free = round((1 - memory.SPARE) * gpu_bytes) - memory.CUDA_CONTEXT
         free -= sum(self.at_rest.values()) + self._gathered_policy
         has_turns = self.config.environment.is_enabled
@@ -204,10 +188,10 @@ class Estimate:
         reading = self.found.memo.call(_prefill_bytes, policy, self.dtype, longest)
         columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
         refill = sampling.refill and not has_turns
-        room = memory.row_room(policy, self.dtype, free, self._num_in_flight, columns, refill, sampling.top_p, *reading)
-        return memory.rows_at_once([room])
+        demand = (self._num_in_flight, columns, refill, sampling.top_p, *reading)
+        return memory.rows_at_once([self.found.memo.call(memory.row_room, policy, self.dtype, free, *demand)])
 
-    @property
+    @cached_property
     def concurrent_responses(self) -> int:
         """How many full-length responses are generated at a time, per rank."""
         sampling = self.config.generation
@@ -247,11 +231,11 @@ class Estimate:
             return 0
         if self.config.deepspeed.zero_stage == 3:
             return sum(self.at_rest[name] for name in ("optimizers", "gradients", "buckets"))
-        return self.at_rest["optimizers"] + self.dtype.itemsize * sum(m.trainable_params for _, m in self._trained)
+        return self.at_rest["optimizers"] + self.dtype.itemsize * sum(m.trainable_params for _, m in self.trained)
 
     @property
     def _gathered_policy(self) -> int:
-        return self.dtype.itemsize * self._trained[0][1].total_params if self.is_sharded else 0
+        return self.dtype.itemsize * self.trained[0][1].total_params if self.is_sharded else 0
 
     def _share(self, count: int) -> int:
         """One rank's part of `count`, rounded up."""
@@ -259,23 +243,20 @@ class Estimate:
 
     def _add_teacher_states(self, config: RlConfig) -> None:
         """The hidden states of an iteration wait in CPU memory, and a sharded teacher's head is copied."""
-        teacher = self._frozen[0]
+        teacher = self.frozen[0]
         row_bytes = teacher.dtype.itemsize * hidden_size(teacher.config)
         length = config.generation.max_new_tokens if config.iterations.is_generated else self.length
         self.host += row_bytes * self._num_responses * length
-        self.phases["train"]["head"] += row_bytes * math.prod(self._micro_batch)
+        self.phases["train"]["head"] += round(row_bytes * self._pass_rows * self.length)
         if teacher.placement != "keep":
             for phase in ("score", "train"):
                 self.phases[phase]["teacher's head"] = row_bytes * vocab_size(teacher.config)
 
     def _add_trained(self, model: PlannedTrained) -> None:
         config = self.config
-        sequences, length = self._micro_batch
-        is_packed = False
-        if config.ptx is not None:
-            ptx = (config.train.micro_batch_size, config.ptx.data.max_length)
-            sequences, length = max((sequences, length), ptx, key=math.prod)
-            is_packed = config.ptx.data.packing and (sequences, length) == ptx
+        sequences, length = largest_pass(config, self.length)
+        is_ptx = (sequences, length) != (self._pass_rows, self.length)
+        is_packed = is_ptx and config.packs_rows
         is_policy = model.name == "policy"
         path = config.model.path if is_policy else None  # the policy's adapter is its own
         training = self.found.memo.call(
@@ -300,7 +281,7 @@ class Estimate:
         self.models.append((model.name, f"{model.about}; {counted}" + ", on the policy's base" * model.on_base))
         if is_policy and self.found.adapter is not None:
             self.models.append(("LoRA", self.found.adapter))
-        self._trained.append((model.config, needs))
+        self.trained.append((model.config, needs))
 
     def _add_frozen(self, model: PlannedFrozen, placement: Placement) -> None:
         about = f"{gib(model.num_bytes)}, {AT_REST[placement]}"
@@ -308,11 +289,11 @@ class Estimate:
             placement = "keep"
             about = "on the policy's base" + (f", {gib(model.num_bytes)} of its own" if model.num_bytes else "")
         self.models.append((model.name, about))
-        self._frozen.append(FrozenEstimate(model.config, model.dtype, model.num_bytes, placement, model.on_base))
+        self.frozen.append(FrozenEstimate(model.config, model.dtype, model.num_bytes, placement, model.on_base))
 
     def _generate(self) -> dict[str, int]:
         sampling = self.config.generation
-        policy = self._trained[0][0]
+        policy = self.trained[0][0]
         if self.vllm is not None:
             taken = self.vllm.minimum
             if self.gpu_bytes is not None:
@@ -326,18 +307,20 @@ class Estimate:
             columns = memory.turn_columns(self.length, sampling.refill)
         return {
             "gathered": self._gathered_policy,
-            "KV cache": memory.cache_bytes(policy, self.dtype, sequences, columns),
+            "KV cache": sequences * self.found.memo.call(memory.cache_bytes, policy, self.dtype, 1, columns),
             "logits": memory.logit_bytes(policy, sequences, sampling.top_p),
         }
 
     @property
-    def _micro_batch(self) -> tuple[int, int]:
-        """The sequences and the length of the largest micro-batch of responses."""
-        budget = self.config.train.micro_batch_tokens
-        if budget is None:
-            return self.config.train.micro_batch_size, self.length
-        sequences = max(1, budget // self.length)
-        return sequences, max(self.length, budget // sequences)
+    def _pass_rows(self) -> float:
+        """The tokens of the largest micro-batch of responses, in sequences of full length."""
+        return pass_rows(self.config, self.length)
+
+    @property
+    def reward_batch_size(self) -> int:
+        """The most sequences in a pass of a reward model."""
+        num_held_out = self._share(self.config.eval.num_prompts) if self.config.has_held_out else 0
+        return min(int(self.config.reward.batch_size), max(self._num_responses, num_held_out))
 
     @property
     def _num_responses(self) -> int:
@@ -363,17 +346,20 @@ class Estimate:
         passes = []
         call = self.found.memo.call
         split = self.config.train.sequence_parallel
-        reward_batch = (min(self.config.reward.batch_size, self._num_responses), self.length)
-        for group, shape, parts in ((self._frozen[:1], self._micro_batch, split), (self._frozen[1:], reward_batch, 1)):
+
+        def reading(model: PretrainedConfig, dtype: torch.dtype, rows: float, parts: int) -> int:
+            return call(memory.ReadingMemory, model, dtype, self.length, self.on_cpu, parts).estimate(rows)
+
+        reference, *rewards = self.frozen
+        for group, rows, parts in (([reference], self._pass_rows, split), (rewards, self.reward_batch_size, 1)):
             if group:
-                most = max(call(memory.reading_bytes, m.config, m.dtype, *shape, self.on_cpu, parts) for m in group)
+                most = max(reading(model.config, model.dtype, rows, parts) for model in group)
                 passes.append({"gathered": sum(map(self._gathered_frozen, group)), "activations": most})
-        for architecture, _ in self._trained:
+        for architecture, _ in self.trained:
             live = 0
             if self.is_sharded:
                 live = self.dtype.itemsize * call(_largest_live, architecture, self.config.deepspeed)
-            needed = call(memory.reading_bytes, architecture, self.dtype, *self._micro_batch, self.on_cpu, split)
-            passes.append({"gathered": live, "activations": needed})
+            passes.append({"gathered": live, "activations": reading(architecture, self.dtype, self._pass_rows, split)})
         return max(passes, key=lambda needs: sum(needs.values()))
 
     def _gathered_frozen(self, model: FrozenEstimate) -> int:
@@ -384,6 +370,20 @@ class Estimate:
             _, live = self.found.memo.call(frozen_parameters, model.config)
             return moved + model.dtype.itemsize * live
         return moved
+
+
+def pass_rows(config: RlConfig, length: int) -> float:
+    """Return the tokens of the largest micro-batch of responses, in sequences of the full `length`."""
+    budget = config.train.token_budget
+    return config.train.micro_batch_size if budget is None else max(1.0, budget / length)
+
+
+def largest_pass(config: RlConfig, length: int) -> tuple[float, int]:
+    """Return the sequences and the length of the largest training pass, on responses or on the text of ppo.ptx."""
+    shapes = [(pass_rows(config, length), length)]
+    if config.ptx is not None:
+        shapes.append((config.train.micro_batch_size, config.ptx.data.max_length))
+    return max(shapes, key=math.prod)
 
 
 def _prefill_bytes(policy: PretrainedConfig, dtype: torch.dtype, longest: int) -> tuple[int, int | None]:
@@ -397,34 +397,3 @@ def _largest_live(architecture: PretrainedConfig, deepspeed: DeepspeedConfig) ->
 def with_engine(config: ConfigT, engine: EngineName) -> ConfigT:
     """A copy of the config in which generation.engine is resolved."""
     return replace(config, generation=replace(config.generation, engine=engine))
-
-
-def choose_training_engine(
-    config: RlConfig,
-    bundle: TokenizerBundle,
-    world_size: int,
-    for_gpu: bool,
-    gpu_bytes: int | None = None,
-    found: PlannedModels | None = None,
-) -> tuple[EngineName, str]:
-    """As `choose_engine`, but the built-in engine if vLLM does not fit beside the trainer.
-
-    Args:
-        gpu_bytes: The size of the GPUs; by default that of this node's.
-        found: As for `Estimate`.
-    """
-    engine, why = choose_engine(config, for_gpu, [bundle.used_processor])
-    if engine == "vllm" and (gpu_bytes := gpu_bytes or fit.gpu_bytes()) is not None:
-        longest = config.data.max_prompt_length
-        plan = Estimate(with_engine(config, engine), bundle, longest, world_size, True, gpu_bytes, found)
-        if problem := plan.vllm_problem():
-            return "own", f"vLLM does not fit beside the trainer ({problem})"
-    return engine, why
-
-
-def agree_on_training_engine(
-    config: RlConfig, bundle: TokenizerBundle, ranks: Ranks, report: Callable[[str], None]
-) -> EngineName:
-    """`agree_on_engine` with `choose_training_engine`."""
-    choose = partial(choose_training_engine, config, bundle, ranks.world_size, ranks.device.type != "cpu")
-    return agree_on_engine(config, ranks, report, choose, [bundle.used_processor])

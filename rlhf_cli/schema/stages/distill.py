@@ -60,7 +60,7 @@ class DistillMethodConfig(Options):
     frozen: Literal["auto", "keep", "shard", "offload"] = opt(
         "auto",
         "placement of the teacher between uses; keep: a full copy on every GPU; shard: split across ranks; offload:"
-        " in CPU memory; auto = shard with multi-rank ZeRO-3, otherwise keep",
+        " in CPU memory; auto = chosen to fit the GPU, starting from keep (shard with ZeRO-3)",
     )
 
     def check(self) -> Iterator[Problem]:

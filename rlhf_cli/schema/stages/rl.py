@@ -126,8 +126,8 @@ class RlMethodConfig(Options):
     frozen: Literal["auto", "keep", "shard", "offload"] = opt(
         "auto",
         "placement of the reference and reward models between uses; keep: a full copy on every GPU; shard: split"
-        " across ranks; offload: in CPU memory; auto = shard with multi-rank ZeRO-3, otherwise keep, but offload the"
-        " reference at kl_coef=0",
+        " across ranks; offload: in CPU memory; auto = chosen to fit the GPU, starting from keep (shard with ZeRO-3),"
+        " with the reference offloaded at kl_coef=0",
     )
     alarms: AlarmConfig = section(AlarmConfig, "alarms for over-optimization and for runs that cannot learn")
 
@@ -137,13 +137,15 @@ class RlTrainConfig(ParallelConfig):
     """Micro-batches, evaluation and checkpoint intervals of PPO and RAFT."""
 
     micro_batch_size: IntOrAuto = opt(
-        UnsetInt(8), "average responses per forward pass on one rank; auto = at most 8, following the batch", ge=1
+        UnsetInt(8), "average responses per forward pass on one rank; auto = by train.micro_batch_tokens", ge=1
     )
-    micro_batch_tokens: int | None = opt(
-        None,
-        "maximum tokens per forward pass of one rank, prompts and padding included; replaces train.micro_batch_size"
-        " for responses; a longer sequence runs alone",
+    micro_batch_tokens: int | Literal["auto"] | None = opt(
+        "auto",
+        "maximum tokens per forward pass of one rank, prompts and padding included, but at least one sequence; a number"
+        " replaces train.micro_batch_size for responses; auto = chosen to fit the GPU, unless that option is set;"
+        " null = up to 8 responses, as on a CPU",
         ge=1,
+        before=None,
     )
     share_prompts: Literal["auto", "never"] = opt(
         "auto", "compute a prompt once for all its responses in a micro-batch, if that is exact and faster"
@@ -152,6 +154,11 @@ class RlTrainConfig(ParallelConfig):
     save_every: int = opt(0, "iterations between checkpoints; 0 = every half hour and on interruption", ge=0)
     keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1)
     seed: int = opt(0, "seed for prompt order, sampling and new weights", ge=0)
+
+    @property
+    def token_budget(self) -> int | None:
+        """The tokens per pass; None if passes are counted in responses, as before a memory plan has chosen."""
+        return self.micro_batch_tokens if isinstance(self.micro_batch_tokens, int) else None
 
 
 @dataclass

@@ -98,6 +98,7 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         record_rows(text, run)
     check_teacher(config, bundle, run.say)
     loop = DistillLoop(config, bundle, prompts, text, run)
+    config = run.config  # with the memory plan
     width = hidden_size(plain_model(loop.models.policy.module).config)
     default_lr = rate_for_size(*RL_RATE, width, config.lora.enabled)
     if config.optim.lr == 0:

@@ -121,6 +121,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
 
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
     loop = PpoLoop(config, bundle, prompts, state, run)
+    config = run.config  # with the memory plan
     if ptx is not None and loop.tax_meter is not None:
         warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows, run.say)
     models = loop.models

@@ -95,6 +95,7 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     if not config.reward.sources:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
     loop = RaftLoop(config, bundle, prompts, RaftState(prompts.digest), run)
+    config = run.config  # with the memory plan
     state = loop.state
     if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code
         from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
@@ -258,7 +259,7 @@ def tune_on_selected(
     size = config.train.global_batch_size
     seed = config.train.seed * ITERATION_SEED + state.iteration
     settings = TrainConfig(epochs=config.raft.epochs, global_batch_size=size, seed=seed)
-    text = SelectedText(rows, models.pad_id, config.train.micro_batch_size, max_tokens=config.train.micro_batch_tokens)
+    text = SelectedText(rows, models.pad_id, config.train.micro_batch_size, max_tokens=config.train.token_budget)
     objective = SelectedObjective(
         text, np.ones(len(rows), np.int64) if counts is None else counts, weights, settings, run
     )

@@ -5,25 +5,18 @@ import io
 import re
 import sys
 from contextlib import redirect_stdout
-from types import SimpleNamespace
 
 import pytest
-import torch
 from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.recipes import conf_dir, group_config
-from rlhf_cli.config.run_dir import MAY_DIFFER, freeze
+from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_rows
 from rlhf_cli.launch.job import checked, request_problems
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
-from rlhf_cli.plan import fit, overrides
-from rlhf_cli.plan import supervised as estimate
-from rlhf_cli.plan.overrides import Change
-from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows
-from rlhf_cli.run.derived import with_micro_batch
-from rlhf_cli.schema import STAGES, DeepspeedConfig
+from rlhf_cli.plan import choice, fit
+from rlhf_cli.schema import STAGES
 from tests.support.dry_run_inputs import write_model
 from tests.support.families import FAMILIES, family_config
 
@@ -34,6 +27,7 @@ RL = "data.path=prompts.jsonl data.max_prompt_length=64 reward.sources=[{type:ro
 VLLM = f"grpo {RL} generation.engine=vllm"
 SFT = "sft data.path=text.jsonl data.max_length=20000"
 LEAST = "train.micro_batch_size=1 model.gradient_checkpointing=true model.tiled_mlp=true"
+FIXED = "deepspeed=zero2 model.gradient_checkpointing=false model.tiled_mlp=false"
 PAIRS = "data.path=pairs.jsonl data.max_length=20000"
 
 
@@ -100,23 +94,19 @@ def suggested(line):
 @pytest.mark.parametrize(
     ("command", "gib", "wanted"),
     [
-        (f"{SFT} train.global_batch_size=48 train.micro_batch_tokens=null", 60, "train.micro_batch_size="),
-        (f"{SFT} train.micro_batch_tokens=200000", 60, "train.micro_batch_tokens="),
-        (f"{SFT} train.micro_batch_size=64", 60, "train.global_batch_size=64"),
-        (f"{SFT} lora=r16", LEAST, "model.tiled_mlp=true"),
-        (f"{SFT} deepspeed=zero1 model.gradient_checkpointing=true", 26, "deepspeed=zero2"),
-        (f"{SFT} lora=r16 deepspeed=zero3", f"{LEAST} train.sequence_parallel=4", "train.sequence_parallel="),
-        (f"{SFT} deepspeed.json.zero_optimization.stage=1", 26, "deepspeed.json.zero_optimization.stage=2"),
-        (f"{SFT} launch.num_processes=1", 34, "deepspeed=zero2_offload"),
-        (f"rm {PAIRS} lora=qlora", 22, "model.gradient_checkpointing=auto"),
-        (f"dpo {PAIRS}", 7, "deepspeed=zero3_offload"),
-        (f"grpo {RL} train.micro_batch_tokens=100000", 60, "train.micro_batch_tokens="),
-        (f"{VLLM} lora=r16 generation.vllm.memory=0.95 train.micro_batch_size=1", 80, "generation.vllm.memory=auto"),
-        (f"{VLLM} lora=r16 generation.max_new_tokens=100 deepspeed=zero3", 10, "generation.vllm.tensor_parallel="),
-        (f"grpo {RL} generation.engine=auto generation.vllm.python={sys.executable}", 20, "train."),
+        (f"{SFT} {FIXED} train.micro_batch_tokens=200000", 60, "train.micro_batch_tokens=auto"),
+        (f"{SFT} {FIXED} train.micro_batch_size=64", 60, "train.global_batch_size=64"),
+        (f"{SFT} {FIXED} lora=r16", LEAST, "model.tiled_mlp=null"),
+        (f"{SFT} deepspeed=zero1", 26, "deepspeed=auto"),
+        (f"{SFT} lora=r16", f"{LEAST} deepspeed=zero3_offload train.sequence_parallel=4", "train.sequence_parallel=4"),
+        (f"{SFT} deepspeed.json.zero_optimization.stage=1", 26, "deepspeed.json.zero_optimization.stage=auto"),
+        (f"rm {PAIRS} {FIXED} lora=qlora", 22, "model.gradient_checkpointing=auto"),
+        (f"grpo {RL} {FIXED} train.micro_batch_size=4", 60, "train.micro_batch_size=auto"),
+        (f"{VLLM} lora=r16 generation.vllm.memory=0.999", 80, "generation.vllm.memory=auto"),
+        (f"{VLLM} lora=r16 generation.max_new_tokens=100", 8, "generation.vllm.tensor_parallel="),
         (f"{VLLM} generation.vllm.offload_trainer=true", 10, "generation.vllm.offload_trainer=false"),
-        (f"ppo {RL} lora=r16 reward.sources=[{{path:reward}}] reward.normalize=false", 21, "ppo.frozen=shard"),
-        (f"raft {RL} lora=r16 generation.batch_size=256 train.micro_batch_size=1", 30, "generation.batch_size=auto"),
+        (f"grpo {RL} reward.sources=[{{path:reward}}] ppo.frozen=keep", 16, "ppo.frozen=auto"),
+        (f"raft {RL} lora=r16 generation.batch_size=256", 30, "generation.batch_size=auto"),
     ],
 )
 def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, monkeypatch):
@@ -127,7 +117,7 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
     others = ("deepspeed=", "train.global_batch_size=")
     own = tuple(key for info in STAGES.values() for key in info.may_differ if isinstance(key, str))
     assert all(word.startswith(MAY_DIFFER + own + others) for word in words), "options that leave the result unchanged"
-    monkeypatch.setattr(overrides, "suggest", lambda *arguments: None)  # saves time
+    monkeypatch.setattr(choice, "how_to_fit", lambda *arguments: None)  # saves time
     assert not complaint(planned(" ".join([command, *words]), gib))
     for dropped in words:
         rest = " ".join([command, *(word for word in words if word != dropped)])
@@ -137,26 +127,22 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
             assert is_rejected(rest) or complaint(planned(rest, gib)), dropped
 
 
-def test_the_largest_micro_batch_that_fits_is_chosen(planned):
-    command = f"{SFT} lora=r16 train.global_batch_size=48 train.micro_batch_tokens=null"
-    gib = just_enough(planned, f"{command} train.micro_batch_size=3")
-    assert suggested(complaint(planned(command, gib))) == ["train.micro_batch_size=3"]
-    assert suggested(complaint(planned(command, gib - 0.1))) == ["train.micro_batch_size=2"]
+def chosen(output):
+    return re.search(r"^chosen for GPUs of \d+ GiB: (.*)", output, re.M)[1]
 
 
-def test_an_option_that_the_model_rejects_is_not_suggested(planned, inputs):
-    """All MLPs of this model are routed experts, which cannot be tiled."""
+def test_an_option_that_the_model_rejects_is_not_chosen(planned, inputs, monkeypatch):
+    """All MLPs of Mixtral are routed experts, which cannot be tiled."""
     write_model(inputs / "moe", MixtralConfig(**WIDE))
-    command = f"{SFT} model.path=moe lora=r16"
-    assert "deepspeed=zero3" in suggested(complaint(planned(command, 40)))
-
-
-def test_checkpointing_is_not_suggested_for_a_model_without_it(planned, monkeypatch):
-    command = f"{SFT} lora=r16 train.micro_batch_size=1"
-    gib = just_enough(planned, f"{command} model.gradient_checkpointing=true")
+    assert "tiled_mlp" not in chosen(planned(f"{SFT} model.path=moe lora=r16", 2))
     monkeypatch.setattr(LlamaForCausalLM, "supports_gradient_checkpointing", False)
-    message = complaint(planned(command, gib))
-    assert "model.gradient_checkpointing=auto" not in suggested(message)
+    assert {"model.gradient_checkpointing=false", "model.tiled_mlp=true"} <= set(chosen(planned(SFT, 2)).split())
+
+
+def test_auto_takes_the_builtin_engine_only_where_no_plan_has_room_for_vllm(planned):
+    command = f"grpo {RL} lora=r16 generation.engine=auto generation.vllm.python={sys.executable}"
+    assert "generation.engine=own" in chosen(planned(f"{command} deepspeed=zero2", 15))
+    assert "by vLLM" in planned(command, 15)
 
 
 def test_quantized_weights_are_not_sharded(planned):
@@ -174,8 +160,8 @@ def test_without_a_gpu_each_usual_size_has_a_line(planned):
     command = f"{SFT} train.global_batch_size=8"
     lines = re.findall(r"^on GPUs of (\d+) GiB, (.*)", planned(command, None), re.M)
     assert [size for size, _ in lines] == ["24", "40", "80"]
-    assert suggested(lines[0][1]) == suggested(complaint(planned(command, 24)))
-    assert lines[2][1] == "it fits"
+    for size, line in lines:
+        assert line.endswith(chosen(planned(command, int(size))))
     assert "on GPUs of 24 GiB" in planned(f"grpo {RL}", None)
     assert "on GPUs of" not in planned(f"{command} launch.num_processes=1", None)
 
@@ -192,51 +178,17 @@ def test_sequence_parallelism_in_the_dry_run(planned, command):
 @pytest.mark.parametrize("command", [SFT, f"grpo {RL}"])
 def test_no_sequence_parallelism_is_offered_for_a_model_that_cannot_use_it(planned, command, monkeypatch):
     offered = []
-    monkeypatch.setattr(overrides, "suggest", lambda config, changes, *more: offered.append({c.key for c in changes}))
+
+    def note(search, requested):
+        offered.append({"train.sequence_parallel": 2} in search.workload.further_changes(search.config))
+
+    monkeypatch.setattr(choice, "how_to_fit", note)
     for model in ("model", "hybrid"):
         planned(f"{command} model.path={model}", 0.5)
-    assert ["train.sequence_parallel" in keys for keys in offered] == [True, False]
+    assert offered == [True, False]
 
 
 @pytest.mark.parametrize("command", [SFT, f"grpo {RL}"])
 def test_the_dry_run_for_gpus_names_missing_kernels(planned, command):
     assert "flash-linear-attention" in planned(f"{command} model.path=hybrid", 10_000)
     assert "flash-linear-attention" not in planned(f"{command} model.path=hybrid launch.num_processes=1", None)
-
-
-def test_a_starting_run_suggests_the_same(planned, tmp_path, monkeypatch):
-    """Its config has a number for the micro-batch size, where the dry run has auto."""
-    command = f"{SFT} lora=r16 deepspeed=zero3 train.global_batch_size=8"
-    gib = just_enough(planned, f"{command} {LEAST} train.sequence_parallel=4")
-    wanted = complaint(planned(command, gib))
-    assert "train.sequence_parallel" in {word.split("=")[0] for word in suggested(wanted)}
-    request = composed(command)
-    freeze(tmp_path, request.values)
-    said = []
-    run = SimpleNamespace(
-        run_dir=tmp_path, ranks=SimpleNamespace(world_size=8, device=torch.device("cuda")), say=said.append
-    )
-    monkeypatch.setattr(fit, "check_on_all_ranks", lambda check, ranks: check(round(gib * GIB)))
-    bundle = load_tokenizer_bundle(request.config, tmp_path, None)
-    data = prepare_rows(request.config.data, bundle, said.append)
-    estimate.plan_memory(with_micro_batch(request.config, 8), bundle, data, run)
-    assert said[-1] == wanted
-    estimate.plan_memory(with_micro_batch(composed(f"{command} model.path=hybrid").config, 8), bundle, data, run)
-    assert any("flash-linear-attention" in line for line in said)
-
-
-def test_a_change_that_hurts_is_left_out():
-    changes = [Change("a", 1), Change("zero", 3, may_hurt=True), Change("split", 2), Change("split", 4)]
-
-    def fits(chosen):
-        return changes[1] not in chosen and any(change.key == "split" for change in chosen)
-
-    assert overrides._cheapest(changes, fits) == [Change("split", 2)]
-
-
-def test_the_groups_are_those_of_the_config_tree():
-    groups = {}
-    for path in (conf_dir() / "deepspeed").glob("*.yaml"):
-        group = DeepspeedConfig(**group_config("deepspeed", path.stem)["deepspeed"])
-        groups[path.stem] = (group.zero_stage, tuple(what for what in ("optimizer", "param") if group.offloads(what)))
-    assert groups == overrides.GROUPS

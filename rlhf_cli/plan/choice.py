@@ -1,0 +1,210 @@
+"""Choose a run's memory plan for its hardware, then report, check and store it. A dry run takes the same steps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import torch
+
+from rlhf_cli.data.token_budget import TokenBudget
+from rlhf_cli.errors import RunFailed
+from rlhf_cli.plan import cost, fit, overrides
+from rlhf_cli.plan.advice import how_to_fit
+from rlhf_cli.plan.overrides import TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
+from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
+from rlhf_cli.run import out_of_memory
+from rlhf_cli.run.out_of_memory import MAX_RESTARTS, TRAINING, TRIAL, Failures
+from rlhf_cli.run.session import Run, TrainingConfig
+from rlhf_cli.runtime.distributed import Ranks, gather_objects
+from rlhf_cli.runtime.host_memory import total_host_bytes
+from rlhf_cli.schema import RlConfig
+from rlhf_cli.schema.options import AUTO
+
+HOST_FRACTION = 0.75  # of a node's CPU memory for offloading; the rest is for data and for loading and saving models
+ENGINE = "generation.engine"
+
+
+class Choice(NamedTuple):
+    """A run's plan.
+
+    Attributes:
+        plan: None on a CPU that has not run out of memory, where all options keep their usual values.
+        failures: Of the plans before it.
+        engine: The override of the generation engine, if vLLM was optional and does not fit.
+        has_failed_trial: It is the smallest plan, and its largest pass is known not to fit.
+    """
+
+    search: Search
+    plan: Plan | None
+    failures: Failures
+    engine: Overrides
+    has_failed_trial: bool = False
+
+    @property
+    def options(self) -> Overrides:
+        return (self.plan.options if self.plan else {}) | self.engine
+
+    @property
+    def overrides(self) -> Overrides:
+        """The options with the settings that follow from them."""
+        return self.search.completed(self.options)
+
+    @property
+    def arguments(self) -> str:
+        """The options for the command line, without those that change nothing."""
+        options = self.options.items()
+        return as_arguments({key: value for key, value in options if value != AUTO and (value or key != TILED_MLP)})
+
+
+def choose(
+    workload: Workload, config: TrainingConfig, requested: TrainingConfig, hardware: Hardware, run_dir: Path | None
+) -> Choice:
+    """Return the fastest plan that fits, or the next smaller one for each time that the run has run out of memory.
+
+    Args:
+        config: With numbers for its batch sizes, and a resolved generation engine.
+        requested: As the user gave it.
+
+    Raises:
+        RunFailed: The smallest plan has run out of memory.
+    """
+    on_cpu = hardware.gpu_bytes is None
+    search = Search(workload, config, overrides.unset_options(requested, on_cpu), hardware)
+    engine = {}
+    if isinstance(requested, RlConfig) and requested.generation.engine == AUTO and not (on_cpu or search.can_fit()):
+        builtin = replace(search, config=with_overrides(config, {ENGINE: "own"}))
+        if builtin.can_fit() or search.fastest().needs.problem:
+            search = builtin
+            engine = {ENGINE: "own"}
+    failures = out_of_memory.read_failures(run_dir, requested, workload.world_size, hardware.gpu_bytes)
+    if on_cpu and not failures.phases:
+        return Choice(search, None, failures, engine)
+    plan = search.fastest()
+    has_failed_trial = False
+    for count, phase in enumerate(failures.phases, start=1):
+        is_last = count == MAX_RESTARTS
+        if count <= MAX_RESTARTS and (step := search.smaller(plan, TRAINING if phase == TRIAL else phase, is_last)):
+            search, plan = step
+        elif phase == TRIAL:  # the run may never see so large a pass
+            has_failed_trial = True
+        else:
+            raise RunFailed(_nothing_smaller(Choice(search, plan, failures, engine), requested, phase))
+    return Choice(search, plan, failures, engine, has_failed_trial)
+
+
+def _nothing_smaller(choice: Choice, requested: TrainingConfig, phase: str) -> str:
+    message = f"out of memory in {phase}, and no smaller plan is left"
+    if choice.arguments:
+        message += f" after {choice.arguments}"
+    if fixed := [key for key, is_unset in overrides.memory_options(requested).items() if not is_unset]:
+        message += f". The plan could not choose {', '.join(fixed)}, which the config fixes"
+    config = with_overrides(choice.search.config, choice.options)
+    return f"{message}. Check that no other program uses the GPUs; otherwise {fit.less_memory(config, phase)}"
+
+
+def report(choice: Choice, say: Callable[[str], None]) -> None:
+    """Print the choice in one line."""
+    if choice.arguments:
+        gpu_bytes = choice.search.hardware.gpu_bytes
+        target = "a CPU" if gpu_bytes is None else f"GPUs of {gpu_bytes / 2**30:.0f} GiB"
+        if choice.failures.phases:
+            target += f", after running out of memory in {' and '.join(dict.fromkeys(choice.failures.phases))}"
+        say(f"chosen for {target}: {choice.arguments}")
+    if choice.has_failed_trial:
+        advice = fit.less_memory(with_overrides(choice.search.config, choice.options), TRAINING)
+        say(f"warning: a pass of the longest sequences does not fit, so the run fails if one occurs; {advice}")
+
+
+def check(choice: Choice, requested: TrainingConfig, warn: Callable[[str], None]) -> None:
+    """Reject a plan that cannot fit on its GPUs; see `fit.check_fit`."""
+    search = choice.search
+    if choice.plan is not None and search.hardware.gpu_bytes is not None:
+        needs = choice.plan.needs
+        config = with_overrides(search.config, choice.options)
+        advise = partial(how_to_fit, search, requested)
+        fit.check_fit(needs.phases, search.hardware.gpu_bytes, config, warn, advise, needs.problem)
+
+
+# --- a run
+
+
+def plan_run(config: ConfigT, run: Run, open_workload: Callable[[bool], Workload]) -> ConfigT:
+    """Return the config with the run's plan, before any weights are loaded. Must be called on all ranks.
+
+    Args:
+        open_workload: Called on rank 0, with whether the ranks have GPUs.
+
+    Raises:
+        ConfigError, RunFailed: On all ranks; see `check` and `choose`.
+    """
+    hardware = _hardware_of(run.ranks)
+    requested = run.requested or config
+    has_gpu = hardware.gpu_bytes is not None
+
+    def plan() -> tuple[Overrides, Failures, bool]:
+        try:
+            choice = choose(open_workload(has_gpu), config, requested, hardware, run.run_dir)
+        except RunFailed:
+            out_of_memory.forget_failures(run.run_dir)  # the next command may find the GPUs free
+            raise
+        report(choice, run.say)
+        check(choice, requested, run.say)
+        stored = {"arguments": choice.arguments, "gpu_bytes": hardware.gpu_bytes}
+        run.update_manifest(memory_plan=stored | {"out_of_memory": choice.failures.phases})
+        return choice.overrides, choice.failures, has_gpu and not choice.has_failed_trial
+
+    planned = fit.plan_on_main(plan, run.ranks)
+    if planned is None:
+        if has_gpu:
+            run.say("warning: this model's memory cannot be estimated, so no memory options are chosen; see the log")
+        tokens = config.train.micro_batch_tokens
+        budget = TokenBudget(tokens, round(cost.REDUCE / cost.TOKEN)) if isinstance(tokens, int) else None
+        return with_overrides(config, {TOKENS: budget})
+    options, run.memory_failures, run.tries_largest_pass = planned
+    return with_overrides(config, options)
+
+
+def _hardware_of(ranks: Ranks) -> Hardware:
+    if ranks.device.type != "cuda":
+        return Hardware(None)
+    # A node's last rank gives its memory divided by all of its ranks.
+    host_bytes = HOST_FRACTION * total_host_bytes() / (ranks.local_rank + 1)
+    sizes: Sequence[Hardware] = gather_objects(Hardware(torch.cuda.mem_get_info(ranks.device)[1], host_bytes))
+    return Hardware(*map(min, zip(*sizes, strict=True)))
+
+
+# --- a dry run
+
+
+def plan_dry_run(workload: Workload, config: TrainingConfig, requested: TrainingConfig, for_gpu: bool) -> Choice:
+    """Choose for this node's GPUs, or for the largest usual ones if it has none."""
+    num_gpus = min(torch.cuda.device_count(), workload.world_size)
+    host_bytes = HOST_FRACTION * total_host_bytes() / num_gpus if num_gpus else math.inf
+    run_dir = Path(config.run_dir).expanduser() if config.run_dir else None
+    return choose(workload, config, requested, Hardware(fit.planned_gpu_bytes(for_gpu), host_bytes), run_dir)
+
+
+def finish_dry_run(choice: Choice, config: TrainingConfig, requested: TrainingConfig) -> None:
+    """Check the plan against this node's GPUs. Without any, print a line for each usual size of GPU."""
+    report(choice, print)
+    if fit.gpu_bytes() is not None:
+        check(choice, requested, print)
+    elif choice.search.hardware.gpu_bytes is not None:
+        for size in fit.PLANNED_GPUS:
+            other = choose(choice.search.workload, config, requested, Hardware(size), None)
+            print(f"on GPUs of {size / 2**30:.0f} GiB, {_verdict(other, requested)}")
+
+
+def _verdict(choice: Choice, requested: TrainingConfig) -> str:
+    assert choice.plan is not None
+    if not choice.search.can_fit():
+        return how_to_fit(choice.search, requested) or fit.NOTHING_FITS
+    verdict = "it fits"
+    if offloads(choice.options):
+        verdict += f", using {choice.plan.needs.host / 2**30:.1f} GiB of CPU memory per rank"
+    return f"{verdict}; the run chooses {choice.arguments}" if choice.arguments else verdict

@@ -1,0 +1,86 @@
+"""Estimate the time that a memory plan takes, in order to rank the plans that fit.
+
+The rates are assumptions for a node of H100s, and no GPU has confirmed them. Only their ratios matter.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from transformers import PretrainedConfig
+
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.memory.block_sizes import active_parameters
+from rlhf_cli.models.trainable import count_parameters, find_blocks
+from rlhf_cli.runtime.frozen import Placement
+from rlhf_cli.schema.stages.base import TrainingStageConfig
+
+# Seconds per parameter.
+TOKEN = 1.5e-14  # a token's forward and backward pass: 0.12 ms for an 8B model
+REDUCE = 640 * TOKEN  # summing gradients over the ranks: 75 ms for an 8B model
+GATHER = REDUCE / 2  # gathering sharded weights once
+COPY = 2e-10  # two bytes to or from CPU memory, at 10 GB/s
+CPU_ADAM = 3e-9
+DECODE = 1e-12  # one decoding step, which reads every weight
+
+BLOCK = 1.5e-3  # seconds to launch the operations of a block, forward and backward
+FORWARD = 1 / 3  # of a forward and a backward pass
+TILING = 1 / 4  # model.tiled_mlp repeats the forward pass of the MLPs
+# On a CPU, REDUCE and BLOCK in units of TOKEN.
+CPU_REDUCE = 48
+CPU_BLOCK = 2e7
+
+
+class ModelSize(NamedTuple):
+    """A model's parameters and blocks. A mixture of experts moves all of its weights, but few are `active`."""
+
+    total: int
+    active: int
+    num_blocks: int
+    can_recompute: bool
+
+
+def model_size(architecture: PretrainedConfig) -> ModelSize:
+    shell = meta_model(architecture)
+    total = count_parameters(shell).total
+    return ModelSize(total, active_parameters(shell), len(find_blocks(shell)), shell.supports_gradient_checkpointing)
+
+
+def pass_tokens(size: ModelSize, on_cpu: bool) -> int:
+    """Return the fixed cost of a pass, as the number of tokens that take as long on one rank."""
+    if on_cpu:
+        return round((CPU_REDUCE * size.total + CPU_BLOCK * size.num_blocks) / size.active)
+    return round((REDUCE * size.total + BLOCK * size.num_blocks) / (TOKEN * size.active))
+
+
+def step_seconds(
+    size: ModelSize, num_trained: int, config: TrainingStageConfig, world_size: int, tokens: float, num_passes: float
+) -> float:
+    """Estimate an optimizer step in which each rank computes `tokens` and `num_trained` parameters are updated."""
+    deepspeed = config.deepspeed
+    repeated = FORWARD * config.model.recomputed_fraction + TILING * bool(config.model.tiled_mlp)
+    seconds = TOKEN * size.active * tokens * (1 + repeated)
+    per_pass = BLOCK * size.num_blocks + REDUCE * num_trained
+    if deepspeed.zero_stage == 3:  # its hooks take about as long as launching the operations
+        per_pass += BLOCK * size.num_blocks + 2 * GATHER * size.total
+    if deepspeed.offloads("optimizer"):
+        per_pass += 2 * COPY * num_trained / world_size
+        seconds += CPU_ADAM * num_trained / world_size
+    if deepspeed.offloads("param"):
+        per_pass += 2 * COPY * size.total / world_size
+    return seconds + max(1.0, num_passes) * per_pass
+
+
+def reading_seconds(size: ModelSize, placement: Placement, world_size: int, tokens: float, num_passes: float) -> float:
+    """Estimate one use of a frozen model in which each rank computes `tokens`."""
+    num_passes = max(1.0, num_passes)
+    seconds = FORWARD * (TOKEN * size.active * tokens + BLOCK * size.num_blocks * num_passes)
+    if placement != "keep":
+        seconds += GATHER * size.total * num_passes
+    num_copies = {"offload": 1, "stream": num_passes}.get(placement, 0)
+    return seconds + num_copies * COPY * size.total / world_size
+
+
+def generation_seconds(size: ModelSize, num_tokens: int, num_batches: float) -> float:
+    """Estimate the decoding of responses of `num_tokens`, which takes as long for a small batch as for a large one."""
+    return DECODE * size.total * num_tokens * max(1.0, num_batches)

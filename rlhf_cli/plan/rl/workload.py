@@ -1,0 +1,106 @@
+"""The stages that generate responses, as plan/search.py sees them."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+
+import torch
+
+from rlhf_cli.data.token_budget import TokenBudget
+from rlhf_cli.plan import cost
+from rlhf_cli.plan.overrides import GENERATION_BATCH, REWARD_BATCH, ROWS, TOKENS, Overrides, larger_groups
+from rlhf_cli.plan.rl.memory import Estimate
+from rlhf_cli.plan.rl.models import find_models
+from rlhf_cli.plan.search import Needs
+from rlhf_cli.plan.supervised import planned_dtype, why_unsplittable
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.run.out_of_memory import GENERATION, SCORING
+from rlhf_cli.schema import RlConfig
+from rlhf_cli.schema.options import AUTO
+
+MONITORED = 1 / 16  # about this fraction of the responses is read by a reference that only monitors the KL
+
+
+class RlWorkload:
+    """See `Workload`. Raises ModelError as loading the models would."""
+
+    def __init__(self, config: RlConfig, bundle: TokenizerBundle, longest_prompt: int, world_size: int, for_gpu: bool):
+        self.bundle = bundle
+        self.longest_prompt = longest_prompt
+        self.world_size = world_size
+        self.for_gpu = for_gpu
+        self.models = models = find_models(config, bundle, planned_dtype(config.model, for_gpu))
+        self.sizes = [models.memo.call(cost.model_size, model.config) for model in models.trained]
+        self.num_blocks = self.sizes[0].num_blocks if all(size.can_recompute for size in self.sizes) else 0
+        self.row_tokens = longest_prompt + config.generation.max_new_tokens
+        self.placements: Mapping[str, Sequence[str]] = {}
+        if not all(model.on_base for model in (models.reference, *models.rewards)):
+            values = (AUTO, "shard", "offload") if world_size > 1 else (AUTO, "offload")
+            self.placements = {f"{config.stage}.frozen": values}
+
+    def estimate(self, config: RlConfig, gpu_bytes: int | None) -> Estimate:
+        return Estimate(config, self.bundle, self.longest_prompt, self.world_size, self.for_gpu, gpu_bytes, self.models)
+
+    def needs(self, config: RlConfig, gpu_bytes: int | None) -> Needs:
+        estimate = self.estimate(config, gpu_bytes)
+        batches = {SCORING: (REWARD_BATCH, estimate.reward_batch_size)}
+        if estimate.vllm is None:
+            batches[GENERATION] = (GENERATION_BATCH, estimate.concurrent_responses)
+        seconds = self._iteration_seconds(config, estimate)
+        return Needs(estimate.checked_phases, estimate.host, seconds, batches, estimate.vllm_problem())
+
+    def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> float:
+        """Assumes responses of full length to prompts of half the longest one's."""
+        train = config.train
+        world_size = self.world_size
+        length = self.row_tokens - max(0, self.longest_prompt) / 2
+        rows_per_pass: float = train.micro_batch_size
+        if train.token_budget is not None:
+            rows_per_pass = max(1.0, train.token_budget / length)
+        rows_per_pass /= train.sequence_parallel
+
+        seconds = 0.0
+        rows = config.batch.rows_per_step / world_size
+        for size, (_, needs) in zip(self.sizes, estimate.trained, strict=True):
+            work = (rows * length, rows / rows_per_pass)
+            step = cost.step_seconds(size, needs.trainable_params, config, world_size, *work)
+            seconds += config.iterations.num_steps * step
+        num_responses = config.iterations.num_responses / world_size
+        for model in estimate.frozen:
+            is_reference = model is estimate.frozen[0]
+            rows = num_responses * (MONITORED if is_reference and config.models.only_monitors_kl else 1)
+            num_passes = rows / (rows_per_pass if is_reference else config.reward.batch_size)
+            size = self.models.memo.call(cost.model_size, model.config)
+            seconds += cost.reading_seconds(size, model.placement, world_size, rows * length, num_passes)
+        if config.iterations.is_generated:
+            num_batches = num_responses / estimate.concurrent_responses
+            seconds += cost.generation_seconds(self.sizes[0], config.generation.max_new_tokens, num_batches)
+        return seconds
+
+    def pass_options(self, config: RlConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
+        train = config.train
+        tokens = train.token_budget
+        if tokens is None or TOKENS not in unset:
+            return {TOKENS: tokens}
+        fixed_tokens = cost.pass_tokens(self.sizes[0], on_cpu) * train.sequence_parallel
+        # The text of ppo.ptx and of the alignment tax is still divided by rows.
+        length = self.row_tokens if config.ptx is None else config.ptx.data.max_length
+        return {TOKENS: TokenBudget(tokens, fixed_tokens), ROWS: max(1, min(train.micro_batch_size, tokens // length))}
+
+    def further_changes(self, config: RlConfig) -> list[Overrides]:
+        vllm = config.generation.vllm
+        has_vllm = config.generation.engine == "vllm"
+        changes: list[Overrides] = []
+        if has_vllm and vllm.memory != AUTO:
+            changes.append({"generation.vllm.memory": AUTO})
+        if has_vllm:
+            per_node = config.launch.num_processes
+            num_ranks = math.gcd(self.world_size, torch.cuda.device_count() if per_node == "auto" else per_node)
+            changes += larger_groups("generation.vllm.tensor_parallel", vllm.tensor_parallel, num_ranks)
+        obstacles = (why_unsplittable(model, config.model) for model in self.models.split.values())
+        if not (self.bundle.has_images or any(obstacles)):
+            changes += larger_groups("train.sequence_parallel", config.train.sequence_parallel, self.world_size)
+        if has_vllm:  # it saves memory itself, but excludes the offloading groups
+            changes.append({"generation.vllm.offload_trainer": not vllm.offload_trainer})
+        return changes

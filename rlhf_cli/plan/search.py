@@ -1,0 +1,260 @@
+"""Find the fastest values that fit for the memory options that the user left unset, in any training stage.
+
+The result depends on the config, the data and the total size of the GPUs, and never on their free memory, so a resumed
+run repeats it. These options change a run's result only by rounding and by the masks of dropout.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import product
+from typing import Any, NamedTuple, Protocol
+
+from rlhf_cli import schema
+from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.plan import fit
+from rlhf_cli.plan.overrides import (
+    CHECKPOINTING,
+    DEEPSPEED,
+    REWARD_BATCH,
+    ROWS,
+    TILED_MLP,
+    TOKENS,
+    Overrides,
+    with_overrides,
+)
+from rlhf_cli.run.out_of_memory import LOADING, TRAINING
+from rlhf_cli.run.session import TrainingConfig
+
+TOKEN_STEP = 64  # between the token budgets that are tried
+OFFLOAD_PENALTY = 2  # offloading is the last resort: it must be this many times as fast as any other plan that fits
+SHRINK = 0.08  # the fraction of the GPU that the next smaller plan frees at least
+
+
+class Hardware(NamedTuple):
+    """What a plan has to fit in.
+
+    Attributes:
+        gpu_bytes: The size of the smallest GPU; None for a CPU.
+        host_bytes: The CPU memory that each rank may offload to.
+    """
+
+    gpu_bytes: int | None
+    host_bytes: float = math.inf
+
+
+class Needs(NamedTuple):
+    """The estimate of one rank for a config.
+
+    Attributes:
+        phases: Bytes on the device in each phase, by purpose. LOADING has those that stay between the phases.
+        host: Bytes that are offloaded to CPU memory.
+        seconds: Of a step, or of an iteration.
+        batches: For the phases other than training: the option that sets its batch size, and the size in effect.
+        problem: Why vLLM does not fit, if it does not.
+    """
+
+    phases: dict[str, dict[str, int]]
+    host: int
+    seconds: float
+    batches: Mapping[str, tuple[str, int]] = {}
+    problem: Problem | None = None
+
+
+class Workload(Protocol):
+    """The models and the data of a run, as the search sees them.
+
+    Attributes:
+        num_blocks: The blocks that can be recomputed; 0 if a model does not support that.
+        row_tokens: The most tokens of a row, which is the smallest budget.
+        placements: The stage's option for the placement of frozen models with its values, if it has such models.
+    """
+
+    world_size: int
+    num_blocks: int
+    row_tokens: int
+    placements: Mapping[str, Sequence[str]]
+
+    def needs(self, config: Any, gpu_bytes: int | None) -> Needs:
+        """Estimate a config. Raises ConfigError or ModelError if the run would reject it."""
+
+    def pass_options(self, config: Any, unset: frozenset[str], on_cpu: bool) -> Overrides:
+        """Return the settings that follow from a config's pass size, such as its `TokenBudget`."""
+
+    def further_changes(self, config: Any) -> list[Overrides]:
+        """Return overrides that save memory but are only ever suggested, the cheapest first."""
+
+
+class Plan(NamedTuple):
+    """Values for the unset options, and their estimate."""
+
+    options: Overrides
+    needs: Needs
+
+
+@dataclass(frozen=True)
+class Search:
+    """The search for one run.
+
+    Attributes:
+        config: With numbers for its batch sizes.
+        unset: The options to choose.
+        max_bytes, max_sizes: Limits from plans that ran out of memory, by phase and by batch size option.
+    """
+
+    workload: Workload
+    config: TrainingConfig
+    unset: frozenset[str]
+    hardware: Hardware
+    max_bytes: Mapping[str, float] = field(default_factory=dict)
+    max_sizes: Mapping[str, int] = field(default_factory=dict)
+
+    def fastest(self) -> Plan:
+        """Return the fastest plan within the limits, or else among those that exceed them least."""
+        smallest = list(self._smallest_plans())
+        excess = min(map(self._excess, smallest))
+        best, *others = (plan for plan in smallest if self._excess(plan) <= excess)
+        for plan in (best, *others):
+            best = self._tune(plan, excess, best)
+        return best
+
+    def can_fit(self) -> bool:
+        """Whether any plan fits on the GPUs, if only without a margin."""
+        assert self.hardware.gpu_bytes is not None
+        estimates = (plan.needs for plan in self._smallest_plans())
+        return any(needs.problem is None and fit.fits(needs.phases, self.hardware.gpu_bytes) for needs in estimates)
+
+    def smaller(self, plan: Plan, phase: str, is_last: bool = False) -> tuple[Search, Plan] | None:
+        """Return the search and the plan that follow one that ran out of memory; None if no plan needs less.
+
+        The phase's batch is halved, if it can be, and the memory that this frees is not spent on anything else.
+
+        Args:
+            is_last: Take the plan that needs the least in this phase.
+        """
+        key, size = plan.needs.batches.get(phase, ("", 0))
+        if phase == TRAINING and (key := self._pass_option):
+            size = plan.options[key]
+        if phase not in plan.needs.phases:
+            phase = LOADING
+        before = fit.with_margin(plan.needs.phases[phase])
+        limit = before - SHRINK * (self.hardware.gpu_bytes or 0)
+        least = self.workload.row_tokens if key == TOKENS else 1
+        halved = {key: max(least, size // 2)} if key in self.unset and size > least else {}
+        if halved:
+            limit = min(limit, fit.with_margin(self._plan(plan.options | halved).needs.phases[phase]))
+        else:
+            limit -= 1
+        max_bytes = {**self.max_bytes, phase: 0 if is_last else limit}
+        search = replace(self, max_bytes=max_bytes, max_sizes={**self.max_sizes, **halved})
+        following = search.fastest()
+        return (search, following) if halved or fit.with_margin(following.needs.phases[phase]) < before else None
+
+    def completed(self, options: Overrides) -> Overrides:
+        """Add the settings that follow from a plan's options."""
+        config = with_overrides(self.config, options)
+        return options | self.workload.pass_options(config, self.unset, self.hardware.gpu_bytes is None)
+
+    def _plan(self, options: Overrides) -> Plan:
+        config = with_overrides(self.config, self.completed(options))
+        return Plan(options, self.workload.needs(config, self.hardware.gpu_bytes))
+
+    def _smallest_plans(self) -> Iterator[Plan]:
+        """Yield each valid layout with the smallest batches and the most recomputation."""
+        groups = ("zero2", "zero3", "zero2_offload", "zero3_offload")
+        values: dict[str, Sequence[Any]] = {DEEPSPEED: groups, **self.workload.placements, TILED_MLP: (False, True)}
+        values = {key: choices for key, choices in values.items() if key in self.unset}
+        usual, *layouts = (dict(zip(values, layout, strict=True)) for layout in product(*values.values()))
+        least = {key: sizes[0] for key, sizes in self._batch_sizes().items()} | self._recomputation()[-1]
+        first = self._plan(usual | least)  # its errors are the run's own
+        yield first
+        for layout in layouts:
+            if offloads(layout) and self.hardware.gpu_bytes is None:
+                continue
+            try:
+                schema.check(with_overrides(self.config, layout))
+                plan = self._plan(layout | least)
+            except (ConfigError, ModelError):
+                continue
+            if plan.needs.host <= max(first.needs.host, self.hardware.host_bytes):
+                yield plan
+
+    def _tune(self, smallest: Plan, excess: float, best: Plan) -> Plan:
+        """Return the fastest plan with the layout of `smallest`, if it beats `best`."""
+        batch_sizes = self._batch_sizes()
+        largest = {key: sizes[-1] for key, sizes in batch_sizes.items()}
+        for recomputation in self._recomputation():
+            options = smallest.options | recomputation
+            if _cost(self._plan(options | largest)) > _cost(best):
+                break  # more recomputation is slower still
+            if self._excess(self._plan(options)) > excess:
+                continue
+            for key, sizes in batch_sizes.items():
+                options[key] = self._largest_fitting(options, key, sizes, excess)
+            plan = self._plan(options)
+            if best is smallest or _cost(plan) < _cost(best):
+                best = plan
+        return best
+
+    def _largest_fitting(self, options: Overrides, key: str, sizes: Sequence[int], excess: float) -> int:
+        def is_too_large(size: int) -> bool:
+            return self._excess(self._plan(options | {key: size})) > excess
+
+        if not is_too_large(sizes[-1]):
+            return sizes[-1]
+        return sizes[bisect_left(sizes, True, lo=1, key=is_too_large) - 1]
+
+    def _excess(self, plan: Plan) -> float:
+        """The bytes by which a plan's phases exceed their limits. Those beyond the GPU itself count far more."""
+        total = self.hardware.gpu_bytes or math.inf
+        beyond_gpu = total if plan.needs.problem else 0.0
+        excess = 0.0
+        for phase, sizes in plan.needs.phases.items():
+            limit = min(fit.usable_bytes(total), self.max_bytes.get(phase, math.inf))
+            excess += max(0.0, fit.with_margin(sizes) - limit)
+            beyond_gpu += max(0.0, fit.peak_bytes(sizes) - total)
+        return excess + 1000 * beyond_gpu
+
+    @property
+    def _pass_option(self) -> str:
+        """The option that sizes a pass; empty if the user has set it. A CPU has no size to fill with tokens."""
+        if TOKENS in self.unset and self.hardware.gpu_bytes is not None:
+            return TOKENS
+        return ROWS if ROWS in self.unset and not isinstance(self.config.train.micro_batch_tokens, int) else ""
+
+    def _batch_sizes(self) -> dict[str, Sequence[int]]:
+        """The values to try for each batch size, ascending."""
+        config = self.config
+        largest = {}
+        if self._pass_option == ROWS:
+            largest[ROWS] = config.train.micro_batch_size
+        elif self._pass_option == TOKENS:
+            num_rows = math.ceil(config.batch.rows_per_step / config.train.data_size(self.workload.world_size))
+            largest[TOKENS] = num_rows * self.workload.row_tokens
+        if REWARD_BATCH in self.unset:
+            largest[REWARD_BATCH] = schema.RewardConfig().batch_size
+        # generation.batch_size=auto follows the free memory, and gets a number only after that has failed.
+        return {
+            key: [*range(self.workload.row_tokens, size, TOKEN_STEP), size] if key == TOKENS else range(1, size + 1)
+            for key, size in {**largest, **self.max_sizes}.items()
+        }
+
+    def _recomputation(self) -> list[Overrides]:
+        """The overrides from no recomputed block to all."""
+        if CHECKPOINTING not in self.unset:
+            return [{}]
+        num_blocks = self.workload.num_blocks
+        # Rounded down for printing; the number of blocks is rounded up.
+        fractions = [1000 * count // num_blocks / 1000 for count in range(1, num_blocks)]
+        return [{CHECKPOINTING: value} for value in ([False, *fractions, True] if num_blocks else [False])]
+
+
+def offloads(options: Overrides) -> bool:
+    return any(str(value).endswith("offload") for value in options.values())
+
+
+def _cost(plan: Plan) -> float:
+    return plan.needs.seconds * (OFFLOAD_PENALTY if offloads(plan.options) else 1)
