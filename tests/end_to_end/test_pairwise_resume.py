@@ -20,6 +20,7 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
+from rlhf_cli.run.out_of_memory import read_failures, record_failure
 from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.support import pairwise_inputs as inputs
 from tests.support.code_rewards import why_no_sandbox
@@ -313,6 +314,9 @@ def test_a_resumed_run_equals_the_uninterrupted_one(case, root, judge, run_on_ra
     cache = tmp_path / "cache"
 
     def start(now=FIRST_DAY, **cut):
+        if case["settings"] == "derived" and not run_dir.exists():  # its first memory plan has failed
+            failures = read_failures(None, compose_stage(case["stage"], options).config, int(case["ranks"][0]), None)
+            record_failure(run_dir, failures, torch.OutOfMemoryError(), rank=0)
         arguments = {"stage": case["stage"], "run_dir": str(run_dir), "options": options, "now": now}
         return run_on_ranks(int(case["ranks"][0]), "tests.support.cut_runs:start", **arguments, **cut)[0]
 
@@ -374,6 +378,7 @@ def stored_rollouts(run_dir):
 
 
 def assert_features_were_used(case, run_dir, policy):
+    assert bool(read_manifest(run_dir)["memory_plan"]["out_of_memory"]) == (case["settings"] == "derived")
     is_derived = case["settings"] == "derived" and case["stage"] in SUPERVISED
     assert ("optim.lr" in read_manifest(run_dir)["derived"]) == is_derived
     assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
