@@ -23,7 +23,7 @@ SplitT = TypeVar("SplitT")
 
 
 class TokenBudget(int):
-    """The value of train.micro_batch_tokens after plan/budget.py has completed it.
+    """The value of train.micro_batch_tokens after the memory plan has completed it.
 
     Attributes:
         pass_tokens: The fixed cost of a pass, as the number of tokens that take as long.

@@ -22,7 +22,7 @@ from rlhf_cli.export.merge import find_inputs
 from rlhf_cli.models.load import DownloadBar, explain_load_error, load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.policy import open_policy
-from rlhf_cli.plan.rl.dry_run import Estimate
+from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.run import session
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
 from rlhf_cli.run.revisions import with_commits
