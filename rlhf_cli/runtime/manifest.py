@@ -71,7 +71,6 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
         "code_changes": [*(old.get("code_changes") or []), *edits] if goes_on else [],  # see run/edited_code.py
         "labels": old.get("labels") if goes_on else None,  # of a classifier
-        "fitted_head": old.get("fitted_head") if goes_on else None,  # a reward model's verdict reads it
         "token_rows": old.get("token_rows") if goes_on else None,  # see run/model/untrained_tokens.py
         "metrics": {},
         "world_size": world_size,
@@ -84,6 +83,8 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
     }
+    if goes_on and "fitted_head" in old:  # a reward model's verdict reads it
+        manifest["fitted_head"] = old["fitted_head"]
     if goes_on:
         edited = {edit["path"] for edit in edits}
         unedited = {path: digest for path, digest in manifest["inputs"].items() if path not in edited}
