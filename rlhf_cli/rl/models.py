@@ -12,6 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
 from pathlib import Path
+from typing import cast
 
 import torch
 from torch import Tensor, nn
@@ -44,7 +45,7 @@ from rlhf_cli.plan.rl.sources import (
 )
 from rlhf_cli.reward.model.source import RewardModelInfo, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
-from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
+from rlhf_cli.rollout.engine import BuiltinEngine, EngineName, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.end_tokens import find_end_tokens
@@ -100,7 +101,7 @@ class Models:
         self._handed_over = run.run_dir / ".vllm"
         if run.ranks.is_main:  # a start that was killed may have left it
             shutil.rmtree(self._handed_over, ignore_errors=True)
-        self.engine_name = config.generation.engine  # the memory plan has replaced `auto`
+        self.engine_name = cast(EngineName, config.generation.engine)  # the memory plan has replaced `auto`
         self.writers: dict[str, ModelWriter] = {}
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
         self._start = find_start(config.model.path, config.model.revision)
