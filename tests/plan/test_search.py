@@ -171,7 +171,7 @@ def test_the_choice_fills_the_gpu(planned):
     assert number(r"micro_batch_tokens=(\d+)", large) > 4096
     assert 60 < number(r"memory per rank\D*([\d.]+)", large) < 70
     small = planned(40)
-    assert number(r"checkpointing=([\d.]+)", small) > 0.5
+    assert number(r"checkpointing=([\d.]+)", small.replace("=true", "=1")) > 0.5
     assert 30 < number(r"memory per rank\D*([\d.]+)", small) < 35
 
 

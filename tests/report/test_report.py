@@ -145,7 +145,7 @@ def test_a_row_for_each_run(tmp_path: Path) -> None:
     assert others == [["m", "merge-lora", "complete", "shards 2"]]
     # 4 + 6, 1 + 2, 3 + 5 s in phases; of 1021 s; the most memory
     assert plain(time_and_memory(runs).rows)[0] == [
-        "ppo", "ppo", "1 h 1 min", "17 min 1 s", "10 s", "3.0 s", "8.0 s", "16 min 40 s", "–", "–", "2.50", "–",
+        "ppo", "ppo", "1 h 1 min", "17 min 1 s", "10 s", "3.0 s", "8.0 s", "16 min 40 s", "–", "–", "2.50", "–", "–",
     ]  # fmt: skip
 
 

@@ -152,8 +152,9 @@ def test_an_unset_micro_batch_follows_the_batch(command, world_size, size):
     assert to_dict(with_micro_batch(config, world_size))["train"]["micro_batch_size"] == size
 
 
-def test_an_explicit_batch_must_suit_the_ranks():
-    (problem,) = check_request(config_of("sft train.global_batch_size=4"), 3, True, False)
+def test_an_explicit_batch_must_suit_the_ranks_only_with_a_fixed_micro_batch():
+    assert not check_request(config_of("sft train.global_batch_size=4"), 3, True, False)
+    (problem,) = check_request(config_of("sft train.global_batch_size=4 train.micro_batch_size=1"), 3, True, False)
     assert problem.key == "train.global_batch_size"
     assert problem.message.endswith("3 or 6")
 
