@@ -104,6 +104,7 @@ def find_alarms(
     stage: str,
     is_verified: bool = False,
     penalizes_learned: bool = False,
+    was_collapsed: bool = False,
 ) -> dict[str, str]:
     """Return a message by alarm name for each monitored metric that is out of bounds.
 
@@ -114,11 +115,19 @@ def find_alarms(
         watched: The initial policy's metrics, followed by the latest ones. Their mean is compared with the first.
         is_verified: See `is_verifiable`.
         penalizes_learned: A KL penalty opposes a learned reward, so that the KL should settle.
+        was_collapsed: Halve the limits of a collapse, since a policy has not recovered by hovering near them.
     """
+    halved = COLLAPSE if was_collapsed else ()
 
     def limit_of(name: str) -> float:
         limit: float = getattr(settings, name)
-        return 0.0 if is_verified and isinstance(limit, Unset) else limit
+        if is_verified and isinstance(limit, Unset):
+            return 0.0
+        return limit / 2 if name in halved else limit
+
+    def option_of(name: str) -> str:
+        option = f"{stage}.alarms.{name} = {getattr(settings, name):g}"
+        return f"half of {option}, after a collapse" if name in halved else option
 
     if len(watched) < 2:
         return {}
@@ -151,10 +160,7 @@ def find_alarms(
         symptoms["length_drift"] = f"mean length went from {before[LENGTH]:.1f} to {now[LENGTH]:.1f} tokens"
 
     advice = f"This may be reward hacking: read samples/, then raise {stage}.kl_coef, lower optim.lr or stop earlier"
-    alarms = {
-        name: f"{symptom} ({stage}.alarms.{name} = {getattr(settings, name):g}). {advice}"
-        for name, symptom in symptoms.items()
-    }
+    alarms = {name: f"{symptom} ({option_of(name)}). {advice}" for name, symptom in symptoms.items()}
     if isinstance(settings.kl_budget, Unset) and not (penalizes_learned and kl > RUNAWAY_KL * settings.kl_budget):
         alarms.pop("kl_budget", None)  # it remains a symptom of divergence
     last = latest[-1]

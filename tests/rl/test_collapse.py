@@ -75,6 +75,11 @@ def test_a_collapsed_policy_must_return_halfway_to_recover():
     assert after([0, 0.2, 0.4, 0.6], {3: {"overlap": 0.3}})[0].iteration == 3
 
 
+def test_an_alarm_after_a_collapse_quotes_the_options_own_value(notice_handler):
+    after([0, 0.2, 0.4], {1: {"ended": 0.1}, 2: {"overlap": 0.3}})
+    assert "(half of ppo.alarms.overlap_rise = 0.35, after a collapse)" in notice_handler.notices[-1].message
+
+
 def test_concise_responses_are_no_collapse():
     assert after([0, 0.5], {1: {"length": 20.0}})[0].iteration == 1
     assert after([0, 0.5], {1: {"length": 5.0}}, sources=[FUNCTION])[0].iteration == 1

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import Any
 
 from rlhf_cli.notices import notify
@@ -30,7 +29,7 @@ from rlhf_cli.rl.evaluation.selection import evaluation_at, is_above, is_scored
 from rlhf_cli.rl.metrics import matched_distinct_2
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.schema import AlarmConfig, RlConfig
+from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.reward import source_names
 
 # An evaluation is due when the root of the KL has grown by both of these: at 0.5, 2, 4, 8, 12, 18, 24 and 31 nats. A
@@ -112,8 +111,7 @@ class Monitor:
         by_source = {name: values.get(f"reward/{name}", []) for name in source_names(config.reward.sources)}
         is_verified = is_verifiable(config, by_source, state.first_eval.get("eval_length", 0.0))
         watched = watched_in_evaluations(state.first_eval, metrics, state.evaluations)
-        limits = _halved(config.alarms) if was_collapsed else config.alarms
-        alarms = find_alarms(watched, limits, config.stage, is_verified)
+        alarms = find_alarms(watched, config.alarms, config.stage, is_verified, was_collapsed=was_collapsed)
         alarms |= find_select_by_alarm(state.evaluations, config.eval.select_by, config.alarms, config.stage)
         self._raise(alarms, metrics, may_stop=True)
         excess = excess_of(config, state)
@@ -164,9 +162,3 @@ class Monitor:
             state.raised += [] if name in state.raised else [name]
         if alarms and may_stop and self.config.alarms is not None and self.config.alarms.action == "stop":
             state.halted = True
-
-
-def _halved(alarms: AlarmConfig) -> AlarmConfig:
-    """The limits for a collapsed policy, which has not recovered by hovering near them. Each stays set or unset."""
-    limits = {name: getattr(alarms, name) for name in COLLAPSE}
-    return replace(alarms, **{name: type(limit)(limit / 2) for name, limit in limits.items()})
