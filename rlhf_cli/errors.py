@@ -77,7 +77,7 @@ def install_hint(extra: str) -> str:
 
 
 class RlhfError(Exception):
-    """What the user asked for cannot be done. The message says what, where, what is allowed, what to do."""
+    """The base class of rlhf's errors. The message says what is wrong, where, and what to do."""
 
     exit_code = EXIT_BAD_REQUEST
 
@@ -99,7 +99,7 @@ class CheckpointError(RlhfError):
 
 
 class RunFailed(RlhfError):
-    """The run started and broke: a dead rank, a full disk, a loss that became NaN."""
+    """A run failed after it had started, as with a dead rank, a full disk or a loss of NaN."""
 
     exit_code = EXIT_FAILED
 

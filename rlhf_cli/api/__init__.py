@@ -39,9 +39,10 @@ def compose(stage: str, overrides: list[str]) -> Any:
 
 
 def sft(config: schema.SftConfig) -> Path:
-    """Supervised fine-tuning, in processes of its own as on the command line. Returns the run directory.
+    """Supervised fine-tuning. Returns the run directory.
 
-    Raises ConfigError when the request is wrong, RunFailed when the run fails, like the other stages.
+    Like every stage, it starts its own processes. It raises ConfigError for an invalid config, and RunFailed if the run
+    fails.
     """
     return _run("sft", config)
 
@@ -72,7 +73,7 @@ def ppo(config: schema.PpoConfig) -> Path:
 
 
 def grpo(config: schema.PpoConfig) -> Path:
-    """PPO whose config was made by compose("grpo", ...). Returns the run directory."""
+    """GRPO, with a config from compose("grpo", ...). Returns the run directory, whose model is the policy."""
     return _run("grpo", config)
 
 

@@ -262,16 +262,20 @@ def open_reward(
     device: str | torch.device | None = None,
     **options: Any,
 ) -> Scorer:
-    """Open one source of rewards: a reward model by its path (run directory, local HF directory, hub id), a Python
-    function, or any other by the options of reward.sources (type, label, measure, function, url ...).
+    """Open one reward source, to score responses in this process.
 
-    >>> reward = open_reward("runs/rm")                                                  # doctest: +SKIP
-    >>> reward.score(["What is a floor?"], ["The lower side of a room."])                # doctest: +SKIP
-    [1.37]
-    >>> open_reward("runs/mood", type="classifier", label="happy").score(None, ["Hey!"]) # doctest: +SKIP
-    [-0.22]
+    Args:
+        path: A reward model (run directory, local directory or Hub ID), or a reward function.
+        normalize, clip, batch_size: As the options of the section `reward`.
+        device: None = the GPU, if there is one.
+        options: Further options of an entry of `reward.sources`, such as `type`, `label` or `url`.
 
-    device: None = the GPU if there is one. Raises RlhfError when it cannot be opened.
+    Raises:
+        RlhfError: The source cannot be opened.
+
+    Example:
+        open_reward("runs/rm").score(["Name a prime."], ["Seven."])
+        open_reward("runs/mood", type="classifier", label="happy").score(None, ["Hey!"])
     """
     source: dict[str, Any] = {"function" if callable(path) else "path": path, **options}
     if callable(source.get("function")):
@@ -286,7 +290,7 @@ def open_reward(
 
 @dataclass
 class Scorer:
-    """An open reward source."""
+    """A reward source that `open_reward` has opened."""
 
     rewards: Rewards
 
@@ -296,10 +300,12 @@ class Scorer:
         responses: Sequence[str],
         columns: Mapping[str, Sequence[Any]] | None = None,
     ) -> list[float | None]:
-        """One reward per response; None where the source has no score for it.
+        """Return one reward per response, or None where the source has no score.
 
-        prompts: each a text (one message of the user), a list of {"role", "content"}, or None (the response is raw
-        text, without a template); None for all of them at once. columns: further columns for functions and references.
+        Args:
+            prompts: Each is a user's message, a list of {"role", "content"}, or None for a response that is plain text
+                without a template. None instead of the list stands for all of them.
+            columns: Further columns, with a value per response, for reward functions and reference answers.
         """
         for name, given in (("prompts", prompts), ("responses", responses)):
             if isinstance(given, str):
