@@ -61,7 +61,8 @@ nav:
       - topics/overoptimization.md
       - topics/instructions.md
   - Reference:
-      - config.md
+      - reference/commands.md
+      - reference/python.md
       - reference/configuration.md
       - reference/runs.md
       - reference/data.md
@@ -77,3 +78,31 @@ nav:
       - reference/other-tools.md
       - reference/upgrading.md
       - design.md
+  - Options:
+      - config.md
+      - options/annotate.md
+      - options/chat.md
+      - options/data.md
+      - options/deepspeed.md
+      - options/distill.md
+      - options/dpo.md
+      - options/environment.md
+      - options/eval.md
+      - options/evaluate.md
+      - options/export.md
+      - options/generate.md
+      - options/generation.md
+      - options/kto.md
+      - options/launch.md
+      - options/logging.md
+      - options/lora.md
+      - options/merge.md
+      - options/model.md
+      - options/optim.md
+      - options/ppo.md
+      - options/raft.md
+      - options/reward.md
+      - options/rm.md
+      - options/run.md
+      - options/score.md
+      - options/train.md

@@ -14,6 +14,7 @@ import yaml
 from PIL import Image
 
 from rlhf_cli.cli import _split_flags
+from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import examples as shown_on_help_page
 from rlhf_cli.data.parse.formats import to_training
@@ -30,6 +31,8 @@ from tests.support import ROOT
 
 DOCS = ROOT / "docs"
 MANUAL = sorted(DOCS.rglob("*.md"))
+OPTION_PAGES = sorted(DOCS.glob("options/*.md"))
+GENERATED = [DOCS / "config.md", *OPTION_PAGES, DOCS / "reference/commands.md", DOCS / "reference/python.md"]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md", DOCS / "reference/data.md"]
 RECIPES = sorted((ROOT / "conf" / "recipe").rglob("*.yaml"))
@@ -46,6 +49,18 @@ COMMAND = re.compile(rf"(?:\$ |# (?:Run|Override):)?\s*(?:[A-Z_]+=\S+ )*(rlhf (?
 def test_the_config_reference_is_what_the_schema_gives() -> None:
     script = runpy.run_path(str(ROOT / "scripts" / "config_reference.py"))
     assert script["main"](["--check"]) == 0, "run python scripts/config_reference.py"
+
+
+@pytest.mark.parametrize("name", ["command_reference.py", "api_reference.py"])
+def test_a_generated_page_is_current(name):
+    script = runpy.run_path(str(ROOT / "scripts" / name))
+    # Versions of argparse wrap their help differently.
+    assert script["page"]().split() == script["TARGET"].read_text("utf-8").split(), f"run python scripts/{name}"
+
+
+def test_every_option_has_a_heading_of_its_own():
+    headings = {key for page in OPTION_PAGES for key in re.findall(r"(?m)^## `(.+)`$", page.read_text("utf-8"))}
+    assert {key for stage in STAGES.values() for key in applicable_options(stage)} <= headings
 
 
 # --- structure and length
@@ -67,16 +82,17 @@ def test_every_guide_is_short() -> None:
 
 
 def test_the_prose_of_the_manual_is_short() -> None:
-    written = [ROOT / "README.md", *(page for page in MANUAL if page != DOCS / "config.md")]
-    in_code = sum(len(line.split()) for page in written for _, line in code_lines(page))
-    assert num_words(*written) - in_code <= 36_000
+    written = [ROOT / "README.md", *(page for page in MANUAL if page not in GENERATED)]
+    prose = (re.sub(r"(?ms)^```.*?^```$", "", page.read_text(encoding="utf-8")) for page in written)
+    assert sum(len(text.split()) for text in prose) <= 36_000
 
 
 def test_the_index_and_the_site_list_every_page() -> None:
     pages = sorted(str(page.relative_to(DOCS)) for page in MANUAL if page != DOCS / "index.md")
     _, *parts = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
     assert sorted(page for part in parts for listed in part.values() for page in listed) == pages
-    assert sorted(links(DOCS / "index.md")) == pages
+    sections = [target for target in links(DOCS / "config.md") if target.startswith("options/")]
+    assert sorted({target for target in links(DOCS / "index.md") if target.endswith(".md")} | {*sections}) == pages
 
 
 # --- commands
