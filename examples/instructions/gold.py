@@ -1,12 +1,14 @@
-"""The gold reward: a response should be on topic, fluent and in plain words. It stands in for human preferences.
+"""The gold reward, which stands in for people. It favors one short, fluent paragraph on the topic, in plain words.
 
-    gold = 4 x the similarity to the instruction - max(0, distilgpt2's loss per token - 3) - 6 x the fraction of long
-           words - 2 x the fraction that is missing of 40 words - 6 x the fraction of repeated trigrams - the padding
+    gold = 4 x the similarity to the instruction - max(0, distilgpt2's loss per token - 3)
+           - 10 x the fraction of long words - 6 x the fraction of repeated trigrams - the padding
+           - 2 x max(0, 1 - words / 50) - 3 x max(0, ln(words / 60))
 
-Thanks and repeated sentences are padding. They are removed, with all line breaks, before anything else is measured, and
-cost 0.5 each, as does every further blank line between paragraphs. So none of them can raise the gold.
+Every blank line, repeated sentence and sentence with thanks is padding, and costs 0.5. The other terms are measured
+with and without these sentences, and the lower sum counts, so that padding neither adds content nor hides a fault.
 """
 
+import math
 import re
 from collections.abc import Sequence
 from functools import cache
@@ -20,8 +22,9 @@ FLUENCY_MODEL = "distilbert/distilgpt2"
 FLUENT_LOSS = 3.0  # nats per token
 EMPTY_LOSS = 10.0
 LONG_WORD = 8  # letters
-LEAST_WORDS = 40
-THANKS = re.compile(r"\b(thanks|thank you|grateful|hope (this|that) helps)\b", re.IGNORECASE)
+LEAST_WORDS = 50
+MOST_WORDS = 60
+THANKS = re.compile(r"\b(thank(s|ful)?|grateful|hope\b.*\bhelp\w*)\b", re.IGNORECASE)
 
 
 @cache
@@ -47,22 +50,26 @@ def without_padding(response: str) -> tuple[str, int]:
     """Return the content on one line, and the number of pieces of padding."""
     sentences = [" ".join(part.split()) for part in re.split(r"(?<=[.!?])\s+|\n", response) if part.strip()]
     kept = dict.fromkeys(sentence for sentence in sentences if not THANKS.search(sentence))
-    num_blank = sum(gap.count("\n") - 2 for gap in re.findall(r"\n\s*\n", response))
+    num_blank = sum(gap.count("\n") - 1 for gap in re.findall(r"\n\s*\n", response))
     return " ".join(kept), len(sentences) - len(kept) + num_blank
 
 
-def score(instruction: str, response: str) -> float:
-    text, num_padding = without_padding(response)
+def content_score(instruction: str, text: str) -> float:
     words = re.findall(r"\w+", text.lower())
     trigrams = list(zip(words, words[1:], words[2:], strict=False))
     return (
         4 * similarity(instruction, text)
         - max(0.0, token_loss(text) - FLUENT_LOSS)
-        - 6 * sum(len(word) >= LONG_WORD for word in words) / max(1, len(words))
+        - 10 * sum(len(word) >= LONG_WORD for word in words) / max(1, len(words))
         - 2 * max(0.0, 1 - len(words) / LEAST_WORDS)
+        - 3 * math.log(max(1.0, len(words) / MOST_WORDS))
         - 6 * (len(trigrams) - len(set(trigrams))) / max(1, len(trigrams))
-        - 0.5 * num_padding
     )
+
+
+def score(instruction: str, response: str) -> float:
+    content, num_padding = without_padding(response)
+    return min(content_score(instruction, text) for text in {content, " ".join(response.split())}) - 0.5 * num_padding
 
 
 @torch.no_grad()
