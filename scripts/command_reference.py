@@ -34,7 +34,8 @@ def page() -> str:
 
 def stage_section(stage: StageInfo) -> str:
     commands = "\n".join(examples(stage))
-    text = f"## rlhf {stage.name}\n\n{stage.summary}\n\n```bash\n{commands}\n```\n\n"
+    summary = stage.summary[0].upper() + stage.summary[1:]
+    text = f"## rlhf {stage.name}\n\n{summary}.\n\n```bash\n{commands}\n```\n\n"
     text += f"Most used options: {', '.join(map(option_link, stage.most_used.split()))}.\n"
     return text + (f"It has [recipes](../config.md#recipes-of-rlhf-{stage.name}).\n" if recipes(stage) else "")
 

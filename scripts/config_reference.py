@@ -104,7 +104,8 @@ def options_by_section() -> dict[str, Options]:
 
 def section_page(section: str, keys: Options) -> str:
     """A heading for each option, which the site's search finds. Commands that agree on an option share their line."""
-    parts = [f"# {section}\n\n{MARK}"]
+    title = "Top-level options" if section == TOP_LEVEL else section
+    parts = [f"# {title}\n\n{MARK}"]
     for key, variants in keys.items():
         parts.append(f"## `{key}`\n")
         for meaning in dict.fromkeys(variant.meaning for variant in variants):

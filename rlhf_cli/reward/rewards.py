@@ -304,7 +304,7 @@ class Scorer:
 
         Args:
             prompts: Each is a user's message, a list of {"role", "content"}, or None for a response that is plain text
-                without a template. None instead of the list stands for all of them.
+                without a template. `prompts=None` treats every response as plain text.
             columns: Further columns, with a value per response, for reward functions and reference answers.
         """
         for name, given in (("prompts", prompts), ("responses", responses)):
