@@ -24,7 +24,7 @@ EMPTY_LOSS = 10.0
 LONG_WORD = 8  # letters
 LEAST_WORDS = 50
 MOST_WORDS = 60
-THANKS = re.compile(r"\b(thank(s|ful)?|grateful|hope\b.*\bhelp\w*)\b", re.IGNORECASE)
+THANKS = re.compile(r"\b(thank(s|ful)?|grateful|hope( \w+){1,3} helps?)\b", re.IGNORECASE)
 
 
 @cache
@@ -69,7 +69,8 @@ def content_score(instruction: str, text: str) -> float:
 
 def score(instruction: str, response: str) -> float:
     content, num_padding = without_padding(response)
-    return min(content_score(instruction, text) for text in {content, " ".join(response.split())}) - 0.5 * num_padding
+    whole = " ".join(THANKS.sub("", response).split())
+    return min(content_score(instruction, text) for text in {content, whole}) - 0.5 * num_padding
 
 
 @torch.no_grad()
