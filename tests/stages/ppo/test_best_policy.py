@@ -2,6 +2,7 @@
 
 import json
 import re
+from functools import partial
 from statistics import fmean, pstdev
 
 import pytest
@@ -146,20 +147,25 @@ def test_no_policy_after_a_reward_models_limit_is_delivered_also_after_a_kill(pp
     assert_same_run(whole, cut, "model", "last_policy")
 
 
-def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(ppo, root, tmp_path):
+@pytest.mark.parametrize("num_ranks", [1, pytest.param(2, marks=[pytest.mark.distributed, pytest.mark.exhaustive])])
+def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(ppo, root, tmp_path, num_ranks):
     """The reward peaks after iteration 1. The script makes the responses after iteration 3 count as blank."""
     options = [*SMALL, "data.validation_split_percentage=0", f"data.eval_path={root}/a.jsonl", "train.eval_every=1"]
-    options += [f"reward.sources=[{source(root, 'collapsing')}, {{path: {ppo.reward}, weight: 1e-9}}]"]
+    collapsing = source(root, "collapsing", ", responses_per_call: 1")  # so that every rank runs its patch
+    options += [f"reward.sources=[{collapsing}, {{path: {ppo.reward}, weight: 1e-9}}]"]
     options += ["optim.schedule=constant", "optim.warmup_ratio=0", "train.save_every=1", "ppo.critic=policy"]
     options += ["ppo.kl_coef=0.05", "reward.normalize=false"]
+    if num_ranks > 1:
+        options += ["lora=r16", "lora.target_modules=[v_proj]", *ZERO3]
+    run = partial(ppo.run, ranks=num_ranks)
     whole = tmp_path / "whole"
     cut = tmp_path / "cut"
-    ppo.run(tmp_path / "short", *options, "ppo.num_iterations=2", "ppo.result=last")
-    assert ppo.run(whole, *options, "ppo.num_iterations=3")["best_iteration"] == 1
+    run(tmp_path / "short", *options, "ppo.num_iterations=2", "ppo.result=last")
+    assert run(whole, *options, "ppo.num_iterations=3")["best_iteration"] == 1
     assert equal(weights(whole, "last_sound_policy"), weights(tmp_path / "short"))
     assert "has collapsed (blank_rise)" in (whole / "model/README.md").read_text()
-    ppo.run(cut, *options, "ppo.num_iterations=3", phase="end", iteration=2, how="kill")
-    ppo.run(cut, *options, "ppo.num_iterations=3")
+    run(cut, *options, "ppo.num_iterations=3", phase="end", iteration=2, how="kill")
+    run(cut, *options, "ppo.num_iterations=3")
     assert_same_run(whole, cut, "model", "last_sound_policy", "last_policy")
 
 
