@@ -92,7 +92,8 @@ def test_the_index_and_the_site_list_every_page() -> None:
     _, *parts = yaml.safe_load((ROOT / "mkdocs.yml").read_text(encoding="utf-8"))["nav"]
     assert sorted(page for part in parts for listed in part.values() for page in listed) == pages
     sections = [target for target in links(DOCS / "config.md") if target.startswith("options/")]
-    assert sorted({target for target in links(DOCS / "index.md") if target.endswith(".md")} | {*sections}) == pages
+    listed = {target for target in links(DOCS / "index.md") if target.endswith(".md")}
+    assert sorted({*listed, *sections}) == pages
 
 
 # --- commands
