@@ -2,7 +2,7 @@
 # The README's pipeline on real instructions, with a gold reward in place of people (docs/topics/overoptimization.md).
 # It sets only LoRA and the size of each run, and needs no GPU. Run it again to resume.
 #
-#   examples/instructions/run.sh                                  everything, in runs/alpaca
+#   examples/instructions/run.sh                                    everything, in runs/alpaca
 #   PPO_ARGS='ppo.num_iterations=40' examples/instructions/run.sh   options for one stage: SFT, RM, PPO or RAFT
 set -euo pipefail
 example=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
