@@ -62,8 +62,10 @@ def test_responses_may_be_alike_if_a_verifier_checks_them(options, length, resul
     assert bool(notice_handler.notices) == (result == 0 or "result" in options or "more" in options)
 
 
-def test_a_collapse_does_not_make_a_server_look_like_a_verifier():
-    monitor = monitor_of(sources=[{"type": "http", "url": "http://localhost", "name": "rm"}])
+@pytest.mark.parametrize("stage", ["ppo", "raft"])
+@pytest.mark.parametrize("source", [FUNCTION, {"type": "http", "url": "http://localhost", "name": "rm"}])
+def test_a_collapse_does_not_make_a_source_look_like_a_verifier(stage, source):
+    monitor = monitor_of(stage, [source])
     evaluate(monitor, 0, {"reward": list(NOISE), "reward/rm": list(NOISE)}, **SOUND)
     evaluate(monitor, 1, {"reward": [9] * 8, "reward/rm": [9] * 8}, **SOUND | {"length": 5, "overlap": 1})
     assert choose_outcome(monitor.config, monitor.state).iteration == 0

@@ -116,12 +116,13 @@ class Monitor:
         self._raise(alarms, metrics, may_stop=True)
         excess = excess_of(config, state)
         is_binding = plan.rule != "last"
-        # A source that is not trained on knows better than these symptoms, and a program may ask for short answers.
-        may_be_learned = config.has_learned_reward or any(s.type == "http" and s.weight for s in config.reward.sources)
+        # A source that is not trained on knows better than these symptoms, and so does a verifier of short answers.
         is_short = metrics.get("eval_length", 0.0) < SHORT_RESPONSE and "blank_rise" not in alarms
-        is_trusted = config.eval.select_by or (is_short and (is_verified or not may_be_learned))
+        is_trusted = config.eval.select_by or (is_short and is_verified)
         is_guarded = config.defaults_of is None and not is_trusted
-        if is_guarded and alarms.keys() & set(COLLAPSE):
+        may_be_learned = config.has_learned_reward or any(s.type == "http" and s.weight for s in config.reward.sources)
+        excused = set() if may_be_learned else {"length_drop"}  # a program may ask for short responses
+        if is_guarded and alarms.keys() & (set(COLLAPSE) - excused):
             state.collapsed_steps.append(state.iteration)
         elif excess is None or not is_binding or state.iteration <= excess.last_candidate:
             is_passed_over = bool(alarms and heeds_alarms(config) and state.best_step)
