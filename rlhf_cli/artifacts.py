@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import difflib
 import json
+import os
 import re
 import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.errors import ModelError
-from rlhf_cli.files import digest_tree, stamp_files, write_json
+from rlhf_cli.errors import DataError, ModelError
+from rlhf_cli.files import Stamps, digest_tree, read_yaml, stamp_files, write_json
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.stored_heads import (
     GENERATES,
@@ -68,6 +69,8 @@ OWN_CLASS = (
 )
 PICKLED = ("*.bin", "*.pt", "*.pth", "*.ckpt")
 TOKENIZER_FILES = ("*token*", "*vocab*", "*.model", "*.tiktoken")  # also of tokenizers with code of their own
+# A file that is added to a model changes it only if loading would read it.
+LOADED_PATTERNS = ("*.safetensors", "*config.json", "tokenizer*", "*.jinja")
 
 
 # --- runs
@@ -152,6 +155,62 @@ def run_of(place: Path) -> Path | None:
     return place.parent if output.get("path") == place.name else None
 
 
+def model_in(place: Path) -> Path:
+    """The directory of a model's files, given that directory or its run."""
+    with suppress(ModelError):
+        return place / str((read_manifest(place).get("output") or {}).get("path", ""))
+    return place
+
+
+def find_input(
+    run_dir: Path,
+    manifest: Mapping[str, Any],
+    recorded: str,
+    is_same: Callable[[Path], bool],
+    exists: Callable[[Path], bool] = os.path.exists,
+) -> Path:
+    """Find a parent, base or file that a run read: relative to the run first, and then at its recorded path.
+
+    If it is in both places, a copy of a run takes its own, and a moved run the one with the recorded content. The
+    result may be missing or have other content, which the caller reports.
+
+    Args:
+        recorded: The absolute path that it had.
+        is_same: Whether a candidate has the recorded content.
+    """
+    here = run_dir.resolve()
+    if here.parent.name == REPLACED:
+        here = here.parent  # which is beside its parents, as the run was
+    found = []
+    for origin in _origins(here, manifest, Path(recorded)):
+        place = Path(os.path.normpath(here / os.path.relpath(recorded, origin)))
+        if origin != here and exists(place):
+            if os.path.isfile(origin / MANIFEST):
+                return place
+            found.append(place)
+    if not found or (Path(recorded) not in found and exists(Path(recorded))):
+        found.append(Path(recorded))
+    return found[0] if len(found) == 1 else next(filter(is_same, found), found[0])
+
+
+def _origins(run_dir: Path, manifest: Mapping[str, Any], recorded: Path) -> list[Path]:
+    """Where a run may have been when it recorded a path. Releases up to 0.4.0 stored only the run_dir as typed."""
+    with suppress(LookupError, TypeError):
+        return [Path(manifest["made_from"]["run_dir"])]
+    with suppress(DataError, LookupError, TypeError):
+        typed = Path(read_yaml(run_dir / "config.yaml")["run_dir"])
+        typed = typed.joinpath(*run_dir.parts[-2:]) if is_checkpoint(run_dir) else typed
+        origins = list(dict.fromkeys(folder / typed for folder in reversed(recorded.parents)))
+        return [run_dir] if run_dir in origins else origins
+    return []
+
+
+def find_parent(run_dir: Path, manifest: Mapping[str, Any], entry: Mapping[str, Any]) -> Path:
+    """`find_input` for an entry of the manifest's `parents` that has a run_dir."""
+    digest = entry.get("digest")
+    return find_input(run_dir, manifest, entry["run_dir"], lambda run: digest_tree(model_in(run)) == digest)
+
+
 # --- models
 
 
@@ -159,7 +218,8 @@ class Artifact(NamedTuple):
     """A model as its files and the manifest of its run describe it. What they do not tell is None.
 
     named: as the user wrote it; path: directory of the weights, or a hub id, of which nothing else is known here;
-    manifest: of its run, or {}; settings: its config.json, or the adapter_config.json of an adapter.
+    manifest: of its run, or {}; settings: its config.json, or the adapter_config.json of an adapter;
+    base: current directory or hub id of the model that an adapter was trained on.
     """
 
     named: str
@@ -167,6 +227,7 @@ class Artifact(NamedTuple):
     manifest: Mapping[str, Any] = {}
     settings: Mapping[str, Any] = {}
     is_adapter: bool = False
+    base: str | None = None
 
     @property
     def is_local(self) -> bool:
@@ -209,11 +270,6 @@ class Artifact(NamedTuple):
         names = self.settings.get("architectures")
         return names[0] if isinstance(names, list) and names and isinstance(names[0], str) else None
 
-    @property
-    def base(self) -> str | None:
-        """Directory or hub id of the model that an adapter was trained on; None for a whole model."""
-        return str(self.settings.get("base_model_name_or_path") or "") if self.is_adapter else None
-
     def weights(self, revision: str | None) -> tuple[str, str | None]:
         """(directory or hub id, revision) of the whole weights to read: an adapter's base as it was trained on.
 
@@ -225,6 +281,21 @@ class Artifact(NamedTuple):
     def base_digest(self) -> str | None:
         """Digest of the base's files when the adapter was trained."""
         return self.manifest.get("base_digest")
+
+    @property
+    def base_files(self) -> Stamps:
+        """The base's files when the adapter was trained; {} if its run has not recorded them."""
+        with suppress(LookupError, TypeError):
+            files = {entry["option"]: entry["files"] for entry in self.manifest["made_from"]["inputs"]}
+            return dict(files.get("the base of model.path") or files["model.path"])
+        return {}
+
+    def has_base(self, folder: Path) -> bool:
+        """Whether a directory holds the adapter's base, as far as its run tells. Unchanged weights are not read."""
+        if CONFIG in self.base_files:  # of a checkpoint, other files are recorded
+            now = stamp_files(model_files(folder), self.base_files)
+            return self.base_files.keys() <= now.keys() and not model_differs(self.base_files, now)
+        return self.base_digest is None or digest_tree(folder) == self.base_digest
 
     @property
     def template(self) -> str | None:
@@ -297,12 +368,38 @@ def find(path: str | Path, *kinds: str) -> Artifact:
             raise ModelError(f"{run_dir} is finished, but {folder} is missing; run its command again")
     is_adapter = (folder / ADAPTER).is_file() and not any(folder.glob("model*.safetensors"))
     settings = folder / (ADAPTER if is_adapter else CONFIG)
-    found = Artifact(str(path), str(folder), manifest, _read_json(settings) if settings.is_file() else {}, is_adapter)
+    found = Artifact(str(path), str(folder), manifest, _read_json(settings) if settings.is_file() else {})
+    if is_adapter:
+        found = _as_adapter(found)
     if kinds and found.kind not in (*kinds, None) and not ("reward" in kinds and found.head):
         if kinds == ("reward",) and not found.is_adapter and (folder / "pytorch_model.bin").is_file():
             check_weights(folder)  # the pickle may hold a head
         raise ModelError(_wrong_kind(found, kinds))
     return found
+
+
+def _as_adapter(found: Artifact) -> Artifact:
+    """Read an adapter's settings, and find its base."""
+    settings = _read_json(Path(found.path) / ADAPTER)
+    base = str(settings.get("base_model_name_or_path") or "")
+    run_dir = run_of(Path(found.path))
+    if run_dir and os.path.isabs(base):
+        base = str(find_input(run_dir, found.manifest, base, found.has_base))
+    if run_dir and found.base_digest and not (os.path.isdir(base) or is_hub_id(base)):
+        # The base or the adapter was moved alone. Try the base as it was typed, and the runs beside the adapter's.
+        typed = Path(found.manifest.get("base_model") or base).expanduser()
+        folders = [model_in(typed), *sorted(run_dir.resolve().parent.glob("[!.]*/model"))]
+        fitting = (folder for folder in folders if (folder / CONFIG).is_file() and found.has_base(folder))
+        base = next(map(os.path.realpath, fitting), base)
+    return found._replace(settings=settings, is_adapter=True, base=base)
+
+
+def check_base(adapter: Artifact, base: str) -> None:
+    """Raise ModelError if a local base is not the one that an adapter was trained on."""
+    if os.path.isdir(base) and not adapter.has_base(Path(base)):
+        wrong = f"{base} is not the model that the adapter {adapter.named} was trained on, or has changed since"
+        merge = f"rlhf merge-lora merge.adapter={adapter.named} merge.base=..."
+        raise ModelError(f"{wrong}; restore it, train the adapter again, or merge it into a copy of its base: {merge}")
 
 
 def find_model(path: str, *kinds: str, weights: bool = True) -> Artifact:
@@ -340,14 +437,14 @@ def find_adapter(path: str, allow_pickle: bool = False) -> Artifact:
     if "adapter_model.safetensors" not in weights and not allow_pickle:
         wrong = f"{folder} has pickled weights only (adapter_model.bin), which can run code when they are read"
         raise ModelError(f"{wrong}; if you trust their source, set merge.allow_pickle=true (tensors only are read)")
-    return found._replace(settings=_read_json(folder / ADAPTER), is_adapter=True)  # also where a whole model is beside
+    return _as_adapter(found)  # also where a whole model is beside
 
 
 def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
     """A model of one of these kinds: a full one, or an adapter if its base is there. weights: as for
     `find_model`.
 
-    Raises ModelError as `find_model` does, and for an adapter that lacks its weights or its base.
+    Raises ModelError as `find_model` does, and for an adapter that lacks its weights or its unchanged base.
     """
     found = find(path, *kinds)
     if kinds == ("reward",):  # only a policy has a pickled head, and as a policy it does not need it
@@ -360,6 +457,7 @@ def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
         wrong = f"{found.path} is an adapter whose base model is missing ({found.base or 'it names none'})"
         merge = f"rlhf merge-lora merge.adapter={found.path} merge.base=..."
         raise ModelError(f"{wrong}; merge it into a copy of its base first: {merge}")
+    check_base(found, found.base)
     return found
 
 
@@ -403,6 +501,14 @@ def model_files(folder: Path) -> dict[str, Path]:
     """The files of a model by name, without hidden ones and documentation; {} if there is no such directory."""
     paths = sorted([*folder.glob("[!.]*"), *folder.glob("*/*.jinja")]) if folder.is_dir() else []
     return {str(path.relative_to(folder)): path for path in paths if path.is_file() and path.suffix != ".md"}
+
+
+def model_differs(before: Stamps, now: Stamps) -> bool:
+    """Whether a model's files have other content. Deleting some is no change."""
+    return any(
+        before[name]["digest"] != stamp["digest"] if name in before else any(map(Path(name).match, LOADED_PATTERNS))
+        for name, stamp in now.items()
+    )
 
 
 def has_tokenizer(folder: Path) -> bool:

@@ -223,11 +223,10 @@ def _check_merge(problems: Problems, merge: schema.MergeConfig) -> None:
     adapter = problems.ask("merge.adapter", artifacts.find_adapter, merge.adapter, allow_pickle=merge.allow_pickle)
     if adapter is None or merge.base:
         return
-    named = [name for name in (adapter.manifest.get("base_model"), adapter.base) if name]
-    if not named:
+    if not adapter.base:
         problems.add("merge.base", f"is required: {adapter.named} does not name its base model")
-    elif not any(Path(name).expanduser().is_dir() or artifacts.is_hub_id(name) for name in named):
-        problems.add("merge.base", f"is required: the adapter's base model {named[-1]} no longer exists")
+    elif not (Path(adapter.base).expanduser().is_dir() or artifacts.is_hub_id(adapter.base)):
+        problems.add("merge.base", f"is required: the adapter's base model {adapter.base} no longer exists")
 
 
 # --- rewards

@@ -21,7 +21,7 @@ import torch.distributed as dist
 from safetensors import safe_open
 from torch import Tensor, nn
 
-from rlhf_cli.artifacts import MANIFEST, finished_manifest, read_manifest
+from rlhf_cli.artifacts import MANIFEST, find_parent, finished_manifest, read_manifest
 from rlhf_cli.errors import ModelError, tell_error
 from rlhf_cli.files import digest_tree, read_yaml, write_json
 from rlhf_cli.models.load import resolve_dtype
@@ -33,10 +33,12 @@ from rlhf_cli.run.lengths import resolve_run_lengths
 from rlhf_cli.run.model.build import build_model
 from rlhf_cli.run.model.start import find_start, load_base, make_trainable
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.run.outdated import located_inputs
 from rlhf_cli.run.revisions import pinned
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, zero_state
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.inputs import as_entry
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import STAGES, DeepspeedConfig, from_file
@@ -102,8 +104,10 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
         "metrics": {"iterations" if stage.iterates else "steps": float(step)},
         "code_changes": (manifest.get("code_changes") or [])[: state["loop"].get("num_code_changes", 0)],
     }
-    if made_from := manifest.get("made_from"):  # see `relocated` in run/outdated.py
-        made_from["run_dir"] = str(Path(made_from["run_dir"], path.parent.name, path.name))
+    if "made_from" in manifest:  # like the adapter's base, all paths are those of now
+        parents = [entry | {"run_dir": str(find_parent(run_dir, manifest, entry))} for entry in manifest["parents"]]
+        made_from = as_entry(path, located_inputs(run_dir, manifest), manifest["made_from"].get("names") or {})
+        manifest |= {"parents": parents, "made_from": manifest["made_from"] | made_from}
     manifest = finished_manifest(path, manifest | {"status": "complete", "output": writer.output()})
     write_model_card(path, manifest)
     write_json(path / MANIFEST, manifest)

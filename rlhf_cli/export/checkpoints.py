@@ -15,7 +15,7 @@ import yaml
 
 from rlhf_cli.artifacts import MANIFEST, is_checkpoint, read_manifest
 from rlhf_cli.errors import ConfigError, ModelError, tell
-from rlhf_cli.run.outdated import compare_stored
+from rlhf_cli.run.outdated import compare_stored, set_path
 from rlhf_cli.schema import written
 
 # The inputs from which a model, its tokenizer and its chat template are built.
@@ -78,9 +78,5 @@ def _located_config(run_dir: Path, read_config: Callable[[Path], dict[str, Any]]
         if state == "changed":
             raise ModelError(f"{named.option}: {named.path} has changed since the run read it; restore it")
         if named.kind != "base" and named.place.exists():
-            *sections, name = named.option.split(".")
-            section = values
-            for key in sections:
-                section = section[key]
-            section[name] = named.path
+            set_path(values, named)
     return values

@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import CONFIG, at_key, find, find_adapter, find_model, run_of
+from rlhf_cli.artifacts import CONFIG, at_key, check_base, find, find_adapter, find_model, run_of
 from rlhf_cli.data.render.templates import Template, resolve_template, scored_templates
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.files import check_space, digest_tree
@@ -176,10 +176,12 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
         found = find_adapter(str(config.adapter), config.allow_pickle)
     adapter, adapter_run = Path(found.path), found.manifest
     settings = adapter_settings(adapter)
-    known = [n for n in (adapter_run.get("base_model"), settings.base_model_name_or_path) if n]
-    name = config.base or next((n for n in known if Path(n).expanduser().is_dir()), known[-1])
+    own = str(found.base)
+    own = str(run_of(Path(own)) or own) if own and Path(own).is_dir() else own
+    name = config.base or own
     with at_key("merge.base"):
         found_base = find_model(name, "policy", "reward", weights=False)
+        check_base(found, found_base.path)
     base, is_local = found_base.path, found_base.is_local
     revision = config.base_revision or (None if config.base else settings.revision)
     if not (is_local or download or isinstance(try_to_load_from_cache(base, CONFIG, revision=revision), str)):
@@ -189,12 +191,7 @@ def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
         )
     digest = digest_tree(Path(base)) if is_local else None
     trained_on = adapter_run.get("base_digest")
-    if digest and trained_on and digest != trained_on:
-        raise ModelError(
-            f"merge.base: {name} is not the model that {config.adapter} was trained on, or has changed since"
-            f" (digest {digest[:12]}, the run started from {trained_on[:12]}); set merge.base to that model"
-        )
-    is_own_base = (digest and digest == trained_on) or (name in known and revision == settings.revision)
+    is_own_base = (digest and trained_on) or (name in (own, found.base) and revision == settings.revision)
     if not is_own_base and isinstance(reward := adapter_run.get("reward"), Mapping):  # its accuracy was not measured
         adapter_run = {**adapter_run, "reward": {key: value for key, value in reward.items() if key != "verdict"}}
     has_tokenizer = any(adapter.glob("tokenizer*"))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.artifacts import find_input, find_parent
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
@@ -54,7 +55,7 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
         replaced = {str(path) for path in outdated.replaced_parents(Path(box.key))}
         for entry in entries(manifest, "parents"):
             if isinstance(entry.get("run_dir"), str):
-                key = _listed_path(entry["run_dir"], runs)
+                key = str(find_parent(Path(box.key), manifest, entry))
                 if key in replaced:
                     box.parents.append((str(entry.get("role", "?")), add_replaced(key)))
                     continue
@@ -65,17 +66,18 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
                     waiting.append((add(key, _last_parts(key), *fields), found))
                 box.parents.append((str(entry.get("role", "?")), boxes[key]))
         base = manifest.get("base_model")
-        keys = [*replaced, *(parent.key for _, parent in box.parents)]
+        keys = [*replaced, *(str(entry.get("run_dir")) for entry in entries(manifest, "parents"))]
         if isinstance(base, str) and not any(_ends_in(key, base) for key in keys):
+            if Path(base).is_absolute():
+                base = str(find_input(Path(box.key), manifest, base, Path.is_dir))
             inside = str(Path(base).parent)  # the run that made it, if it is named by its model/
             base = inside if inside in boxes else base
             if makers := [key for key in replaced if _ends_in(f"{key}/model", base) or key == base]:
                 box.parents.append(("base", add_replaced(makers[0])))
             else:
                 box.parents.append(("base", add(base, _last_parts(base), "model", "not made by rlhf")))
-        for entry in entries(manifest, "data"):  # rows that a listed run has made, or samples of it
-            path = Path(str(entry.get("path")))
-            makers = [key for place in (path, *path.parents) if (key := _listed_path(str(place), runs)) in boxes]
+        for path in _data_paths(Path(box.key), manifest, outdated):  # rows that a listed run has made, or its samples
+            makers = [str(place) for place in (path, *path.parents) if str(place) in boxes]
             box.parents += [("data", add_replaced(key) if key in replaced else boxes[key]) for key in makers[:1]]
     for _ in boxes:  # enough for the longest chain; circles, which only damaged manifests have, do not go on for ever
         for box in boxes.values():
@@ -84,13 +86,10 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
     return [[box for box in boxes.values() if box.depth == depth] for depth in depths]
 
 
-def _listed_path(recorded: str, runs: Sequence[RunRecord]) -> str:
-    """The path of the run that a manifest means. Runs that were moved together are found by the run_dir they were
-    started with, if that fits one of them only."""
-    if any(str(run.path) == recorded for run in runs):
-        return recorded
-    fitting = [str(run.path) for run in runs if _ends_in(recorded, str(run.config.get("run_dir") or ""))]
-    return fitting[0] if len(fitting) == 1 else recorded
+def _data_paths(run_dir: Path, manifest: Mapping[str, Any], outdated: Outdated) -> list[Path]:
+    """Where a run's data is now, or else where it was."""
+    found = [named.place.resolve() for named, _ in outdated.inputs(run_dir) if named.kind == "data"]
+    return list(dict.fromkeys(found)) or [Path(str(entry.get("path"))) for entry in entries(manifest, "data")]
 
 
 def _ends_in(absolute: str, named: str) -> bool:

@@ -18,12 +18,12 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
+from rlhf_cli.artifacts import find_parent
 from rlhf_cli.files import read_rows
 from rlhf_cli.report.conditions import Conditions, initial_policy, reward_sources, sampling_options, without_seed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import Prompt, RunRecord, attempt, numbered, read_run
-from rlhf_cli.run.outdated import compare_stored, relocated
-from rlhf_cli.runtime.inputs import Input
+from rlhf_cli.run.outdated import compare_stored
 from rlhf_cli.runtime.output.plots import Chart, Curve, Point, Row, as_number
 from rlhf_cli.runtime.output.tables import short_names
 from rlhf_cli.stats.means import crossed_mean
@@ -207,7 +207,7 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
             step = 1  # of a model from elsewhere, which is a single point
             if origin := evaluation["origins"].get(policy):
                 step = int(origin["step"])
-                path = relocated(Input("", "model", origin["run_dir"]), run.path, run.manifest).place.resolve()
+                path = find_parent(run.path, run.manifest, origin).resolve()
                 trained = find_run(path)
                 is_replaced = path in outdated.replaced_parents(run.path)
                 track.name = f"{trained.name} (replaced)" if is_replaced else trained.name

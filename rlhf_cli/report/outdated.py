@@ -25,7 +25,7 @@ class Outdated:
         """Why a run is outdated; [] if it is not."""
         found = []
         visited = (*descendants, run_dir)
-        for named, state in self._inputs(run_dir):
+        for named, state in self.inputs(run_dir):
             parent = named.run_dir
             if state == "changed":
                 found.append(f"{named.option}: {_shown(named.place)} has changed")
@@ -35,10 +35,10 @@ class Outdated:
 
     def replaced_parents(self, run_dir: Path) -> set[Path]:
         """The run directories that no longer hold the result that a run was made from."""
-        changed = (named.run_dir for named, state in self._inputs(run_dir) if state == "changed")
+        changed = (named.run_dir for named, state in self.inputs(run_dir) if state == "changed")
         return {parent for parent in changed if parent is not None}
 
-    def _inputs(self, run_dir: Path) -> list[ComparedInput]:
+    def inputs(self, run_dir: Path) -> list[ComparedInput]:
         if run_dir not in self._compared:
             self._compared[run_dir] = []
             try:

@@ -18,8 +18,7 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
-from rlhf_cli.artifacts import Artifact, read_manifest
-from rlhf_cli.errors import ModelError, RunFailed
+from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -58,7 +57,7 @@ from rlhf_cli.run.session import Run, engine_part
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
-from rlhf_cli.runtime.distributed import GENERATION, SCORING, broadcast_object, gather_objects, memory_phase
+from rlhf_cli.runtime.distributed import GENERATION, SCORING, gather_objects, memory_phase
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
@@ -104,9 +103,9 @@ class Models:
         self.writers: dict[str, ModelWriter] = {}
         self.dtype = resolve_dtype(config.model.dtype, run.ranks.device)
         self._start = find_start(config.model.path, config.model.revision)
-        self._policy_path, reference = find_paths(config, bundle)
+        policy_path, reference = find_paths(config, bundle)
         self.ends = find_end_tokens(config, bundle, run.say)
-        critic = find_critic(config, bundle, self._policy_path)
+        critic = find_critic(config, bundle, policy_path)
         self._base: PreTrainedModel | None = None  # with LoRA the policy's, without the adapter; others may read it
         self._initial_policy: nn.Module | None = None  # with LoRA: `_base`, and the adapter to start from
         self._checkpoint = checkpoint
@@ -318,15 +317,10 @@ class Models:
 
     def _load_reward_model(self, source: RewardSourceConfig, info: RewardModelInfo, device: torch.device) -> nn.Module:
         """The model behind a reward source, as reward.model asks for it: over the policy's frozen base
-        (sharing=hydra), or with weights of its own.
-
-        Raises ModelError for an adapter that does not fit the shared base.
-        """
+        (sharing=hydra), or with weights of its own."""
         hydra = self.config.models.shares_base
         on_base = hydra and info.found.base is not None
-        if on_base:
-            self._check_base(source, info.found)
-        elif hydra:
+        if hydra and not on_base:
             self.run.say(f"{source.path}: loaded separately, because it is not an adapter on the shared base")
 
         def load(place: torch.device) -> nn.Module:
@@ -346,14 +340,3 @@ class Models:
         frozen.phase = SCORING
         self.frozen_rewards.append(frozen)
         return frozen.module
-
-    def _check_base(self, source: RewardSourceConfig, adapter: Artifact) -> None:
-        """Raise ModelError when the shared base has changed since a reward adapter was trained on it."""
-        now = read_manifest(self.run.run_dir).get("base_digest") if self.run.ranks.is_main else None
-        if adapter.base_digest not in (None, broadcast_object(now)):
-            stage = self.config.stage
-            raise ModelError(
-                f"{source.path} is an adapter of {adapter.base}, but {stage}.sharing=hydra needs one that was trained"
-                f" on the policy's own weights, {self._policy_path} in its current state. Train it on that model (`rlhf"
-                f" rm` with lora=r16), or merge it (rlhf merge-lora) and use {stage}.sharing=separate"
-            )

@@ -9,7 +9,17 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from rlhf_cli.artifacts import MANIFEST, RERUN, TOKENIZER_FILES, find, is_checkpoint, model_files, read_manifest, run_of
+from rlhf_cli.artifacts import (
+    MANIFEST,
+    RERUN,
+    TOKENIZER_FILES,
+    find,
+    is_checkpoint,
+    model_differs,
+    model_files,
+    read_manifest,
+    run_of,
+)
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.sources import local_files, paths_of
@@ -29,8 +39,6 @@ DATA_OPTIONS = {
     "ppo.ptx.data.path": ("ppo.ptx.data.split",),
 }
 TOKENIZER_PATTERNS = (*TOKENIZER_FILES, "merges.txt", "*.jinja")
-# A file that is added to a model changes it only if loading would read it.
-LOADED_PATTERNS = ("*.safetensors", "*config.json", "tokenizer*", "*.jinja")
 
 
 class Input(NamedTuple):
@@ -50,6 +58,11 @@ class Input(NamedTuple):
     @property
     def place(self) -> Path:
         return or_bundled(Path(self.path).expanduser()).absolute()
+
+    @property
+    def is_derived(self) -> bool:
+        """Whether it follows from another input, as an adapter's base does. `option` is then a phrase."""
+        return " " in self.option
 
     @property
     def run_dir(self) -> Path | None:
@@ -186,10 +199,7 @@ def differs(kind: Kind, before: Stamps, now: Stamps) -> bool:
         return False
     if kind not in MODEL_KINDS:
         return [stamp["digest"] for stamp in before.values()] != [stamp["digest"] for stamp in now.values()]
-    return any(
-        before[name]["digest"] != stamp["digest"] if name in before else _matches(name, LOADED_PATTERNS)
-        for name, stamp in now.items()
-    )
+    return model_differs(before, now)
 
 
 def _matches(name: str, patterns: tuple[str, ...]) -> bool:
@@ -213,7 +223,7 @@ def variable_names(config: Mapping[str, Any]) -> dict[str, str]:
 
 
 def as_entry(run_dir: Path, records: Mapping[str, RecordedInput], names: Mapping[str, str]) -> dict[str, Any]:
-    """The manifest's `made_from`. Its run_dir tells later whether the project has moved. names: `variable_names`."""
+    """The manifest's `made_from`. Its run_dir makes the paths relative, see `find_input`. names: `variable_names`."""
     inputs = [record.input._asdict() | {"files": record.files} for record in records.values()]
     return {"run_dir": str(run_dir.resolve()), "inputs": inputs, "names": dict(names)}
 

@@ -19,7 +19,7 @@ from rlhf_cli import notices
 from rlhf_cli.annotate.results import ANNOTATION, write_results
 from rlhf_cli.annotate.server import serve
 from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study, plan
-from rlhf_cli.artifacts import COMPARISONS, JUDGEMENTS, read_manifest, update_manifest
+from rlhf_cli.artifacts import COMPARISONS, JUDGEMENTS, find_parent, read_manifest, update_manifest
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import keep_image, with_paths
 from rlhf_cli.data.prepare.examples import parsed_rows
@@ -181,11 +181,11 @@ def rows_of(path: str, paths: list[str]) -> str:
     """Of a policy that another one of these paths was trained from, what it answered to the same prompts; of other runs
     that train the newest responses to held-out prompts. Everything else stands for itself."""
     run_dir = Path(path).expanduser()
-    start = {"role": "policy", "run_dir": str(run_dir.resolve())}
     for other in (Path(other).expanduser() for other in paths):
         before = other / "samples" / "eval_00000000.jsonl"
-        parents = read_manifest(other).get("parents") or []
-        if before.is_file() and any(start.items() <= parent.items() for parent in parents):
+        child = read_manifest(other)
+        starts = [entry for entry in child.get("parents") or [] if entry["role"] == "policy" and "run_dir" in entry]
+        if before.is_file() and any(find_parent(other, child, entry) == run_dir.resolve() for entry in starts):
             return str(before)
     for names in ("eval_*.jsonl", "step_*.jsonl"):
         if found := sorted((run_dir / "samples").glob(names)):

@@ -446,7 +446,7 @@ def test_hydra_knows_a_copied_base_by_its_content(made: Path, tmp_path: Path) ->
     assert "must be the policy's base" in problems(command)[0]
     (tmp_path / "copy" / "model" / "more.txt").unlink()
     change(tmp_path / "lora" / "manifest.json", base_digest="of what the base was then")
-    assert "must be the policy's base" in problems(command)[0]
+    assert "is not the model that the adapter" in problems(command)[0]
     change(tmp_path / "lora" / "manifest.json", base_digest=digest_tree(made / "sft" / "model"))
     assert not problems(command)
     (tmp_path / "copy" / "model" / "model.safetensors").write_bytes(b"other")

@@ -219,7 +219,7 @@ def test_the_chain_says_what_was_made_from_what(tmp_path: Path) -> None:
     moved = make("moved", "ppo", policy=old / "sft", reward=old / "rm")
     for path in (sft, moved):
         (path / "config.yaml").write_text(f"stage: {path.name}\nrun_dir: runs/{path.name}\n")
-    assert chain(sft, moved)[1] == {"moved": [("policy", "sft"), ("reward", "runs/rm")]}
+    assert chain(sft, moved)[-1] == {"moved": [("policy", "sft"), ("reward", f"{tmp_path.name}/rm")]}
     # A circle, which only damaged manifests have, does not go on for ever.
     one = make("one", "sft", policy=tmp_path / "two")
     assert sorted(name for step in chain(one, make("two", "sft", policy=one)) for name in step) == ["one", "two"]

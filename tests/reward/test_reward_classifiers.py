@@ -241,7 +241,7 @@ def test_what_cannot_be_used_is_refused_with_what_to_do(tmp_path: Path) -> None:
         open_reward(tmp_path / "strict").rewards.score([text])
     write_adapter(tmp_path / "lora" / "model", policy)
     write_run(tmp_path / "lora", "adapter", base_digest="of another base")
-    with pytest.raises(ModelError, match="is no longer the one that the adapter"):
+    with pytest.raises(ModelError, match="is not the model that the adapter"):
         open_reward(tmp_path / "lora")
 
 

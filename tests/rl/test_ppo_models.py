@@ -131,7 +131,7 @@ ALONE = HYDRA | {"critic": "policy"}
 @pytest.mark.parametrize(
     ("policy", "source", "more", "told"),
     [
-        ("moved", "lora_moved", ALONE, "lora_moved is an adapter of .*trained on the policy's own weights"),
+        ("moved", "lora_moved", ALONE, "moved.model is not the model that the adapter .*lora_moved"),
         ("sft", "rm", {"ref": "sft_hh"}, f"^ppo.ref: .*{TEMPLATE}"),
         ("sft", "rm", {"ref": "same_template"}, "no error"),
         ("sft", "rm", {"critic": "rm_hh"}, f"^ppo.critic: .*{TEMPLATE}"),

@@ -30,7 +30,6 @@ from rlhf_cli.data.render.tokenize import (
 )
 from rlhf_cli.data.rows import half_character
 from rlhf_cli.errors import DataError, ModelError, RunFailed
-from rlhf_cli.files import digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads.foreign_head import TOKEN, adapter_head_settings, set_head_settings
@@ -189,11 +188,6 @@ def load_classifier(config: RewardSourceConfig, info: RewardModelInfo, device: t
             if hasattr(transformers, info.architecture.architectures[0]) or out_of_memory(error):
                 raise
             raise ModelError(f"{error}. {OWN_CLASS}") from error
-    if found.base_digest and Path(found.base).is_dir() and digest_tree(Path(found.base)) != found.base_digest:
-        raise ModelError(
-            f"the base {found.base} is no longer the one that the adapter {found.path} was trained on;"
-            " restore it, or train the adapter again"
-        )
     base = load_reward_model(settings, found.base, dtype, info.labels or None, 0, device, len(info.tokenizer))
     try:
         return load_adapter(base, found.path)

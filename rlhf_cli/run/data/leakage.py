@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.artifacts import find_parent, read_manifest
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
@@ -83,8 +83,8 @@ def find_leaked(run_dir: Path, digests: np.ndarray, owners: np.ndarray) -> list[
         with suppress(ModelError):  # a damaged relative is no reason to stop
             manifest = read_manifest(Path(earlier))
         for parent in manifest.get("parents") or []:
-            if parent.get("run_dir") and parent["run_dir"] not in runs:
-                runs.append(parent["run_dir"])
+            if parent.get("run_dir") and (path := str(find_parent(Path(earlier), manifest, parent))) not in runs:
+                runs.append(path)
         if file.is_file():
             count = len(np.unique(owners[np.isin(digests, np.load(file))]))
             if count:

@@ -22,6 +22,7 @@ from rlhf_cli.artifacts import (
     ADAPTER,
     describe_code_changes,
     describe_memory_plan,
+    find_parent,
     is_hub_id,
     read_manifest,
     with_derived_values,
@@ -164,22 +165,22 @@ def _history(run_dir: Path, manifest: Mapping[str, Any]) -> list[Stage]:
             break
         if stages[-1].settings.get("model.init") == "scratch":
             break
-        run_dir = Path(parents[0]["run_dir"])
-        manifest = _parent_manifest(manifest, parents[0])
+        run_dir = find_parent(run_dir, manifest, parents[0])
+        manifest = _parent_manifest(manifest, parents[0], run_dir)
     return [stage for stage in reversed(stages) if stage.info.method]
 
 
-def _parent_manifest(child: Mapping[str, Any], parent: Mapping[str, Any]) -> Mapping[str, Any]:
+def _parent_manifest(child: Mapping[str, Any], parent: Mapping[str, Any], run_dir: Path) -> Mapping[str, Any]:
     """The manifest of the run that `child` started from; {} if its directory no longer holds that model."""
-    run_dir = Path(parent["run_dir"])
     try:
         manifest = read_manifest(run_dir)
     except ModelError:
         return {}
     if manifest.get("status") != "complete":
         return {}
-    # A digest takes minutes for a large model, so it is compared only if the run may have been repeated or extended.
-    if manifest.get("finished") and manifest["finished"] >= child.get("started", ""):
+    # A digest takes minutes for a large model, so it is compared only if the run has moved or may have run again.
+    is_later = manifest.get("finished") and manifest["finished"] >= child.get("started", "")
+    if is_later or str(run_dir) != parent["run_dir"]:
         return manifest if digest_tree(run_dir / manifest["output"]["path"]) == parent.get("digest") else {}
     return manifest
 
