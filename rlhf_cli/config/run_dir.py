@@ -7,7 +7,7 @@ import fcntl
 import json
 import os
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, timezone
 from itertools import count
@@ -37,7 +37,7 @@ from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
-from rlhf_cli.run.outdated import ComparedInput, compare_request
+from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten, public, written
 from rlhf_cli.schema.stages.info import applying
@@ -103,13 +103,15 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     if not has_progress(run_dir):
         return RunStatus("new", ["an earlier start never reached a step; starting over"])
     stage = STAGES[values["stage"]]
-    changes, conflicts = _differences(frozen_path, values, manifest, spelled)
-    if conflicts and (resume != "redo" or read_stored(run_dir)["stage"] != stage.stage):
+    stored = read_stored(run_dir)
+    changes, conflicts = _differences(run_dir, stored, values, manifest, spelled)
+    if conflicts and (resume != "redo" or stored["stage"] != stage.stage):
         raise _other_config(run_dir, conflicts, stage.stage)
     output = run_dir / str((manifest.get("output") or {}).get("path", ""))
     is_lost = complete and not (output.is_file() or (output.is_dir() and any(output.iterdir())))
     # The stage itself deals with inputs that are named by an option that has changed.
-    compared = compare_request(run_dir, manifest, values) if (complete or resume == "redo") and not conflicts else []
+    compares = (complete or resume == "redo") and not conflicts
+    compared = compare_request(run_dir, manifest, values, stored) if compares else []
     compared = [entry for entry in compared if not entry.input.option.startswith(tuple(changes))]
     if resume == "edited" and stage.trains and (changes or is_lost):  # it resumes, and the ranks record the edit
         compared = [entry for entry in compared if entry.input.kind != "code"]
@@ -212,13 +214,14 @@ def _reject_newer_formats(run_dir: Path, manifest: dict[str, Any]) -> None:
 
 
 def _differences(
-    frozen_path: Path, new: dict[str, Any], manifest: dict[str, Any], spelled: Callable[[str], str]
+    run_dir: Path, stored: dict[str, Any], new: dict[str, Any], manifest: dict[str, Any], spelled: Callable[[str], str]
 ) -> tuple[dict[str, str], list[str]]:
     """(option -> a note for the user, for each allowed change; a line for each other option that differs).
 
-    Texts are compared as they are with the variables of now: a new token in one of them is no other config.
+    Texts are compared as they are with the variables of now: a new token in one of them is no other config. Paths are
+    compared by their content.
     """
-    before = _compared(with_derived_values(read_stored(frozen_path.parent), manifest))
+    before = _compared(with_derived_values(with_current_paths(run_dir, manifest, stored, new), manifest))
     after = _compared(with_derived_values(new, manifest))
     stage = STAGES[new["stage"]]
     may_differ = (*MAY_DIFFER, *applying(stage.may_differ, after))
@@ -237,13 +240,30 @@ def _differences(
             notes[name] = f"{name} is increased from {was} to {now}"
         elif key.startswith(stage.may_change):
             notes[key] = f"{key} has changed; {stage.change_note}"
-        elif public(was) == public(now):
-            advice = f"If only an access token has changed, update it in {frozen_path} too"
-            reference = "a token given as ${oc.env:NAME} may change at any time"
-            problems.append(f"{name}: a URL has a different query than in this run. {advice}; {reference}")
         else:
-            problems.append(f"{name}: was {public(was)!r} in this run, now {public(now)!r}")
+            problems += _describe_change(name, was, now, run_dir)
     return notes, problems
+
+
+def _describe_change(name: str, was: Any, now: Any, run_dir: Path) -> Iterator[str]:
+    """A line for each single value that differs, also within a list and its sections."""
+    if was == now:
+        return
+    are_lists = isinstance(was, list) and isinstance(now, list)
+    if are_lists and len(was) == len(now):
+        for index, pair in enumerate(zip(was, now, strict=True)):
+            yield from _describe_change(f"{name}[{index}]", pair[0], pair[1], run_dir)
+    elif are_lists and any(isinstance(entry, dict) for entry in [*was, *now]):
+        yield f"{name}: the number of entries was {len(was)} in this run, now {len(now)}"
+    elif isinstance(was, dict) and isinstance(now, dict):
+        for key in was | now:
+            yield from _describe_change(f"{name}.{key}", was.get(key, "unset"), now.get(key, "unset"), run_dir)
+    elif public(was) == public(now):
+        advice = f"If only an access token has changed, update it in {run_dir / 'config.yaml'} too"
+        reference = "a token given as ${oc.env:NAME} may change at any time"
+        yield f"{name}: a URL has a different query than in this run. {advice}; {reference}"
+    else:
+        yield f"{name}: was {public(was)!r} in this run, now {public(now)!r}"
 
 
 def _compared(values: dict[str, Any]) -> dict[str, Any]:

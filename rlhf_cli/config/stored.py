@@ -11,6 +11,7 @@ import dataclasses
 import json
 import re
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from rlhf_cli.artifacts import CALL_OPTIONS, read_manifest, with_derived_values
 from rlhf_cli.config.choices import Origin, newly_chosen
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.files import read_yaml
+from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.schema.options import AUTO, Unread, collect, filled, is_unset, item_class, known_length
@@ -171,6 +173,8 @@ def restore(
     stored = read_stored(run_dir)
     if stored["stage"] != values["stage"]:
         return values, []  # rejected when the run directory is opened
+    with suppress(ModelError):  # a corrupt manifest
+        stored = with_current_paths(run_dir, read_manifest(run_dir), stored, values)
     stage = STAGES[origin.command]
     given = copy.deepcopy(origin.given)
     is_complete = values["resume"] == "redo"

@@ -16,7 +16,9 @@ from rlhf_cli.files import digest_file, digest_tree, write_json
 from rlhf_cli.notices import KEPT, kept_with
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
+from rlhf_cli.runtime.inputs import named_inputs, recorded_inputs
 from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.schema import to_dict
 
 MADE = "made.json"
 
@@ -30,8 +32,8 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     made_from: plain values, digests of files and models among them. alone: results of all other inputs are removed.
     """
     root = run.run_dir / PARTS
-    key, *old_keys = result_keys(made_from)
-    folders = [root / key]
+    key, *old_keys = result_keys(made_from)  # releases up to 0.5.0 knew the inputs by their paths
+    folders = [root / result_keys(_without_paths(made_from, _contents(run)))[0], root / key]
     if started_before(run.run_dir, "0.3.0"):
         _move_old_parts(run.run_dir)
         folders += [root / old_key for old_key in old_keys]
@@ -45,6 +47,24 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     parts.mkdir(parents=True, exist_ok=True)
     write_json(root / PARTS_VERSION_FILE, {"version": PARTS_VERSION})
     return parts
+
+
+def _contents(run: Run) -> dict[str, str]:
+    """For the path of each local input as the config has it, the digests of its files."""
+    recorded = recorded_inputs(run.run_dir, read_manifest(run.run_dir))
+    named = [entry for entry in named_inputs(to_dict(run.config)) if entry.option in recorded] if recorded else []
+    return {entry.path: " ".join(stamp["digest"] for stamp in recorded[entry.option].files.values()) for entry in named}
+
+
+def _without_paths(value: Any, contents: dict[str, str]) -> Any:
+    """Replace PATH, PATH:LINE and PATH:FUNCTION, so that results stay valid when an input moves."""
+    if isinstance(value, dict):
+        return {key: _without_paths(entry, contents) for key, entry in value.items()}
+    if isinstance(value, list | tuple):
+        return [_without_paths(entry, contents) for entry in value]
+    if isinstance(value, str) and (path := value.partition(":")[0]) in contents:
+        return contents[path] + value.removeprefix(path)
+    return value
 
 
 def _move_old_parts(run_dir: Path) -> None:

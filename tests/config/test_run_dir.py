@@ -134,7 +134,7 @@ def test_a_new_token_is_no_other_config(tmp_path: Path, monkeypatch: pytest.Monk
     assert "never reached a step" in told(tmp_path, values("another-model"))
     (tmp_path / ".parts" / "digest" / "scores_0.jsonl").touch()
     assert told(tmp_path, values("${oc.env:TOKEN}")) == "unfinished"
-    assert "sources: a URL has a different query" in told(tmp_path, values("another-model"))
+    assert "sources[0].url: a URL has a different query" in told(tmp_path, values("another-model"))
     assert "secret" not in freeze(tmp_path, values("${oc.env:TOKEN}")).read_text()
     monkeypatch.setenv("TOKEN", "third-secret")
     assert told(tmp_path, values("${oc.env:TOKEN}")) == "unfinished"
