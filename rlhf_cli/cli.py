@@ -46,6 +46,7 @@ HELP_ALL_FLAGS = {"--help-all", "--help_all"}
 TOOLS = {
     "browse": "rlhf_cli.browse.command",
     "status": "rlhf_cli.report.status",
+    "clean": "rlhf_cli.report.clean",
     "quickstart": "rlhf_cli.quickstart",
     "download": "rlhf_cli.download.command",
     "install-vllm": "rlhf_cli.install.vllm",
@@ -146,7 +147,7 @@ def _run(command: str, words: list[str]) -> int:
 
 
 def _tool(command: str, words: list[str]) -> int:
-    if command not in ("browse", "download", "status") and not HELP_FLAGS & {*words}:
+    if command not in ("browse", "clean", "download", "status") and not HELP_FLAGS & {*words}:
         require_linux()
     try:
         return int(importlib.import_module(TOOLS[command]).main(words))

@@ -29,6 +29,7 @@ COMMANDS = {
     "report": "write an HTML report of runs: lineage, curves, samples, timing, settings",
     "browse": "read the responses of an RL run in a web browser, with their scores",
     "status": "list runs with their state, result, parents and size, and whether they are outdated",
+    "clean": "list the checkpoints and replaced weights that can be deleted; --delete deletes them",
     "quickstart": "run the whole pipeline on a tiny model and bundled data",
     "download": "download a dataset by name; --list shows them",
     "install-vllm": "create the separate Python environment for generation.engine=vllm",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 from rlhf_cli.artifacts import REPLACED
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
@@ -16,9 +18,10 @@ from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import EVAL_REWARD, REWARD
 
 HELP = """\
-usage: rlhf status [DIR ...]
+usage: rlhf status [DIR ...] [--json]
 
 List the runs in or below the directories (default: runs), with their state, main result, parents and size on disk.
+--json prints a list with one object per run, which also has its final metrics.
 
 A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Repeat its
 command with resume=redo to run it again, or with resume=keep to accept it."""
@@ -30,18 +33,38 @@ def main(words: list[str]) -> int:
     if {"--help", "-h"} & {*words}:
         print(HELP)
         return EXIT_DONE
-    if flags := [word for word in words if word.startswith("-")]:
+    if flags := [word for word in words if word.startswith("-") and word != "--json"]:
         raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf status --help"))
-    runs = read_runs(find_runs([Path(word).expanduser() for word in words or ["runs"]]))
+    places = [word for word in words if word != "--json"]
+    runs = read_runs(find_runs([Path(place).expanduser() for place in places or ["runs"]]))
     outdated = Outdated()
     boxes = {box.key: box for step in make_chain(runs, outdated) for box in step}
     rows: list[Sequence[str]] = [COLUMNS]
     notes = []
+    records = []
     for run in runs:
         box = boxes[str(run.path)]
-        state = f"{run.status}, outdated" if box.is_outdated else run.status
+        is_missing = is_result_missing(run.path, run.manifest)
+        state = ", ".join([run.status, *["result missing"] * is_missing, *["outdated"] * box.is_outdated])
         parents = ", ".join(dict.fromkeys(parent.name for _, parent in box.parents))
-        rows.append((run.name, run.algorithm, state, box.metric or _other_result(run), parents or "-", _size(run.path)))
+        size = _size(run.path)
+        result = box.metric or _other_result(run)
+        rows.append((run.name, run.algorithm, state, result, parents or "-", format_size(size)))
+        records.append(
+            {
+                "run": run.name,
+                "path": str(run.path),
+                "stage": run.algorithm,
+                "status": run.status,
+                "result_missing": is_missing,
+                "outdated": outdated.reasons(run.path),
+                "metrics": run.final_metrics,
+                "parents": [{"role": role, "path": parent.key} for role, parent in box.parents],
+                "size_bytes": size,
+            }
+        )
+        if is_missing:
+            notes.append(f"{run.name}: {run.manifest['output'].get('path')} is missing or incomplete")
         notes += [f"{run.name} is outdated: {reason}" for reason in outdated.reasons(run.path)]
         warnings = affecting_result(stored_notices(run.manifest))
         if run.selection and (run.series(*EVAL_REWARD) or warnings):
@@ -51,9 +74,12 @@ def main(words: list[str]) -> int:
             notify("unreadable_run", f"{run.name}: {problem}")
         if run.path in outdated.unchecked:
             notify("unreadable_run", f"{run.name}: its inputs could not be compared: {outdated.unchecked[run.path]}")
+    if "--json" in words:
+        print(json.dumps(records, indent=2))
+        return EXIT_DONE
     for folder in sorted({run.path.parent / REPLACED for run in runs}):
         if folder.is_dir():
-            notes.append(f"{folder} holds {_size(folder)} of runs that resume=redo has set aside")
+            notes.append(f"{folder} holds {format_size(_size(folder))} of runs that resume=redo has set aside")
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     for line in [*lines, *([""] if notes else []), *notes]:
@@ -69,10 +95,24 @@ def _other_result(run: RunRecord) -> str:
     return "-"
 
 
-def _size(directory: Path) -> str:
+def is_result_missing(run_dir: Path, manifest: Mapping[str, Any]) -> bool:
+    """Whether a finished run has lost its output, or some of its weights."""
+    if manifest.get("status") != "complete" or not manifest.get("output"):
+        return False
+    output = run_dir / manifest["output"].get("path", "")
+    weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
+    is_there = output.is_file() or any(output.glob("*"))
+    return not (is_there and all((output / name).is_file() for name in weights))
+
+
+def _size(directory: Path) -> int:
     num_bytes = 0
     for folder, _, names in os.walk(directory):
         for name in names:
             with suppress(OSError):  # a running job removes files
                 num_bytes += Path(folder, name).lstat().st_size
+    return num_bytes
+
+
+def format_size(num_bytes: int) -> str:
     return f"{num_bytes / 1e9:.1f} GB" if num_bytes >= 1e9 else f"{num_bytes / 1e6:.1f} MB"

@@ -1,0 +1,107 @@
+"""`rlhf clean` and `rlhf status` on run directories that are written by hand."""
+
+import json
+import shutil
+from hashlib import sha256
+
+import pytest
+
+from rlhf_cli.cli import main
+from rlhf_cli.config.run_dir import lock
+from rlhf_cli.files import write_json, write_text
+
+STEP = "checkpoints/step_00000002"
+STATE = "policy/state-00000-000.safetensors"
+
+
+def write_run(run, status="complete", **more):
+    """Returns the digests of the model's weights and of the checkpoint's."""
+    model, state = (sha256(f"{run}{kind}".encode()).hexdigest() for kind in ("model", "state"))
+    for name in ("model/model.safetensors", "model/config.json", f"{STEP}/{STATE}", f"{STEP}/loop_state.json"):
+        write_text(run / name, "{}")
+    write_text(run / "checkpoints/best_00000001/weights.safetensors", "x" * 300_000)
+    write_text(run / "config.yaml", "stage: ppo\n")
+    write_json(run / STEP / "digests.json", {STATE: state, "loop_state.json": "0"})
+    output = {"output": {"kind": "policy", "path": "model"}, "output_files": {"model.safetensors": {"digest": model}}}
+    write_json(run / "manifest.json", {"stage": "ppo", "status": status, "metrics": {"iterations": 2}} | output | more)
+    return model, state
+
+
+def files(root):
+    return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file() and path.name != ".lock"}
+
+
+def deleted(root, place=None):
+    before = files(root)
+    assert main(["clean", str(place or root), "--delete"]) == 0
+    return before - files(root)
+
+
+def test_it_lists_first_and_then_deletes_only_its_own_files(tmp_path, capsys):
+    write_run(tmp_path / "a")
+    write_run(tmp_path / ".replaced/a.1")
+    for name in (
+        "a/checkpoints/notes.txt",
+        "a/checkpoints/mine/weights.safetensors",
+        ".replaced/a.1/model/my.safetensors",
+    ):
+        write_text(tmp_path / name, "mine")
+    write_text(tmp_path / f"a/checkpoints/.tmp-step_00000003/{STATE}", "cut")
+    before = files(tmp_path)
+    assert main(["clean", str(tmp_path)]) == 0
+    assert "free 0.6 MB" in capsys.readouterr().out
+    assert files(tmp_path) == before
+    saved = [f"{STEP}/{name}" for name in (STATE, "loop_state.json", "digests.json")]
+    saved.append("checkpoints/best_00000001/weights.safetensors")
+    expected = {f"{run}/{name}" for run in ("a", ".replaced/a.1") for name in saved}
+    expected |= {".replaced/a.1/model/model.safetensors", f"a/checkpoints/.tmp-step_00000003/{STATE}"}
+    assert deleted(tmp_path) == expected
+    assert not list(tmp_path.glob("a/checkpoints/step_*")), "it would pass for a checkpoint"
+    write_run(tmp_path / "b")
+    write_text(tmp_path / f"b/{STEP}/policy/notes.txt", "mine")
+    assert not deleted(tmp_path)
+
+
+@pytest.mark.parametrize("status", ["running", "interrupted", "failed"])
+def test_an_unfinished_run_is_kept(tmp_path, status):
+    write_run(tmp_path / "a", status)
+    assert not deleted(tmp_path)
+
+
+def test_a_run_in_use_and_one_without_its_model_are_kept(tmp_path, capsys):
+    write_run(tmp_path / "used")
+    write_run(tmp_path / "lost")
+    (tmp_path / "lost/model/model.safetensors").unlink()
+    with lock(tmp_path / "used"):
+        assert not deleted(tmp_path)
+    capsys.readouterr()
+    assert main(["status", str(tmp_path), "--json"]) == 0
+    records = json.loads(capsys.readouterr().out)
+    assert {record["run"]: record["result_missing"] for record in records} == {"lost": True, "used": False}
+    assert records[0]["metrics"] == {"iterations": 2}
+    main(["status", str(tmp_path)])
+    assert capsys.readouterr().out.count("complete, result missing") == 1
+
+
+def test_weights_that_another_run_has_read_are_kept_after_a_move(tmp_path):
+    _, state = write_run(tmp_path / "a")
+    model, _ = write_run(tmp_path / ".replaced/a.1")
+    write_run(tmp_path / "named")
+    write_run(tmp_path / "child", "interrupted", inputs={"/old/place": state, "/old/base": model})
+    write_text(tmp_path / "child/config.yaml", f"stage: ppo\nmodel:\n  path: runs/named/{STEP}\n")
+    assert not deleted(tmp_path, tmp_path / "a")
+    assert all(name.startswith(".replaced/a.1/checkpoints/") for name in deleted(tmp_path))
+
+
+def test_links_are_not_followed(tmp_path):
+    runs = tmp_path / "runs"
+    write_run(tmp_path / "outside")
+    write_run(runs / "a")
+    shutil.rmtree(runs / "a/checkpoints")
+    (runs / "a/checkpoints").symlink_to(tmp_path / "outside/checkpoints")
+    (runs / "link").symlink_to(tmp_path / "outside")
+    assert not deleted(tmp_path, runs)
+    write_run(runs / "b")
+    names = [STATE, "loop_state.json", "../../config.yaml", str(runs / "a/config.yaml")]
+    write_json(runs / "b" / STEP / "digests.json", dict.fromkeys(names, "a digest"))
+    assert not any(name.endswith("config.yaml") for name in deleted(tmp_path, runs))
