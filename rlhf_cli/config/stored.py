@@ -17,6 +17,8 @@ from typing import Any
 
 from rlhf_cli import __version__
 from rlhf_cli.artifacts import CALL_OPTIONS, read_manifest, with_derived_values
+from rlhf_cli.compat.old_defaults import REWARD_SOURCE
+from rlhf_cli.compat.release import started_before
 from rlhf_cli.config.choices import Origin, newly_chosen
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.files import read_yaml
@@ -181,6 +183,8 @@ def restore(
     for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete)):
         mark_given(given, key)
     restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
+    if is_complete and "reward" in stored:
+        _keep_old_source_defaults(run_dir, restored, stored, origin.given)
 
     today = dict(flatten(values))
     kept = [_describe(spelled(key), value) for key, value in flatten(restored) if today.get(key) != value]
@@ -188,6 +192,16 @@ def restore(
         return restored, []
     more = f" and {len(kept) - MAX_LISTED} more in config.yaml" if len(kept) > MAX_LISTED else ""
     return restored, [f"{run_dir}: keeps its stored settings: {', '.join(kept[:MAX_LISTED])}{more}"]
+
+
+def _keep_old_source_defaults(run_dir: Path, values: dict[str, Any], stored: dict[str, Any], given: Any) -> None:
+    """For resume=redo, which takes the whole list of sources from the command: a new default is no change."""
+    for index, (source, old) in enumerate(zip(values["reward"]["sources"], stored["reward"]["sources"], strict=False)):
+        for name, default in REWARD_SOURCE.items():
+            is_omitted = not _contains(given, ["reward", "sources", str(index), name])
+            with suppress(ModelError):  # a corrupt manifest
+                if is_omitted and old[name] == default and started_before(run_dir, "0.6.0"):
+                    source[name] = default
 
 
 def _describe(key: str, value: Any) -> str:

@@ -27,7 +27,10 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.report import status
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.outdated import compare_request
+from rlhf_cli.run.partial import open_unfinished
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
+from rlhf_cli.schema import to_dict
 from rlhf_cli.schema.options import filled
 from tests.releases import RELEASES, read_json, unpack
 
@@ -335,3 +338,42 @@ def test_an_export_with_one_changed_and_one_deleted_input_is_not_left_as_finishe
     shutil.rmtree("base")
     values = compose_stage("export", ["run_dir=runs/export"]).values
     assert run_status(Path("runs/export"), values, "auto").state == "unfinished"
+
+
+def test_a_path_is_compared_by_its_content(rlhf):
+    rlhf("sft")
+    rlhf("dpo")
+    Path("other").mkdir()
+    for name in ("data.jsonl", "loss.py"):
+        shutil.copy(name, "other")
+    shutil.copy("data.jsonl", "data.txt")
+    assert "finished already" in rlhf("dpo", "data.path=other/data.jsonl", "dpo.loss=other/loss.py:f", "resume=redo")
+    assert "finished already" in rlhf("dpo", f"model.path={Path('runs/sft').absolute()}", "resume=redo")
+    Path("other/data.jsonl").write_text("changed")
+    for change in ("data.path=other/data.jsonl", "data.path=data.txt", "dpo.loss=other/loss.py:g", "model.path=base"):
+        assert f"{change.partition('=')[0]}: was" in rlhf("dpo", change, exit_code=2)
+
+
+def test_a_changed_source_is_shown_as_that_value(rlhf):
+    def sources(file, weight):
+        return f"reward.sources=[{{type: function, path: {file}, function: f}}, {{type: rouge, weight: {weight}}}]"
+
+    rlhf("score", "data.path=data.jsonl", sources("reward.py", 1))
+    Path("reward.py").rename("moved.py")
+    shown = rlhf("score", "data.path=data.jsonl", sources("moved.py", 2), exit_code=2)
+    assert shown.split("\n  - ")[1:] == ["reward.sources[1].weight: was 1.0 in this run, now 2.0\n"]
+
+
+def test_partial_results_survive_a_move_of_their_inputs(rlhf):
+    run_dir = Path("runs/score")
+
+    def folder(data):
+        config = api.compose("score", [f"data.path={data}", REWARD])
+        manifest.begin(run_dir, to_dict(config), 1)
+        return open_unfinished(Run(config, run_dir, None, None, None), [data, [f"{data}:1"]], alone=False)
+
+    first = folder("data.jsonl")
+    Path("data.jsonl").rename("moved.jsonl")
+    assert folder("moved.jsonl") == first
+    Path("moved.jsonl").write_text("changed")
+    assert folder("moved.jsonl") != first
