@@ -85,6 +85,8 @@ KINDS = {
     "reward_gain": Kind(RESULT, ALARM, "A reward model's score rose further than it can be trusted.", True),
     "few_steps": Kind(WARNING, CHECK, "Fewer than 20 optimizer steps are planned."),
     "no_held_out": Kind(WARNING, CHECK, "There are too few prompts to hold any out.", True),
+    "changed_input": Kind(WARNING, CHECK, "An input differs from that of the repeated run, or of the last start."),
+    "untracked_import": Kind(WARNING, CHECK, "Your code imports a module whose edits cannot be noticed."),
     "ignored_option": Kind(WARNING, CHECK, "An option has no effect."),
     "suspect_data": Kind(WARNING, CHECK, "Input may not be read or rendered as intended."),
     "reward_length": Kind(WARNING, CHECK, "Prompt and response can exceed what a reward model reads."),

@@ -15,6 +15,7 @@ from typing import Any
 
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.schema import EnvironmentConfig, to_dict
+from rlhf_cli.user_code import pinned
 
 # How long after `environment.timeout` a process is killed. It interrupts most calls itself, and keeps its state.
 GRACE_SECONDS = 2.0
@@ -44,7 +45,8 @@ class ToolServer:
             )
         assert self._process.stdin is not None
         with self._process.stdin as stream:
-            stream.write(json.dumps(to_dict(config)).encode())
+            sources = [[path, source.hex()] for path, source in pinned.sources.items()]
+            stream.write(json.dumps([to_dict(config), sources]).encode())
         if not self._control.recv(16):
             self.close()
             raise RunFailed("environment: the tool process could not import the tools; see the log for its error")

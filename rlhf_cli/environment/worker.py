@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
 from rlhf_cli.user_code import code_of, describe_error
+from rlhf_cli.user_code.pinned import pin
 
 if TYPE_CHECKING:
     from rlhf_cli.schema import EnvironmentConfig
@@ -176,10 +177,11 @@ def _seed(seed: int) -> None:
 
 
 def main() -> None:
-    """Arguments: the descriptor of the control socket. The config arrives on standard input."""
+    """Arguments: the descriptor of the control socket. The checked config and the code arrive on standard input."""
     control = socket.socket(fileno=int(sys.argv[1]))
     control.set_inheritable(False)
-    config = json.load(sys.stdin, object_hook=lambda section: SimpleNamespace(**section))  # the rank has checked it
+    config, sources = json.load(sys.stdin, object_hook=lambda section: SimpleNamespace(**section))
+    pin({path: bytes.fromhex(source) for path, source in sources})
     _adopt_orphans()
     try:
         _seed(0)

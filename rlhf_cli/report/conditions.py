@@ -8,7 +8,7 @@ from typing import NamedTuple
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import Prompt, RunRecord
-from rlhf_cli.runtime.inputs import recorded_inputs
+from rlhf_cli.runtime.inputs import code_digests, recorded_inputs
 from rlhf_cli.schema import RewardSourceConfig, to_dict
 from rlhf_cli.schema.reward import OWN_MOMENTS, source_labels
 
@@ -41,8 +41,12 @@ class Source(NamedTuple):
 
 def content_of(run: RunRecord, option: str, path: object) -> str:
     """Identify what an option named: by the digests of the files that the run read, or else by its name and commit."""
-    if recorded := recorded_inputs(run.path, run.manifest).get(option):
-        return _as_key(sorted(stamp["digest"] for stamp in recorded.files.values()))
+    records = recorded_inputs(run.path, run.manifest)
+    if option in records:
+        digests = code_digests(records, option).values() or [
+            stamp["digest"] for stamp in records[option].files.values()
+        ]
+        return _as_key(sorted(digests))
     commits = run.manifest.get("commits") or {}
     return _as_key([path, *(commit for name, commit in commits.items() if name.startswith(f"{path}@"))])
 

@@ -51,7 +51,7 @@ from rlhf_cli.rollout.vllm.client import open_vllm
 from rlhf_cli.run.data import images
 from rlhf_cli.run.lengths import SHORT_LIMIT
 from rlhf_cli.run.model.response_limit import NUM_TRIALS, measure_limit
-from rlhf_cli.run.partial import Progress, input_digest, open_unfinished
+from rlhf_cli.run.partial import Progress, code_key, input_digest, open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main, gather_objects, long_work
 from rlhf_cli.schema.options import Unset
@@ -103,6 +103,8 @@ def responses_folder(
     environment = run.config.environment
     if environment.is_enabled:
         code = [Path(file).expanduser().read_bytes().hex() for file in environment.files.values()]
+        names = ["path", "agent", *(f"tools[{number}].path" for number in range(len(environment.tools)))]
+        code += filter(None, (code_key(run, f"environment.{name}") for name in names))
         described = schema.to_dict(environment) | {"timeout": None, "max_concurrent": None, "code": code}
         if not environment.agent:  # releases without these options made the same folder
             del described["agent"], described["extra_prompt_tokens"]

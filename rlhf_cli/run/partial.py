@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -16,11 +16,12 @@ from rlhf_cli.files import digest_file, digest_tree, write_json
 from rlhf_cli.notices import KEPT, kept_with
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.inputs import named_inputs, recorded_inputs
+from rlhf_cli.runtime.inputs import code_digests, named_inputs, recorded_inputs
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import to_dict
 
 MADE = "made.json"
+FIRST_CODE = "code.json"  # in PARTS, see `code_key`
 
 T = TypeVar("T")
 
@@ -85,6 +86,24 @@ def input_digest(run: Run, path: str | None) -> str:
         return ""
     of_runs = {entry["run_dir"]: entry["digest"] for entry in read_manifest(run.run_dir)["parents"]}
     return of_runs.get(str(place)) or (digest_file(place) if place.is_file() else digest_tree(place))
+
+
+def code_key(run: Run, option: str) -> str:
+    """The part of a key that covers an option's Python file with the modules that it imports. Rank 0 only.
+
+    It is empty for the code that the run first saw, so the keys of releases that recorded no modules stay valid.
+    """
+    digests = code_digests(recorded_inputs(run.run_dir, read_manifest(run.run_dir)), option)
+    path = run.run_dir / PARTS / FIRST_CODE
+    first = json.loads(path.read_text(encoding="utf-8")) if path.is_file() else {}
+    if digests and option not in first:
+        write_json(path, first | {option: digests})
+    return json.dumps(digests) if digests and first.get(option, digests) != digests else ""
+
+
+def source_keys(run: Run, paths: Sequence[str | None]) -> list[str]:
+    """For the path of each reward source, a key of its model or its code. Rank 0 only."""
+    return [input_digest(run, path) + code_key(run, f"reward.sources[{i}].path") for i, path in enumerate(paths)]
 
 
 def once(run: Run, made_from: Any, make: Callable[[], T]) -> T:

@@ -28,7 +28,7 @@ from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.notices import Notice, notify
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.derived import with_micro_batch
-from rlhf_cli.run.edited_code import apply_code_changes
+from rlhf_cli.run.edited_code import apply_code_changes, read_code
 from rlhf_cli.run.lengths import resolve_run_lengths
 from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.run.out_of_memory import Failures, record_failure
@@ -53,6 +53,7 @@ from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
+from rlhf_cli.user_code.pinned import pin
 
 ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
 TrainingConfig = SupervisedConfig | RlConfig
@@ -396,6 +397,7 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
         notices.install(manifest.notice_handler(run_dir, display.say))
     else:
         notices.install(notices.Handler(None, run_dir))
+    pin(from_main(lambda: read_code(run_dir)))
     template_time = broadcast_object(read_manifest(run_dir)["template_time"] if ranks.is_main else "")
     set_template_time(datetime.fromisoformat(template_time))
     run = Run(with_commits(config, run_dir, ranks), run_dir, ranks, process.watch, display, requested=config)

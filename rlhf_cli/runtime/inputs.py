@@ -28,6 +28,7 @@ from rlhf_cli.files import Stamps, stamp_files
 from rlhf_cli.schema import STAGES, flatten, split_function
 from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.schema.options import FromEnv
+from rlhf_cli.user_code.imports import Imports
 
 Kind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template"]
 MODEL_KINDS = ("model", "base", "checkpoints", "tokenizer")
@@ -39,6 +40,7 @@ DATA_OPTIONS = {
     "ppo.ptx.data.path": ("ppo.ptx.data.split",),
 }
 TOKENIZER_PATTERNS = (*TOKENIZER_FILES, "merges.txt", "*.jinja")
+IMPORTED = " (imports "  # follows the option of a Python file in that of a module which it imports
 
 
 class Input(NamedTuple):
@@ -122,7 +124,7 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
     for number, source in enumerate(settings.get("reward.sources") or []):
         key = f"reward.sources[{number}]"
         if source.get("type") == "function":
-            yield _code(key, source.get("path"), source.get("function"))
+            yield from _code(f"{key}.path", source.get("path"), source.get("function"))
         else:
             yield Input(f"{key}.path", "model", source.get("path") or "")
         yield Input(f"{key}.tokenizer", "tokenizer", source.get("tokenizer") or "")
@@ -133,22 +135,21 @@ def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
 
     for key, value in stage.custom_functions(settings).items():
         if function := split_function(value):
-            yield Input(key, "code", function.file)
+            yield from _code(key, function.file)
     if agent := split_function(settings.get("environment.agent")):
-        yield Input("environment.agent", "code", agent.file)
-    yield _code("environment", settings.get("environment.path"), settings.get("environment.factory"))
+        yield from _code("environment.agent", agent.file)
+    yield from _code("environment.path", settings.get("environment.path"), settings.get("environment.factory"))
     for number, tool in enumerate(settings.get("environment.tools") or []):
-        yield _code(f"environment.tools[{number}]", tool.get("path"), tool.get("function"))
+        yield from _code(f"environment.tools[{number}].path", tool.get("path"), tool.get("function"))
 
 
-def _code(section: str, path: str | None, function: str | None) -> Input:
-    """A function's file: `path`, or its module if that is in the working directory or on PYTHONPATH."""
-    *module, _ = (function or "").split(".")
-    if not path and module and module[0] != "rlhf_cli":
-        stems = [Path(folder, *module) for folder in ["", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]]
-        files = (file for stem in stems for file in (stem / "__init__.py", Path(f"{stem}.py")))
-        path = next((str(file) for file in files if file.is_file()), None)
-    return Input(f"{section}.path", "code", path or "")
+def _code(option: str, path: str | None, function: str | None = None) -> Iterator[Input]:
+    """A function's file, which is `path` or its module in the project, and the project's modules that it imports."""
+    named = Input(option, "code", path or "")
+    imports = Imports(named.place if path else (function or "").rpartition(".")[0])
+    yield named if path else named._replace(path=str(imports.file or ""))
+    for name, file in sorted(imports.files.items()):
+        yield Input(f"{option}{IMPORTED}{name})", "code", str(file))
 
 
 def files_of(named: Input) -> dict[str, Path]:
@@ -204,6 +205,16 @@ def differs(kind: Kind, before: Stamps, now: Stamps) -> bool:
 
 def _matches(name: str, patterns: tuple[str, ...]) -> bool:
     return any(Path(name).match(pattern) for pattern in patterns)
+
+
+def code_digests(records: Mapping[str, RecordedInput], option: str) -> dict[str, str]:
+    """The digests of the Python file that an option names ("") and of its modules, by what follows in their option."""
+    return {
+        key.removeprefix(option): stamp["digest"]
+        for key, (named, files) in records.items()
+        for stamp in files.values()
+        if named.kind == "code" and key.partition(IMPORTED)[0] == option
+    }
 
 
 def record_inputs(config: Mapping[str, Any], earlier: Mapping[str, RecordedInput]) -> dict[str, RecordedInput]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib.metadata
 import json
+import os
 import subprocess
 from collections.abc import Callable
 from contextlib import suppress
@@ -26,8 +27,16 @@ from rlhf_cli.artifacts import (
 )
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.notices import Handler, stored_notices
-from rlhf_cli.runtime.inputs import RecordedInput, as_entry, differs, record_inputs, recorded_inputs, variable_names
+from rlhf_cli.notices import Handler, notify, stored_notices
+from rlhf_cli.runtime.inputs import (
+    IMPORTED,
+    RecordedInput,
+    as_entry,
+    differs,
+    record_inputs,
+    recorded_inputs,
+    variable_names,
+)
 from rlhf_cli.schema import STAGES, flatten, public, split_function
 
 SCHEMA_VERSION = MANIFEST_VERSION
@@ -50,8 +59,11 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
     earlier = recorded_inputs(run_dir, old) if goes_on or (run_dir / JUDGEMENTS).is_file() else {}
     records = record_inputs(config, earlier)
     names = variable_names(config) | ((old.get("made_from") or {}).get("names", {}) if goes_on else {})
-    edits = _edited_code(old, earlier, records) if goes_on else []
-    if edits and config.get("resume") != "edited":
+    edits = _edited_code(old, recorded_inputs(run_dir, old), records) if goes_on or "train" in config else []
+    if edits and not goes_on:  # as after a restart for lack of memory
+        changed = ", ".join(dict.fromkeys(edit["path"] for edit in edits))
+        notify("changed_input", f"{changed} has changed since the last start; training starts over with the new code")
+    elif edits and config.get("resume") != "edited":
         problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"
         advice = "set resume=edited to continue with the new code, or resume=redo to start over; or restore it"
         raise CheckpointError(f"{problem}; {advice}")
@@ -81,6 +93,9 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "seed": (config.get("train") or config.get(config["stage"]) or {}).get("seed"),
         "versions": {"rlhf-cli": __version__, **{p: importlib.metadata.version(p) for p in PACKAGES}},
         "git_commit": git_commit(),
+        "project": old.get("project") if goes_on else project_commit(),
+        "command": _command(run_dir),
+        "records_imports": True,
         "started": started,
         "template_time": old.get("template_time") or _local_time(started),  # see data/render/clock.py
         "started_by": old.get("started_by") if keeps_results else __version__,  # None before 0.4.0
@@ -110,24 +125,28 @@ def _edited_code(
 ) -> list[dict[str, Any]]:
     """Entries of `code_changes` for the Python files that differ from those of the last start."""
     edits = []
-    for option, (named, files) in now.items():
+    others = []  # modules that have appeared or vanished, which the edit of an importing file explains
+    for option, (named, files) in (earlier | now).items():
         if named.kind != "code":
             continue
         path = named.place.resolve()
         (digest,) = (stamp["digest"] for stamp in files.values())
+        edit = {"option": option, "path": str(path), "time": utc_now(), "step": None}
+        if IMPORTED in option and (option in earlier) != (option in now):
+            others.append(edit | {"before": None, "after": None, "after" if option in now else "before": digest})
+            continue
         if option in earlier:
             before = [stamp["digest"] for stamp in earlier[option].files.values()]
         else:  # releases up to 0.4.0; the project may have moved since
             before = [stored for name, stored in (old.get("inputs") or {}).items() if Path(name).name == path.name]
         if before and digest not in before:
-            edit = {"option": option, "path": str(path), "before": before[0], "after": digest}
-            edits.append(edit | {"time": utc_now(), "step": None})
-    return edits
+            edits.append(edit | {"before": before[0], "after": digest})
+    return edits or (others if old.get("records_imports") else [])  # releases up to 0.5.0 recorded no modules
 
 
 def _as_first_read(earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]) -> dict[str, RecordedInput]:
     """A run that resumes although an input has changed is still made from the earlier one, and so ends up outdated."""
-    records = earlier | now
+    records = {option: record for option, record in earlier.items() if IMPORTED not in option} | now
     for option, (named, files) in now.items():
         if option in earlier and named.kind != "code" and differs(named.kind, earlier[option].files, files):
             records[option] = RecordedInput(named, earlier[option].files)
@@ -168,15 +187,30 @@ def git_commit() -> str | None:
     """The commit of the checkout this package runs from, or None for an installed package, even inside another one's
     checkout."""
     package = Path(__file__).resolve().parent.parent
-    command = ["git", "-C", str(package), "rev-parse", "--show-toplevel", "HEAD"]
-    try:
-        done = subprocess.run(command, capture_output=True, text=True, check=False)
-    except FileNotFoundError:
+    lines = _git(package, "rev-parse", "--show-toplevel", "HEAD")
+    return lines[1] if lines and Path(lines[0]).resolve() == package.parent else None
+
+
+def project_commit() -> dict[str, Any] | None:
+    """The commit of the working directory, and whether a tracked file differs from it; None without a commit."""
+    if not (lines := _git(Path.cwd(), "rev-parse", "HEAD")):
         return None
-    if done.returncode:
-        return None
-    root, commit = done.stdout.splitlines()
-    return commit if Path(root).resolve() == package.parent else None
+    return {"commit": lines[0], "dirty": bool(_git(Path.cwd(), "status", "--porcelain", "--untracked-files=no"))}
+
+
+def _git(folder: Path, *arguments: str) -> list[str]:
+    """The lines that git prints; [] if it fails or is not installed."""
+    command = ["git", "--no-optional-locks", "-C", str(folder), *arguments]
+    with suppress(OSError, subprocess.CalledProcessError):
+        return os.fsdecode(subprocess.run(command, capture_output=True, check=True).stdout).splitlines()
+    return []
+
+
+def _command(run_dir: Path) -> str | None:
+    """The command that started the run, which config/choices.py has left for the ranks."""
+    with suppress(OSError, ValueError, LookupError, TypeError):
+        return str(json.loads((run_dir / "choices.json").read_text(encoding="utf-8"))["line"])
+    return None
 
 
 def _local_time(time: str) -> str:

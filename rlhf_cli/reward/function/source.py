@@ -7,7 +7,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from hashlib import blake2b
+from hashlib import blake2b, sha256
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +17,6 @@ from rlhf_cli.artifacts import at_key, find
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
-from rlhf_cli.files import digest_file
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.columns import (
@@ -39,6 +38,7 @@ from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, chec
 from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
+from rlhf_cli.user_code.pinned import read_source
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)
@@ -194,7 +194,7 @@ class FunctionSource:
     def _form_key(self) -> str:
         """An edited function may want another form."""
         file = Path(self.code.co_filename) if self.code else None
-        code = digest_file(file) if file is not None and file.is_file() else ""
+        code = sha256(read_source(file)).hexdigest() if file is not None and file.is_file() else ""
         return blake2b(json.dumps([self.name, self.config.function, code]).encode(), digest_size=8).hexdigest()
 
     def _call_adapting(self, texts: Sequence[ScoredText]) -> Any:

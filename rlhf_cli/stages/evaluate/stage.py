@@ -66,7 +66,7 @@ from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.lengths import resolve_lengths
-from rlhf_cli.run.partial import Progress, input_digest, once, open_unfinished
+from rlhf_cli.run.partial import Progress, once, open_unfinished, source_keys
 from rlhf_cli.run.revisions import commit_of
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.run.steps import with_checkpoints
@@ -303,7 +303,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
             run.say(f"{name}: {description}")
         return opened
 
-    inputs = [input_digest(run, source.path) for source in config.reward.sources] if run.ranks.is_main else []
+    inputs = source_keys(run, [source.path for source in config.reward.sources]) if run.ranks.is_main else []
     reward = config.reward
     options = to_dict(RewardConfig(reward.sources, reward.normalizes_models, reward.clip)) | {"batch_size": None}
     has_grader = any(source.type not in ("model", "classifier") for source in config.reward.sources)

@@ -18,7 +18,7 @@ from rlhf_cli.notices import notify
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.run.partial import Progress, input_digest
+from rlhf_cli.run.partial import Progress, source_keys
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.process import StopRequested
@@ -36,7 +36,7 @@ def made_from(run: Run[ScoreConfig], info: list[dict[str, Any]], images: str = "
     return grading | {
         "data": [entry["digest"] for entry in info] + ([images] if images else []),
         "options": [values["data"], values["reward"]],
-        "sources": [input_digest(run, source.path) for source in sources],
+        "sources": source_keys(run, [source.path for source in sources]),
     }
 
 

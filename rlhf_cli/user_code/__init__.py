@@ -16,6 +16,7 @@ from types import CodeType, ModuleType
 from typing import Any
 
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.user_code.pinned import compiled, read_source
 
 MAX_CONCURRENT_CALLS = 32  # of an async function that scores one response per call
 
@@ -46,7 +47,7 @@ def import_name(file: str | None, dotted_name: str, key: str, name_option: str, 
     path = None if file is None else Path(file).expanduser()
     option, what = (f"{key}.{name_option}", module_name) if path is None else (f"{key}.path", str(path))
     try:
-        module = importlib.import_module(module_name) if path is None else _run_file(path, path.read_bytes())
+        module = importlib.import_module(module_name) if path is None else _run_file(path, read_source(path))
         function = getattr(module, name, None)  # a lazy module imports now
     except SyntaxError as error:
         place = f"{error.filename}:{error.lineno}"
@@ -70,7 +71,7 @@ def import_afresh(path: Path, name: str, key: str) -> Callable[..., Any]:
         ConfigError: As `import_name`.
     """
     folders = [path.expanduser().resolve().parent, Path.cwd()]
-    own_names = {entry.name.removesuffix(".py") for folder in folders for entry in folder.iterdir()} - {__package__}
+    own_names = {entry.name.removesuffix(".py") for folder in folders for entry in folder.iterdir()} - {"rlhf_cli"}
     stale = []
     for module_name, module in list(sys.modules.items()):
         top = module_name.partition(".")[0]
@@ -89,17 +90,14 @@ def import_afresh(path: Path, name: str, key: str) -> Callable[..., Any]:
 
 @cache
 def _run_file(path: Path, code: bytes) -> ModuleType:
-    """Run a file once per content, since it may load a model.
-
-    No bytecode is cached: that of an edit within the same second and of the same length would pass for the new code.
-    """
+    """Run a file once per content, since it may load a model."""
     module = ModuleType(f"rlhf_reward_{path.stem}")  # the file may be named like a module of the standard library
     module.__file__ = str(path)
     sys.modules[module.__name__] = module  # dataclasses and pickle look a module up
     folder = str(path.resolve().parent)
     if folder not in sys.path:
         sys.path.append(folder)  # like a script, it may import the files next to it
-    exec(compile(code, path, "exec", dont_inherit=True), vars(module))
+    exec(compiled(code, str(path)), vars(module))
     return module
 
 

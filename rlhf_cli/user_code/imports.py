@@ -1,0 +1,145 @@
+"""Find the project's modules that a Python file imports. The files are parsed, never run."""
+
+from __future__ import annotations
+
+import ast
+import os
+import sys
+import sysconfig
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from functools import cache
+from importlib.util import resolve_name
+from pathlib import Path
+from typing import TypeGuard
+
+IMPORTERS = ("import_module", "__import__")
+FILE_LOADERS = ("spec_from_file_location", "SourceFileLoader", "run_path", "run_module")
+PATH_EDITS = ("sys.path.insert", "sys.path.append", "sys.path.extend")
+
+
+class Imports:
+    """The imports of a file, followed through the project's modules, wherever in a file they appear.
+
+    Args:
+        start: A file that is run by its path, or a module's dotted name.
+
+    Attributes:
+        file: That of `start`; None for a module outside the project.
+        files: The other files, by their paths below the folders that they are imported from.
+        unresolved: FILE:LINE of each import whose target is known only when it runs.
+    """
+
+    def __init__(self, start: Path | str):
+        self.files: dict[str, Path] = {}
+        self.unresolved: list[str] = []
+        self.file = start.resolve() if isinstance(start, Path) else None
+        # A rank's sys.path, in order. ./src is on it if the project is installed as editable.
+        self._first = [Path(entry) for entry in ["", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]]
+        installed = [path for path in map(Path, sys.path) if _is_library(path) or path == Path.cwd() / "src"]
+        self._folders = [*self._first, *installed]
+        if self.file is not None:
+            self._folders.append(self.file.parent)
+            self._scan(self.file, "")
+        else:
+            self._follow(str(start))
+            stem = str(start).replace(".", "/")
+            self.file = self.files.pop(f"{stem}/__init__.py", None) or self.files.pop(f"{stem}.py", None)
+
+    def _scan(self, file: Path, package: str) -> None:
+        try:
+            names, calls = _parse(file.read_bytes())
+        except (OSError, SyntaxError, ValueError, RecursionError):  # reported when it is imported
+            return
+        path_edits = [call for name, call in calls if name in PATH_EDITS]
+        for call in path_edits:
+            self._folders += _added_folders(call, file)
+        for name in names:
+            with suppress(ImportError):  # a relative import outside a package
+                if not self._follow(resolve_name(name, package)) and path_edits:
+                    self.unresolved.append(f"{file}:{path_edits[0].lineno}")
+        for name, call in calls:
+            function = name.rpartition(".")[2]
+            if function in FILE_LOADERS or (function in IMPORTERS and not self._follow_call(call, package)):
+                self.unresolved.append(f"{file}:{call.lineno}")
+
+    def _follow_call(self, call: ast.Call, package: str) -> bool:
+        """Follow import_module("a.b"), or every module of `a` for f"a.{name}". Returns False for any other name."""
+        argument = call.args[0] if call.args else None
+        start = argument.values[0] if isinstance(argument, ast.JoinedStr) and argument.values else argument
+        start = start.left if isinstance(start, ast.BinOp) and isinstance(start.op, ast.Add) else start
+        if not _is_text(start):
+            return False
+        name = start.value if start is argument else f"{start.value}*"
+        anchors = [
+            node.value for node in ast.walk(call) if _is_text(node) and name.startswith(".") and node is not start
+        ]
+        with suppress(ImportError):
+            self._follow(resolve_name(name, [*anchors, package][0]))
+            return start is argument or "." in name
+        return False
+
+    def _follow(self, name: str) -> bool:
+        """Add a module and its packages. Its last part may end in *. Returns whether its top-level name was found."""
+        parts = name.split(".")
+        is_standard = parts[0] in sys.stdlib_module_names
+        folders = self._first if is_standard else self._folders
+        if parts[0] in ("", "rlhf_cli") or parts[0].endswith("*"):
+            return True
+        for depth, part in enumerate(parts):
+            package = ".".join(parts[:depth])
+            if part.endswith("*"):
+                for stem in sorted({path.stem for folder in folders for path in folder.glob(part)}):
+                    self._follow(f"{package}.{stem}".replace("*", ""))
+                break
+            found, folders = _find(part, folders)
+            if found is None and not folders:
+                return depth > 0 or is_standard
+            if depth == 0 and found and _is_library(found.parents[len(folders)]):
+                break
+            folders = [folder for folder in folders if not _is_library(folder.parent)]  # parts of a namespace package
+            key = "/".join([*parts[:depth], *([part] if folders else []), found.name]) if found else ""
+            if found and key not in self.files:
+                self.files[key] = found
+                self._scan(found, ".".join(parts[: depth + 1]) if folders else package)
+        return True
+
+
+@cache
+def _parse(source: bytes) -> tuple[list[str], list[tuple[str, ast.Call]]]:
+    """The names that import statements may mean as modules, and each call with the name of its function."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of invalid escapes, which Python reports when it runs the file
+        nodes = list(ast.walk(ast.parse(source)))
+    names = [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom):
+            prefix = "." * node.level + (f"{node.module}." if node.module else "")
+            names += [prefix + alias.name for alias in node.names]
+    return names, [(ast.unparse(node.func), node) for node in nodes if isinstance(node, ast.Call)]
+
+
+def _find(name: str, folders: Sequence[Path]) -> tuple[Path | None, list[Path]]:
+    """A module's file, and the folders of its submodules. A namespace package has only those."""
+    for folder in folders:
+        if os.path.isfile(folder / name / "__init__.py"):
+            return folder / name / "__init__.py", [folder / name]
+        if os.path.isfile(folder / f"{name}.py"):
+            return folder / f"{name}.py", []
+    return None, [folder / name for folder in folders if os.path.isdir(folder / name)]
+
+
+def _added_folders(call: ast.Call, file: Path) -> Iterator[Path]:
+    """The folders that an edit of sys.path may mean: its strings, joined to the working directory or a parent."""
+    texts = sorted((node.lineno, node.col_offset, node.value) for node in ast.walk(call) if _is_text(node))
+    for start in (Path.cwd(), *file.absolute().parents[:3]):
+        yield Path(os.path.normpath(start.joinpath(*(text for _, _, text in texts))))
+
+
+def _is_text(node: ast.AST | None) -> TypeGuard[ast.Constant]:
+    return isinstance(node, ast.Constant) and isinstance(node.value, str)
+
+
+def _is_library(folder: Path) -> bool:
+    return folder.name in ("site-packages", "dist-packages") or folder.is_relative_to(sysconfig.get_path("stdlib"))
