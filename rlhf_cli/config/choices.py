@@ -1,4 +1,4 @@
-"""choices.json: the recipe, the groups and the names of the options that a run was started with.
+"""choices.json: the command, the recipe, the groups and the names of the options that a run was started with.
 
 On resume, it tells a shipped file that has changed, which the run ignores, from the choice of another file.
 """
@@ -27,7 +27,8 @@ class Origin(NamedTuple):
 
     command: the stage as typed (`grpo` and `ppo` share a schema); recipe: the shipped recipe, if one was named;
     groups: the group choices that the user named; given: the nested values from the command line and the user's files;
-    time: that of `${now:...}`, if a value has it.
+    time: that of `${now:...}`, if a value has it; line: the command for a shell, without secrets; repeated: the run
+    whose config.yaml is its conf=.
     """
 
     command: str
@@ -35,6 +36,8 @@ class Origin(NamedTuple):
     groups: dict[str, str]
     given: dict[str, Any]
     time: datetime | None = None
+    line: str = ""
+    repeated: Path | None = None
 
 
 def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
@@ -44,7 +47,7 @@ def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
         if is_new:
             path.unlink(missing_ok=True)
     elif is_new:
-        choices = {"command": origin.command, "recipe": origin.recipe, "groups": origin.groups}
+        choices = {"command": origin.command, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
         time = origin.time and origin.time.isoformat()
         write_json(path, {"version": CHOICES_VERSION, **choices, "given": _given_options(origin), "time": time})
     elif recorded := _read_choices(run_dir):

@@ -233,7 +233,8 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
         advice = f'pass "defaults_of={config.defaults_of or "null"}" among the overrides of compose()'
         raise ConfigError(Problem("defaults_of", f"{advice}, which fills in the defaults"))
     values = to_dict(config)
-    origin = source.origin if source else Origin(stage_name, None, {}, {})
+    origin = source.origin if source else Origin(stage_name, None, {}, {}, line=f"rlhf {stage_name}")
+    origin = origin._replace(line=f"{origin.line}  # from Python, which may have set other options")
     notes = source.notes if source else []
     protections = ""
     spelling = source.spelling if source else Spelling(STAGES[stage_name])

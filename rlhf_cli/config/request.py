@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from pathlib import Path
@@ -21,7 +22,7 @@ from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
 from rlhf_cli.config.stored import mark_given, upgraded
 from rlhf_cli.config.words import Words, parse_words
-from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.errors import ConfigError, Problem, masked, visible
 from rlhf_cli.schema import StageInfo
 from rlhf_cli.schema.options import nested
 from rlhf_cli.schema.sections import mapping
@@ -91,11 +92,13 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
         problems += files.unknown_groups.values()
         layers = [layer for layer in layers if layer.file and layer.file.path not in files.unknown_groups]
 
-    origin = _origin(stage, layers, words, files)
+    line = shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
+    origin = _origin(stage, layers, words, files)._replace(line=line)
     own_layers = [layer for layer in layers if layer.file and not layer.file.is_shipped]
     name = primary.path.stem if primary else None
     if primary and is_frozen:
         name = primary.path.parent.name
+        origin = origin._replace(repeated=primary.path.parent)
         own_layers = [layer for layer in own_layers if layer.file is not primary]
         layers = [_as_stored(stage, layer, files) if layer.file is primary else layer for layer in layers]
     hydra = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}

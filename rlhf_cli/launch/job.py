@@ -27,9 +27,11 @@ from rlhf_cli.config.run_dir import (
     run_status,
     set_aside,
 )
-from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, RunFailed, tell, unforeseen
+from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout, visible_gpus
+from rlhf_cli.notices import notify
+from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig, to_dict
@@ -58,7 +60,18 @@ def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
     for note in filter(None, [*composed.notes, composed.protections]):
         tell(note)
     config = _checked(composed, run_dir)
+    _warn_of_other_inputs(composed)
     return start(config, composed.recipe, run_dir, composed.origin, composed.spelling.shown)
+
+
+def _warn_of_other_inputs(composed: Composed) -> None:
+    """For conf=RUN/config.yaml, name the inputs whose content is not what that run read."""
+    if (original := composed.origin.repeated) is None:
+        return
+    with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
+        for named, state in compare_request(original, read_manifest(original), composed.values):
+            if state == "changed":
+                notify("changed_input", f"{named.option}: {named.path} differs from what {original} read")
 
 
 def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
@@ -181,6 +194,7 @@ def dry_run(stage: str, words: list[str]) -> int:
     for note in filter(None, [*composed.notes, composed.protections]):
         tell(note)
     config = _checked(composed, None, weights_needed=False)
+    _warn_of_other_inputs(composed)
     where = _named_run_dir(config, composed.recipe)
     values = composed.values | {"run_dir": str(where)}
     found = run_status(where, values, config.resume, composed.spelling.shown)
