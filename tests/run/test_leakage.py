@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
 import numpy as np
 import pytest
 
+from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.files import write_json
 from rlhf_cli.plan.supervised import dry_run
-from rlhf_cli.run.data.leakage import TRAINED_ROWS, find_leaked, save_row_digests
+from rlhf_cli.rl.responses import read_questions
+from rlhf_cli.run.data.leakage import (
+    TRAINED_ROWS,
+    find_leaked,
+    prompt_digests,
+    save_row_digests,
+    warn_of_trained_prompts,
+)
+from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.schema.data import PromptSourceConfig
 from tests.support.stage_cases import compose, words, words_from, write_rows
 
 
@@ -62,3 +73,23 @@ def test_rows_that_their_weight_leaves_out_are_not_trained_on(stage, policy, tmp
     num_trained = int(re.search(r"\((\d+) per epoch", printed)[1])
     assert 0 < num_trained < 16
     assert f"{num_trained} of 16 evaluation rows are also training rows" in printed
+
+
+def test_evaluate_names_the_runs_that_trained_on_its_prompts(policy, pairs, tmp_path, notice_handler):
+    rows = [json.loads(line) for line in pairs.read_text().splitlines()]
+    trained = {row["prompt"] for row in rows[:120]}  # the last quarter was held out
+    unseen = sorted({row["prompt"] for row in rows} - trained)
+
+    def questions(prompts):
+        data = write_rows(tmp_path / f"{len(prompts)}.jsonl", [{"prompt": prompt} for prompt in prompts])
+        return read_questions(ReadModelConfig(path=str(policy)), PromptSourceConfig(path=str(data)), print).prompts
+
+    ppo = run(tmp_path / "ppo", prompt_digests(questions(unseen[:2])).tolist(), policy)
+    reward_model = run(tmp_path / "rm", prompt_digests(questions(unseen)).tolist())
+    parents = [*read_manifest(ppo)["parents"], {"role": "reward", "run_dir": str(reward_model)}]
+    write_json(ppo / "manifest.json", {"parents": parents})
+    warn_of_trained_prompts(ppo, questions(unseen[2:5]))
+    assert notice_handler.notices == []
+    warn_of_trained_prompts(ppo, questions([*sorted(trained)[:3], *unseen[:5]]))
+    found = [(n.name, n.message.split()[0], re.search(r"of (/\S+),", n.message)[1]) for n in notice_handler.notices]
+    assert found == [("inherited_leakage", "2", str(ppo)), ("inherited_leakage", "3", str(policy))]

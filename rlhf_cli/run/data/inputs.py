@@ -33,7 +33,7 @@ from rlhf_cli.models.tokenizer import (
 )
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
-from rlhf_cli.run.data.leakage import eval_rows_seen
+from rlhf_cli.run.data.leakage import eval_rows_seen, prompt_digests, save_row_digests
 from rlhf_cli.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.session import Run
@@ -157,7 +157,10 @@ def load_prompts(
         return prepare_prompts(options, bundle.tokenizer, bundle.template, run.say, entry, tools, bundle.processor)
 
     run.announce("reading and tokenizing the prompts")
-    return prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
+    prompts = prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
+    if run.ranks.is_main:
+        save_row_digests(run.run_dir, prompt_digests(prompts.train))
+    return prompts
 
 
 def load_data(config: SupervisedConfig, run: Run) -> tuple[TokenizerBundle, Any]:

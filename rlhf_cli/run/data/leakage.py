@@ -2,20 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
+from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.artifacts import find_parent, read_manifest
+from rlhf_cli.artifacts import find_parent, read_manifest, run_of
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.prompts.sequence import LazyPrompts, Prompt
+from rlhf_cli.data.prompts.table import StoredPrompts
+from rlhf_cli.data.rows import DialogueRow, Message, row_digest
 from rlhf_cli.errors import ModelError
 from rlhf_cli.notices import notify
 
 TRAINED_ROWS = "train_rows.npy"  # in a run directory
+NOT_ANCESTORS = (
+    "reward",
+    "critic",
+    "reference",
+    "teacher",
+)  # roles of parents that a policy's weights do not come from
 
 
 def _row_digests(rows: TokenRows | ComparisonRows) -> tuple[np.ndarray, np.ndarray]:
@@ -34,7 +45,8 @@ def trained_digests(rows: TokenRows | ComparisonRows) -> np.ndarray:
 
 def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> list[Leak]:
     """Store the digests of a run's training rows. Return and warn of the runs that train on its evaluation rows."""
-    save_row_digests(run_dir, trained_digests(data.train))
+    prompts = np.fromiter(map(_token_digest, _prompt_tokens(data.train)), np.uint64)
+    save_row_digests(run_dir, np.concatenate([trained_digests(data.train), prompts]))
     if data.eval is None:
         return []
     digests, owners = _row_digests(data.eval)
@@ -42,6 +54,44 @@ def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> l
     for leak in leaked:
         _warn_of_leak(leak, len(np.unique(owners)), is_own=leak.run_dir == str(run_dir))
     return leaked
+
+
+def _prompt_tokens(rows: TokenRows | ComparisonRows) -> Iterator[np.ndarray]:
+    """The tokens before the first response of each row that is trained on."""
+    starts = np.arange(len(rows)) if isinstance(rows, TokenRows) else rows.groups[:-1]
+    for sequence in starts[rows.repeats > 0]:
+        span = slice(*rows.offsets[sequence : sequence + 2])
+        yield rows.input_ids[span][: rows.trained[span].argmax()]
+
+
+def _token_digest(token_ids: np.ndarray) -> int:
+    return int.from_bytes(blake2b(token_ids.astype("<i4").tobytes(), digest_size=8).digest(), "little")
+
+
+def prompt_digests(prompts: Sequence[Prompt]) -> np.ndarray:
+    """Return the `row_digest` (N,) of prompts from `prepare_prompts`."""
+    assert isinstance(prompts, LazyPrompts)
+    assert isinstance(prompts.table, StoredPrompts)
+    return np.asarray(prompts.table.index["digest"][prompts.row_numbers])
+
+
+def warn_of_trained_prompts(policy: Path, prompts: Sequence[Prompt]) -> None:
+    """Warn of evaluation prompts in the training data of a policy's run, or of the policies that it started from.
+
+    RL runs know a prompt by its text. Supervised runs know its tokens, and its text together with the response.
+    """
+    if not policy.is_dir() or (run_dir := run_of(policy)) is None:
+        return
+    digests = []
+    for prompt, digest in zip(prompts, prompt_digests(prompts).tolist(), strict=True):
+        answered = (*(prompt.messages or ()), Message("assistant", str(prompt.columns.get("reference"))))
+        digests += [digest, _token_digest(prompt.token_ids), row_digest(DialogueRow(answered, columns=prompt.columns))]
+    owners = np.repeat(np.arange(len(prompts)), 3)
+    for leak in find_leaked(run_dir.resolve(), np.array(digests, np.uint64), owners, NOT_ANCESTORS):
+        if leak.rows:
+            problem = f"{leak.rows} of {len(prompts)} prompts are among the training prompts of {leak.run_dir}"
+            consequence = "so the results of its policy, and of those trained from it, will be optimistic"
+            notify("inherited_leakage", f"{problem}, {consequence}. Set data.path to held-out prompts.")
 
 
 class Leak(NamedTuple):
@@ -72,7 +122,9 @@ def save_row_digests(run_dir: Path, digests: np.ndarray) -> None:
     aside.rename(run_dir / TRAINED_ROWS)
 
 
-def find_leaked(run_dir: Path, digests: np.ndarray, owners: np.ndarray) -> list[Leak]:
+def find_leaked(
+    run_dir: Path, digests: np.ndarray, owners: np.ndarray, skipped_roles: Collection[str] = ()
+) -> list[Leak]:
     """The runs among `run_dir` and all that it builds on which trained on rows with one of these digests.
 
     digests (N,) uint64: of texts; owners (N,): the row that each text belongs to (a pair has two).
@@ -83,6 +135,8 @@ def find_leaked(run_dir: Path, digests: np.ndarray, owners: np.ndarray) -> list[
         with suppress(ModelError):  # a damaged relative is no reason to stop
             manifest = read_manifest(Path(earlier))
         for parent in manifest.get("parents") or []:
+            if parent.get("role") in skipped_roles:
+                continue
             if parent.get("run_dir") and (path := str(find_parent(Path(earlier), manifest, parent))) not in runs:
                 runs.append(path)
         if file.is_file():

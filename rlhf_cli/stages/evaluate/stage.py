@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cache, partial
 from hashlib import blake2b
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
@@ -64,6 +65,7 @@ from rlhf_cli.rl.responses import (
 from rlhf_cli.rl.samples import show_changes
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.partial import Progress, once, open_unfinished, source_keys
@@ -188,6 +190,8 @@ def read_common(
     common = common_questions(read)
     if dropped := max(len(questions.prompts) for questions in read) - len(common[0].prompts):
         report(f"data: {dropped} prompts are too long for some of the policies, and are skipped for all")
+    for model, questions in zip(models, common, strict=True):
+        warn_of_trained_prompts(Path(str(model.path)).expanduser(), questions.prompts)
     return common
 
 
