@@ -29,7 +29,9 @@ from rlhf_cli.notices import notify
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
 
-FLAGS = {"--help": "--help", "-h": "--help", "--dry-run": "--dry-run", "--multirun": "--multirun", "-m": "--multirun"}
+FLAGS = {"-h": "--help", "-m": "--multirun"} | {
+    flag: flag for flag in ("--help", "--dry-run", "--multirun", "--resolve")
+}
 # Hydra's flags that take a value, and how the word for `compose_stage` begins.
 CONFIG_FLAGS = {
     **dict.fromkeys(("--config-dir", "-cd", "--config-path", "-cp"), "--config-dir="),
@@ -166,6 +168,8 @@ def _stage(stage: str, words: list[str]) -> int:
     from rlhf_cli.config.show import show_config, show_sources
 
     preview = show_sources if "--info" in flags else show_config if "--cfg" in flags else None
+    if preview is None and "--resolve" in flags:
+        raise ConfigError(Problem("", "--resolve is only used with --cfg job or --info, as in Hydra"))
     if preview is None:
         require_linux()
     elif "--multirun" not in flags:

@@ -274,7 +274,7 @@ def command_help(command: str, topic: str | None = None) -> str:
 FLAG_LINES = [
     "flags:",
     "  --dry-run    check the config, data and model, and estimate steps and memory without starting the run",
-    "  --cfg job    print the composed config and exit",
+    "  --cfg job    print the composed config and exit; ${...} is resolved, with or without --resolve",
     "  --info       print the files of the config, and where each value came from",
     "  --config-dir DIR  look for config files and groups in DIR too",
     "  -m           sweep: run every combination of key=a,b; sweep.parallel=N runs N at a time",

@@ -10,6 +10,7 @@ from hydra._internal.defaults_list import Overrides, _create_defaults_list
 from hydra.core.override_parser.types import Override
 from hydra.errors import ConfigCompositionException, MissingConfigException
 
+from rlhf_cli.config.hints.messages import HYDRA_PLUGIN, NO_PLUGINS
 from rlhf_cli.config.recipes import default_choices, options, wrong_choice
 from rlhf_cli.config.search_path import ConfigFile, SearchPath, is_shipped_group
 from rlhf_cli.errors import ConfigError, Problem
@@ -162,6 +163,8 @@ def _unknown_groups(
     """Problems with the shipped presets in the user's lists that are for other stages, by the preset's file."""
     chosen = [(entry.group, entry.file.path.stem) for entry in own if entry.group and entry.file.is_shipped]
     for group, metadata in overrides.override_metadata.items():
+        if not metadata.used and HYDRA_PLUGIN.match(group):
+            raise ConfigError(Problem(f"defaults.{group}", NO_PLUGINS))
         if not metadata.used and not metadata.external_override and is_shipped_group(group):
             metadata.used = True
             chosen.append((group, str(overrides.override_choices[group])))

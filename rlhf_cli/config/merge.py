@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from datetime import datetime
 from functools import cache
 from typing import Any, NamedTuple
 
-from omegaconf import DictConfig, OmegaConf
+from omegaconf import DictConfig, ListConfig, OmegaConf
 from omegaconf.basecontainer import BaseContainer
 from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
@@ -17,7 +17,7 @@ from omegaconf.resolvers import oc
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer
 from rlhf_cli.config.spelling import aliased, canonical
-from rlhf_cli.config.words import ANY_VALUE, Words
+from rlhf_cli.config.words import ANY_VALUE, Words, list_of
 from rlhf_cli.errors import ConfigError, Problem, within
 from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
 from rlhf_cli.schema.options import filled, nearest
@@ -138,7 +138,9 @@ def _note(sources: Sources, layer: Layer) -> None:
 def _located(where: Callable[[str], str]) -> Iterator[None]:
     try:
         yield
-    except (OmegaConfBaseException, TypeError, ValueError) as error:
+    except RecursionError:
+        raise ConfigError(Problem("", f"the config is nested too deeply{where('')}")) from None
+    except (OmegaConfBaseException, TypeError, ValueError, IndexError) as error:
         key = str(getattr(error, "full_key", None) or "")
         raise ConfigError(Problem(key, f"cannot be merged: {str(error).splitlines()[0]}{where(key)}")) from None
 
@@ -157,7 +159,8 @@ def _apply(
             problems.append(Problem(written, f"is not {expected!r}, so it is not deleted; write ~{written}"))
         else:
             parent, _, name = key.rpartition(".")
-            del OmegaConf.select(config, parent)[name]
+            section = OmegaConf.select(config, parent)
+            del section[int(name) if isinstance(section, ListConfig) else name]
             if any(f"{option}.".startswith(f"{key}.") for option in stage.options):  # not an entry of a mapping
                 defaults = _schema_defaults(stage).copy()
                 defaults.merge_with(*(layer.values for layer in layers if layer.is_preset))
@@ -170,6 +173,13 @@ def _apply(
             known = [name for name in sources.by_key if name.startswith(f"{VARS}.")]
             problems.append(Problem(key, f"is in no config file; {nearest(key, known)}to add it, write +{key}=..."))
         _copy_referenced_sections(config, key)
+        if option := list_of(stage, key):
+            index = key.removeprefix(f"{option}.").partition(".")[0]
+            if _unresolved_value(config, f"{option}.{index}") is ABSENT:
+                entries = _unresolved_value(config, option)
+                has = f"it has {len(entries)}, counted from 0" if isinstance(entries, list) else "it is not a list"
+                problems.append(Problem(written, f"{option} has no entry {index}: {has}; give the list first"))
+                continue
         OmegaConf.update(config, key, value, merge=True, force_add=True)
         _note(sources, Layer({key: value}))
     return problems
@@ -179,11 +189,17 @@ def _copy_referenced_sections(config: DictConfig, key: str) -> None:
     """Replace `optim: ${vars.optim}` by its content, which setting one option of it would otherwise discard."""
     section: Any = config
     for name in key.split(".")[:-1]:
-        if not isinstance(section, DictConfig) or name not in section:
+        place: Any = _index(section, name) if isinstance(section, ListConfig) else name
+        if place is None or not (isinstance(place, int) or (isinstance(section, DictConfig) and name in section)):
             return
-        if OmegaConf.is_interpolation(section, name) and isinstance(section[name], DictConfig):
-            section[name] = OmegaConf.to_container(section[name])
-        section = section[name]
+        if OmegaConf.is_interpolation(section, place) and OmegaConf.is_config(section[place]):
+            section[place] = OmegaConf.to_container(section[place])
+        section = section[place]
+
+
+def _index(entries: Sized, name: str) -> int | None:
+    """The position in a list that a part of a key stands for, if there is one."""
+    return int(name) if name.removeprefix("-").isdecimal() and -len(entries) <= int(name) < len(entries) else None
 
 
 def _guard_other_stages(stage: StageInfo, config: DictConfig) -> None:
@@ -209,7 +225,10 @@ def _not_shared(key: str) -> None:
 def _unresolved_value(config: DictConfig, key: str) -> Any:
     value: Any = OmegaConf.to_container(config)
     for name in key.split("."):
-        value = value.get(name, ABSENT) if isinstance(value, dict) else ABSENT
+        if isinstance(value, list) and (index := _index(value, name)) is not None:
+            value = value[index]
+        else:
+            value = value.get(name, ABSENT) if isinstance(value, dict) else ABSENT
     return value
 
 

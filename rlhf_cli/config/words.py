@@ -3,8 +3,10 @@ so that all mistakes are reported together."""
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
 from functools import cache
+from itertools import accumulate
 from typing import Any
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
@@ -17,9 +19,10 @@ from rlhf_cli.config.recipes import default_choices, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
+from rlhf_cli.files import MAX_YAML_LEVELS
 from rlhf_cli.schema import STAGES, StageInfo
 from rlhf_cli.schema.bare_paths import with_quoted_paths
-from rlhf_cli.schema.options import nearest
+from rlhf_cli.schema.options import item_class, known_keys, nearest
 
 FREE_FORM = (
     "deepspeed.json.",
@@ -30,6 +33,7 @@ FREE_FORM = (
     *USER_KWARGS,
 )
 ANY_VALUE = object()
+ENTRY = re.compile(r"([\w.]+?)\.-?\d+(?:\.(.+))?")  # a list, an index, and a key within that entry
 
 
 @dataclass
@@ -77,6 +81,10 @@ def _read(
         return _read_for_stage(stage, prefix, rest, search, given, parsed)
     if key == "sweep.parallel":
         return Problem(key, "is only used in a sweep; add -m, or remove it")
+    if list_of(stage, dotted := re.sub(r"\[(-?\d+)\]", r".\1", key)):
+        key = dotted
+        if is_deletion and key.rpartition(".")[2].lstrip("-").isdecimal():
+            return Problem(key, "an entry cannot be deleted, as in Hydra; give the list without it")
     name = canonical(stage, key)
     hint = _type_of(stage, name)
     is_section = name == VARS or _is_section(stage, name)
@@ -84,6 +92,8 @@ def _read(
     is_group = not hint and not is_mapping and _is_group(stage, key, search)
     if not (hint or is_mapping or is_group or name.startswith(FREE_FORM) or (is_deletion and is_section)):
         return Problem(key, unknown_option(stage.name, key, given | {key: text}, quote_value=bool(equals)))
+    if max(accumulate((char in "[{") - (char in "]}") for char in text), default=0) > MAX_YAML_LEVELS:
+        return Problem(key, f"is nested more than {MAX_YAML_LEVELS} levels deep")
     try:
         override = _parse(f"{'~' * is_deletion}{key}", text if equals else None, "str list" if is_group else hint)
     except HydraException as error:
@@ -95,8 +105,11 @@ def _read(
         return _read_choice(stage, prefix, key, override, text, search, parsed)
     if is_deletion:
         parsed.deleted[key] = override.value() if equals else ANY_VALUE
-        for earlier in [k for k in parsed.written if f"{canonical(stage, k)}.".startswith(f"{name}.")]:
+    is_replaced = is_deletion or not isinstance(override.value(), dict)
+    for earlier in [k for k in parsed.written if f"{canonical(stage, k)}.".startswith(f"{name}.")]:
+        if is_deletion or (is_replaced and list_of(stage, earlier)):
             del parsed.written[earlier]
+    if is_deletion:
         return None
     if hint.startswith("list[") and isinstance(override.value(), dict):
         return Problem(key, f"got one mapping; allowed: a list of them, in brackets: {key}=[{text}]")
@@ -150,8 +163,21 @@ def _read_choice(
     return None
 
 
+def list_of(stage: StageInfo, key: str) -> str | None:
+    """The option of which a key names one entry, or a part of one: reward.sources for reward.sources.1.weight."""
+    entry = ENTRY.fullmatch(canonical(stage, key))
+    is_list = entry and entry[1] in stage.options and "list[" in str(stage.options[entry[1]].type)
+    return entry[1] if entry and is_list else None
+
+
 def _type_of(stage: StageInfo, name: str) -> str:
     """The type of an option as text; "" for anything else."""
+    if (option := list_of(stage, name)) and (entry := ENTRY.fullmatch(name)):
+        item = item_class(stage.options[option].type)
+        if item is None:
+            return "" if entry[2] else str(stage.options[option].type).partition("list[")[2].partition("]")[0]
+        fields = known_keys(item)
+        return str(fields[entry[2]].type) if entry[2] in fields else "any"  # an unknown one is rejected with its entry
     if name.startswith("data.columns."):
         return "str"
     if name.startswith(f"{VARS}."):

@@ -90,8 +90,6 @@ generate evaluate.policies=[X] -> model.path=X
 merge-lora model.path=X -> merge.adapter=X
 merge-lora runs/sft -> merge.adapter=runs/sft
 export merge.adapter=X -> model.path=X
-grpo reward.sources.0.weight=2 -> reward.sources=...
-ppo reward.sources[0].model=X -> reward.sources=...
 ppo critic.optim.lr=1e-5 -> ppo.critic_lr=1e-5
 ppo ppo_target=6 -> ppo.kl_controller=adaptive ppo.kl_target=6
 sft pure_bf16=true -> model.dtype=bf16

@@ -389,3 +389,54 @@ def test_a_name_in_a_config_dir_keeps_that_directory_as_the_root(project):
 def test_a_repeated_config_does_not_inherit_the_consent_to_replace_a_run(project):
     run_dir = start("resume=redo")
     assert values("sft", f"conf={run_dir}")["resume"] == "auto"
+
+
+SOURCES = "reward:\n  sources:\n  - {type: function, path: r.py, function: f}\n  - {path: runs/rm, weight: 3}\n"
+LISTS = f"{SOURCES}optim:\n  betas: [0.9, 0.99]\nvars:\n  sizes: [1, 2]\ntrain:\n  seed: ${{vars.sizes.1}}\n"
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["reward.sources.1.weight=2", "optim.betas.0=0.5", "vars.sizes.1=7"],
+        ["+reward.sources.0.kwargs.size=2", "reward.sources.1={weight: 4}", "+reward.sources.0.name=7a"],
+        ["reward.sources.1.weight=2", "reward.sources=[{path: a, weight: 1}]", "reward.sources.0.weight=5"],
+        ["reward.sources=[{path: a, weight: 1}]", "reward.sources.0.weight=5", "reward.sources=[{path: b, weight: 6}]"],
+    ],
+)
+def test_entries_of_lists_are_set_by_index(project, words):
+    project(main=LISTS)
+    with hydra.initialize_config_dir(str(Path.cwd()), version_base=None):
+        expected = hydra.compose("main", words)
+    ours = values("ppo", "conf=main.yaml", *words)
+    assert (list(ours["optim.betas"]), ours["train.seed"]) == (expected.optim.betas, expected.train.seed)
+    for source, theirs in zip(ours["reward.sources"], expected.reward.sources, strict=True):
+        assert {name: source[name] for name in theirs} == theirs
+
+
+def test_an_index_in_other_places(project, capsys):
+    project(main=SOURCES, shared="vars:\n  sources: [{path: a}, {path: b}]\nreward:\n  sources: ${vars.sources}\n")
+    sources = values("grpo", "conf=shared.yaml", "reward.sources[1].weight=2")["reward.sources"]
+    assert [(source["path"], source["weight"]) for source in sources] == [("a", 1), ("b", 2)]
+    assert values("ppo", "conf=main.yaml", "~reward.sources.1.weight")["reward.sources"][1]["weight"] == 1
+    for word in ("reward.sources.2.weight=2", "~reward.sources.0", "optim.lr.0=1", "data.path.0=a"):
+        assert list(problems("ppo", "conf=main.yaml", word)) == [word.strip("~").partition("=")[0]]
+    assert "wieght" in str(problems("ppo", "conf=main.yaml", "reward.sources.0.wieght=2"))
+    assert main(["ppo", "-m", "conf=main.yaml", "reward.sources.1.weight=5,6", "--cfg", "job", "--resolve"]) == 0
+    swept = [config["reward"]["sources"][1]["weight"] for config in yaml.safe_load_all(capsys.readouterr().out)]
+    assert swept == [5, 6]
+    assert main(["ppo", "conf=main.yaml", "--resolve"]) == 2
+
+
+def test_hydras_plugins_get_a_pointer_to_ours(project):
+    project(main="defaults:\n- override hydra/launcher: joblib\n", section="hydra:\n  sweeper: {n_trials: 3}\n")
+    for word in ("hydra/launcher=submitit_slurm", "hydra.launcher.nodes=2", "conf=main.yaml", "conf=section.yaml"):
+        assert "sweep.parallel" in str(problems("sft", word)), word
+
+
+def test_the_depth_of_a_file_is_limited(project):
+    for name, levels in (("deepest", 63), ("deeper", 64)):  # below the top level
+        project(**{name: "vars: " + "{a: " * levels + "1" + "}" * levels})
+    assert not problems("sft", "conf=deepest.yaml")
+    assert "64 levels" in str(problems("sft", "conf=deeper.yaml"))
+    assert problems("sft", "+vars.a=" + "[" * 300 + "]" * 300)

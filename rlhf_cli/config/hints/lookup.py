@@ -113,9 +113,9 @@ def _exact(request: Request) -> Advice | None:
         return unneeded("the same command resumes a run")
     if key in command.options:
         return command.assign(key, request.value)
-    if entry := re.match(r"([\w.]+?)(\.\d+\b|\[\d+\])", key):  # Hydra's way to set one entry
+    if entry := re.match(r"([\w.]+?)(\.\d+\b|\[\d+\])", key):  # in a file, or not a list
         whole = command.first(entry[1])
-        return Advice({whole: UNKNOWN}, "give the whole list; its entries cannot be set one by one") if whole else None
+        return Advice({whole: UNKNOWN}, "only a list on the command line takes an index") if whole else None
     siblings = [option for option in command.options if "." in key and _section(option) == _section(key)]
     is_known = _is_ours(key) or key in _all_names()
     if not is_known and (close := [option for option in siblings if is_typo(_leaf(key), _leaf(option))]):

@@ -14,6 +14,12 @@ from rlhf_cli.schema import STAGES
 
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
 MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody
+HYDRA_PLUGIN = re.compile(r"hydra[./](launcher|sweeper)\b")
+NO_PLUGINS = (
+    "Hydra's launchers and sweepers are not used. -m sweeps over a grid, sweep.parallel=N runs N at a time, and"
+    " launch=slurm starts the ranks inside a Slurm job (docs/topics/clusters.md). A search, such as Optuna's, can call"
+    " rlhf_cli.api"
+)
 
 
 def spelled(command: str, advice: Advice, written: Collection[str], name_both: bool = True) -> Advice:
@@ -48,6 +54,8 @@ def unknown_option(command: str, key: str, given: Mapping[str, str | None], quot
 
     given: the values of all arguments, this one included; quote_value: False for a file, which may hold secrets.
     """
+    if HYDRA_PLUGIN.match(key):
+        return NO_PLUGINS
     wrong = f"is not an option of `rlhf {command}`"
     got = f" (got {given[key]})" if quote_value else ""
     if advice := advise(command, key, given):
