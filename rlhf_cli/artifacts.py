@@ -219,7 +219,8 @@ class Artifact(NamedTuple):
 
     named: as the user wrote it; path: directory of the weights, or a hub id, of which nothing else is known here;
     manifest: of its run, or {}; settings: its config.json, or the adapter_config.json of an adapter;
-    base: current directory or hub id of the model that an adapter was trained on.
+    base: current directory or hub id of the model that an adapter was trained on;
+    base_record: the manifest with the digests of a local base, also for an adapter beside its run's result.
     """
 
     named: str
@@ -228,6 +229,7 @@ class Artifact(NamedTuple):
     settings: Mapping[str, Any] = {}
     is_adapter: bool = False
     base: str | None = None
+    base_record: Mapping[str, Any] = {}
 
     @property
     def is_local(self) -> bool:
@@ -280,13 +282,13 @@ class Artifact(NamedTuple):
     @property
     def base_digest(self) -> str | None:
         """Digest of the base's files when the adapter was trained."""
-        return self.manifest.get("base_digest")
+        return (self.manifest or self.base_record).get("base_digest")
 
     @property
     def base_files(self) -> Stamps:
         """The base's files when the adapter was trained; {} if its run has not recorded them."""
         with suppress(LookupError, TypeError):
-            files = {entry["option"]: entry["files"] for entry in self.manifest["made_from"]["inputs"]}
+            files = {entry["option"]: entry["files"] for entry in self.base_record["made_from"]["inputs"]}
             return dict(files.get("the base of model.path") or files["model.path"])
         return {}
 
@@ -382,9 +384,14 @@ def _as_adapter(found: Artifact) -> Artifact:
     """Read an adapter's settings, and find its base."""
     settings = _read_json(Path(found.path) / ADAPTER)
     base = str(settings.get("base_model_name_or_path") or "")
-    run_dir = run_of(Path(found.path))
+    # A run also has adapters beside its result, such as critic/ and last_policy/.
+    above = Path(found.path).resolve().parents[:3]
+    run_dir = run_of(Path(found.path)) or next((folder for folder in above if (folder / MANIFEST).is_file()), None)
     if run_dir and os.path.isabs(base):
-        base = str(find_input(run_dir, found.manifest, base, found.has_base))
+        manifest = found.manifest or read_object(run_dir / MANIFEST)
+        is_runs_base = read_object(run_dir / "model" / ADAPTER).get("base_model_name_or_path") == base
+        found = found._replace(base_record=manifest if is_runs_base else found.manifest)
+        base = str(find_input(run_dir, manifest, base, found.has_base))
     if run_dir and found.base_digest and not (os.path.isdir(base) or is_hub_id(base)):
         # The base or the adapter was moved alone. Try the base as it was typed, and the runs beside the adapter's.
         typed = Path(found.manifest.get("base_model") or base).expanduser()
