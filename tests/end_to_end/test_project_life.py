@@ -1,0 +1,225 @@
+"""A project is moved, copied, edited, interrupted and cleaned, and its script repeats only what has changed."""
+
+from __future__ import annotations
+
+import json
+import random
+import shutil
+from collections import Counter
+from pathlib import Path
+
+import pytest
+import torch
+
+from rlhf_cli import cli
+from rlhf_cli.artifacts import find, find_readable, read_manifest
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import run_status
+from rlhf_cli.errors import ModelError
+from rlhf_cli.files import digest_tree, write_rows
+from rlhf_cli.launch import job
+from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.models.policy import open_policy
+from rlhf_cli.report.chain import make_chain
+from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.report.runs import read_runs
+from rlhf_cli.reward import open_reward
+from rlhf_cli.schema import ReadModelConfig
+from tests.releases import RELEASES, read_json, rewind, unpack
+
+REWARD = """import os, signal
+
+calls = []
+
+def length(prompts, responses):
+    calls.append(len(responses))
+    if len(calls) == 2 and os.environ.get("INTERRUPT"):
+        os.kill(os.getpid(), signal.SIGTERM)
+    return [len(response) * {factor} for response in responses]
+"""
+# What each stage depends on, directly or through its parents.
+INPUTS = {"sft": ["texts"], "rm": ["texts", "pairs"], "grpo": ["texts", "pairs", "reward", "weight"]}
+
+
+class Project:
+    """A script of three stages with resume=redo, and a model of what it must do."""
+
+    def __init__(self, root, monkeypatch):
+        self.monkeypatch = monkeypatch
+        self.root = root
+        self.runs = Path("runs")
+        self.files = Path("files")
+        self.is_absolute = False
+        self.names = (f"place{number}" for number in range(1000))
+        self.versions = Counter()
+        self.made_from = {}
+        self.is_interrupted = False
+        (root / self.files).mkdir(parents=True)
+        monkeypatch.chdir(root)
+        for name in INPUTS["grpo"]:
+            self.edit(name)
+
+    def edit(self, name):
+        self.versions[name] += 1
+        version = self.versions[name]
+        rows = [{"prompt": f"Add {n}.", "chosen": f"It is {n + version}.", "rejected": "No."} for n in range(8)]
+        if name == "reward":
+            (self.files / "reward.py").write_text(REWARD.format(factor=version))
+        elif name != "weight":
+            write_rows(self.files / f"{name}.jsonl", rows)
+
+    def move_project(self):
+        self.root = self.root.rename(self.root.with_name(next(self.names)))
+        self.monkeypatch.chdir(self.root)
+
+    def copy_project(self):
+        """The copy has new modification times, and the original stays intact."""
+        self.root = shutil.copytree(self.root, self.root.with_name(next(self.names)), copy_function=shutil.copy)
+        self.monkeypatch.chdir(self.root)
+
+    def move_runs(self):
+        deeper = Path(next(self.names), "scratch")
+        deeper.parent.mkdir()
+        self.runs = self.runs.rename(deeper)
+
+    def move_files(self):
+        self.files = self.files.rename(next(self.names))
+
+    def respell(self):
+        self.is_absolute = not self.is_absolute
+
+    def clean(self):
+        assert cli.main(["clean", str(self.runs), "--delete"]) == 0
+        shutil.rmtree(self.root.parent / "cache", ignore_errors=True)
+
+    def command(self, stage):
+        runs, files = (path.absolute() if self.is_absolute else path for path in (self.runs, self.files))
+        tiny = "model=small_llama model.arch.hidden_size=16 model.arch.num_layers=1 model.arch.num_heads=2"
+        step = "train.max_steps=1 train.global_batch_size=4 train.micro_batch_size=4"
+        function = f"{{type:function,path:{files}/reward.py,function:length,weight:{self.versions['weight']}}}"
+        lines = {
+            "sft": f"{tiny} {step} data.path={files}/texts.jsonl data.template=chatml generation.num_prompts=0",
+            "rm": f"model.path={runs}/sft {step} data.path={files}/pairs.jsonl lora=r16 lora.r=2",
+            "grpo": f"model.path={runs}/sft data.path={files}/pairs.jsonl lora=r16 lora.r=2 ppo.num_iterations=4"
+            f" reward.sources=[{{path:{runs}/rm}},{function}] ppo.rollout_batch_size=4 ppo.samples_per_prompt=2"
+            " ppo.num_mini_batches=1 generation.max_new_tokens=2 train.micro_batch_size=4",
+        }
+        shared = f"data.validation_split_percentage=0 run_dir={runs}/{stage} resume=redo"
+        return [stage, *lines[stage].split(), *shared.split()]
+
+    def run_script(self, starts, interrupts):
+        """Run all stages, and check that each is kept, resumed or trained as its inputs demand."""
+        for stage, inputs in INPUTS.items():
+            versions = [self.versions[name] for name in inputs]
+            expected = ["resumed"] if stage == "grpo" and self.is_interrupted else []
+            if self.made_from.get(stage) != versions:
+                expected = ["trained"]
+            is_cut = stage == "grpo" and expected == ["trained"] and interrupts
+            self.monkeypatch.setenv("INTERRUPT", "1" if is_cut else "")
+            starts.clear()
+            assert (stage, cli.main(self.command(stage)), starts) == (stage, 143 if is_cut else 0, expected)
+            self.made_from[stage] = versions
+        self.is_interrupted = is_cut
+
+    def check_results(self):
+        runs = self.runs.resolve()
+        for stage in ("rm",) if self.is_interrupted else ("rm", "grpo"):
+            assert find(runs / stage).base == str(runs / "sft/model")
+        assert Outdated().reasons(runs / "grpo") == []
+        assert len(open_reward(self.runs / "rm").score(["Add 1."], ["It is 2."])) == 1
+        policy = self.runs / ("sft" if self.is_interrupted else "grpo")
+        model = open_policy(ReadModelConfig(path=str(policy)), "auto", torch.device("cpu")).model
+        assert model(torch.tensor([[1, 2]])).logits.isfinite().all()
+
+
+@pytest.fixture
+def starts(quick_rank, tmp_path, monkeypatch):
+    """For each start of the ranks, whether they had a checkpoint."""
+    seen = []
+    run_job = job.run_job
+
+    def observed(run_dir, launch):
+        seen.append("resumed" if any(run_dir.glob("checkpoints/step_*")) else "trained")
+        result = run_job(run_dir, launch)
+        # A real launcher has received the signal too.
+        return JobResult(143) if read_manifest(run_dir)["status"] == "interrupted" else result
+
+    monkeypatch.setattr(job, "run_job", observed)
+    monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
+    return seen
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(1, 6))])
+def test_exactly_the_stages_whose_inputs_changed_are_repeated(seed, starts, tmp_path, monkeypatch):
+    generator = random.Random(seed)
+    project = Project(tmp_path / "project", monkeypatch)
+    harmless = ["move_project", "copy_project", "move_runs", "move_files", "respell", "clean"]
+    project.run_script(starts, interrupts=True)
+    edits = generator.sample(INPUTS["grpo"], len(INPUTS["grpo"])) if seed else ["pairs"]
+    for number, edit in enumerate([None, *(step for name in edits for step in (name, None))]):
+        # The first round applies all actions to an interrupted run.
+        for action in generator.sample(harmless, 2 if number else len(harmless)):
+            print(action)
+            getattr(project, action)()
+        if edit:
+            print("edit", edit)
+            project.edit(edit)
+        project.run_script(starts, interrupts=generator.random() < 0.5)
+        project.check_results()
+
+
+@pytest.fixture
+def moved(release, tmp_path, monkeypatch):
+    """The runs of a release, after their project was renamed and `runs` became `scratch`."""
+    unpack(release, tmp_path / "made")
+    monkeypatch.chdir((tmp_path / "made").rename(tmp_path / "moved"))
+    return Path("runs").rename("scratch").resolve()
+
+
+def moved_command(release, name):
+    return [word.replace("runs/", "scratch/") for word in read_json(release, "commands.json")[name]]
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_moved_project_of_a_release_is_finished_and_loads(release, moved):
+    def state(name):
+        stage, *words = moved_command(release, name)
+        return run_status(moved / name, compose_stage(stage, [*words, "resume=redo"]).values, "redo").state
+
+    names = {"rm", "merge", "ppo", "evaluate"} & read_json(release, "commands.json").keys()
+    assert {name: state(name) for name in names} == dict.fromkeys(names, "finished")
+    assert len(open_reward(moved / "rm").score(["red"], ["cat"])) == 1
+    (box,) = make_chain(read_runs([moved / "ppo"]))[-1]
+    assert [parent.key for _, parent in box.parents] == [str(moved / "sft"), str(moved / "merge")]
+    Path("pairs.jsonl").write_text(json.dumps({"prompt": "a", "chosen": "b", "rejected": "c"}))
+    assert state("rm") == "changed"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["0.5.0"])
+def test_moved_runs_of_a_release_resume(release, moved, starts):
+    rewind(moved / "ppo")
+    assert cli.main(["ppo", "run_dir=scratch/ppo"]) == 0, "its stored paths are followed"
+    assert starts == ["resumed"]
+    assert read_manifest(moved / "ppo")["parents"][0]["run_dir"] == str(moved / "sft")
+
+
+@pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])
+def test_an_adapter_takes_only_its_own_base(release, tmp_path):
+    original = tmp_path / "original"
+    unpack(release, original)
+    copy = shutil.copytree(original, tmp_path / "copy")
+    adapters = [copy / "runs/rm", shutil.copytree(copy / "runs/rm/model", copy / "runs/rm/last_policy")]
+    assert {find_readable(str(adapter)).base for adapter in adapters} == {str(copy / "runs/sft/model")}
+    (copy / "runs/sft/model/model.safetensors").write_text("other weights")
+    for adapter in adapters:
+        with pytest.raises(ModelError, match="copy/runs/sft/model is not the model"):
+            find_readable(str(adapter))
+    # A run that was moved alone passes over another run of its base's name.
+    lodger = (original / "runs/rm").rename(copy / "runs/lodger")
+    assert find_readable(str(lodger)).base == str(original / "runs/sft/model")
+    lodger.rename(original / "runs/rm")
+    (original / "runs/sft").rename(original / "runs/renamed")
+    found = Path(find_readable(str(original / "runs/rm")).base)  # other runs have the same model
+    assert digest_tree(found) == digest_tree(original / "runs/renamed/model")
