@@ -23,20 +23,21 @@ import numpy as np
 
 from rlhf_cli import __version__
 from rlhf_cli.data import rows
-from rlhf_cli.data.arrays import Tokens, repeats_from_weights
+from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import ImagePath, ImageRef, Images, ImageTokens, without_paths
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, read_examples
-from rlhf_cli.data.prepare.held_out import FEWEST_ROWS, sample_prompts
+from rlhf_cli.data.prepare.held_out import FEWEST_ROWS
 from rlhf_cli.data.prepare.images import require_processor, watching
 from rlhf_cli.data.prepare.parallel import RowProgress, Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_stats
 from rlhf_cli.data.prompts.mapped import MappedFile
-from rlhf_cli.data.prompts.sequence import LazyPrompts, longest_prompt
 from rlhf_cli.data.prompts.sequence import Prompt as Prompt
 from rlhf_cli.data.prompts.sequence import Reply as Reply
+from rlhf_cli.data.prompts.sequence import longest_prompt
+from rlhf_cli.data.prompts.split import report_leakage, split_prompts
 from rlhf_cli.data.prompts.table import PromptWriter, StoredPrompts
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.data.read.streams import file_type
@@ -150,7 +151,7 @@ def prepare_prompts(
     reader = PromptReader(data, sources, eval_sources, encoder, template, report, tools)
     table, info, entry = (reader.open_cached() if entry is None else None) or reader.read(entry)
 
-    prompts, eval_prompts = _split(data, table, info.boundary)
+    prompts, eval_prompts = split_prompts(data, table, info.boundary)
     infos = info.sources
     if not prompts:
         raise nothing_left("no prompt is left", infos[: len(sources)], data)
@@ -159,36 +160,13 @@ def prepare_prompts(
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
     report_stats(infos, report, "data.max_prompt_length", reader.limit)
     digests = table.index["digest"]
-    _report_leakage(digests[: info.boundary], digests[info.boundary :], bool(eval_sources))
+    report_leakage(digests[: info.boundary], digests[info.boundary :], bool(eval_sources))
     paths = [infos[source]["path"] for source in table.index["source"][eval_prompts.row_numbers]]
     held_out = eval_prompts or None
     if data.num_held_out and held_out is None:
         few = f"no prompts are held out of fewer than {FEWEST_ROWS}, so over-optimization can go unnoticed"
         notify("no_held_out", f"{few}. Add prompts, or set data.eval_path")
     return PreparedPrompts(prompts, held_out, infos, info.digest, entry, eval_paths=paths)
-
-
-def _split(data: PromptDataConfig, table: StoredPrompts, boundary: int) -> tuple[LazyPrompts, LazyPrompts]:
-    """Return the training prompts, each as often as one pass over the data takes it, and the evaluation prompts."""
-    kept = np.flatnonzero(table.lengths)
-    train = kept[kept < boundary]
-    held_out = kept[kept >= boundary]
-    if data.num_held_out and boundary == len(table.lengths):
-        digests = table.index["digest"]
-        held_out = train[sample_prompts(digests[train], data.num_held_out)]
-        train = train[~np.isin(digests[train], digests[held_out])]
-    if data.weights is not None:
-        weights = np.array(data.weights)[table.index["source"][train]]
-        train = np.repeat(train, repeats_from_weights(weights, table.index["digest"][train], np.arange(len(train))))
-    return LazyPrompts(table, train), LazyPrompts(table, held_out)
-
-
-def _report_leakage(train: np.ndarray, evaluation: np.ndarray, is_separate: bool) -> None:
-    """Warn of evaluation rows whose digests are among those of the training rows."""
-    if repeated := int(np.isin(evaluation, train).sum()):
-        advice = "Remove them from one side" if is_separate else "Set data.deduplicate=true"
-        overlap = f"{repeated} of {len(evaluation)} evaluation prompts are also in the training data"
-        notify("eval_leakage", f"{overlap}, so evaluation metrics will be optimistic. {advice}")
 
 
 def _digest(data: PromptDataConfig, of_images: dict[str, str], progress: RowProgress, *sides: Sequence[Prompt]) -> str:
@@ -408,7 +386,7 @@ class PromptReader:
         entry, infos = self._load_tokens(original_entry)
         table = self._writer.finish()
         progress = RowProgress("hashing", self.sources, self.data.limit, self.report)
-        digest = _digest(self.data, self.of_images, progress, *_split(self.data, table, boundary))
+        digest = _digest(self.data, self.of_images, progress, *split_prompts(self.data, table, boundary))
         info = TableInfo(boundary, entry.name if entry else "", infos, digest)
         # Image files can change, appear or vanish while the data files stay the same.
         if entry and original_entry is None and not self._may_have_images:
