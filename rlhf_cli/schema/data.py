@@ -101,6 +101,9 @@ class LearningSourceConfig(TemplatedSourceConfig):
     validation_split_percentage: float = opt(
         0.0, "percentage of the rows to hold out for evaluation, taken from the end", ge=0, lt=100
     )
+    hold_out_per_path: bool = opt(
+        True, "hold out from each entry of a list in path, in whole prompts; false = from all together", before=False
+    )
     eval_path: str | list[str] | None = opt(None, "separate evaluation data, given like path")
     eval_split: str | None = opt(None, "split to evaluate on, of eval_path if given, else of path; null = data.split")
 
@@ -115,6 +118,11 @@ class LearningSourceConfig(TemplatedSourceConfig):
         """Whether evaluation rows are to be taken from data.path."""
         percentage = self.validation_split_percentage
         return bool(percentage) or (isinstance(percentage, Unset) and not (self.eval_path or self.eval_split))
+
+    @property
+    def splits_each_path(self) -> bool:
+        """Whether data.path has several entries, each of which gives its part of any held-out rows."""
+        return self.hold_out_per_path and isinstance(self.path, list) and len(self.path) > 1
 
 
 @dataclass

@@ -45,6 +45,8 @@ def test_released_recipes_keep_their_settings():
     assert len(commands) == 53
     for command in commands:
         found = differences(command)
+        if not isinstance(RELEASED[command].get("data", {}).get("path"), list):  # one file is split as it was
+            found.pop("data.hold_out_per_path", None)
         if found.pop("defaults_of", None):
             assert command.startswith(("sft", "dpo")) or RELEASED[command]["optim"]["lr"] not in (0, "auto"), command
             found = {key: values for key, values in found.items() if not key.startswith(MAY_DIFFER)}

@@ -71,7 +71,7 @@ def texts(rows: ComparisonRows | None) -> list[list[str]]:
 def test_raw_pairs_are_their_text_and_the_last_rows_are_held_out(run: Run) -> None:
     first, second = pairs((" a", "0\n"), ("b", "0"), ("c", "c")), pairs(("d", "0"), ("e" * 50, "0"), ("f", "0"))
     # 5 rows are left when the identical one is gone; 40 % are 2, one of which is too long
-    found = run(first, second, validation_split_percentage=40, max_length=10, weights=[1, 2])
+    found = run(first, second, validation_split_percentage=40, max_length=10, weights=[1, 2], hold_out_per_path=False)
     assert (found.kind, found.labels, found.templated) == ("pairs", (), False)
     assert (texts(found.train), texts(found.eval)) == ([[" a", "0\n"], ["b", "0"], ["d", "0"]], [["f", "0"]])
     assert (found.train.ranks.tolist(), found.train.repeats.tolist()) == ([0, 1] * 3, [1, 1, 2])

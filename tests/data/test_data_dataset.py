@@ -102,14 +102,14 @@ def test_the_split_is_the_last_rows(run: Run) -> None:
     counts = [(30, 10), (31, 10), (5, 0.1), (1000, 0.1), (3, 0), (7, 99)]
     assert [eval_count(rows, percentage) for rows, percentage in counts] == [3, 4, 1, 1, 0, 7]  # rounded up, exactly
     # of all paths: 30 % of the 5 rows that are left are 1.5, so 2
-    found = run(["a", "b", "c"], ["d", "", "e"], validation_split_percentage=30)
+    found = run(["a", "b", "c"], ["d", "", "e"], validation_split_percentage=30, hold_out_per_path=False)
     assert sides(found) == (["a", "b", "c"], ["d", "e"])
     assert [info["kept"] for info in found.info] == [3, 2]
     # before overlong ones go
     found = run(["a", "b", "c", LONG, "d"], validation_split_percentage=40, max_length=20, overlong="drop")
     assert sides(found) == (["a", "b", "c"], ["d"])
     # after data.limit
-    found = run(["", "b", "c"], ["d", "e"], limit=4, validation_split_percentage=1)
+    found = run(["", "b", "c"], ["d", "e"], limit=4, validation_split_percentage=1, hold_out_per_path=False)
     assert sides(found) == (["b", "c"], ["d"])
     assert [info["rows"] for info in found.info] == [3, 1]
 
@@ -121,7 +121,8 @@ def test_a_lone_txt_is_cut_at_a_line_break(run: Run, tmp_path: Path) -> None:
     found = run(path, validation_split_percentage=25)
     assert sides(found) == (["Say it.\nIt is so.\n"], ["A floor.\nA room.\n"])
     assert (found.info[0]["rows"], found.info[0]["kept"]) == (1, 1)
-    assert sides(run(path, ["b"], validation_split_percentage=1)) == ([path.read_text()], ["b"])  # two are two rows
+    found = run(path, ["b"], validation_split_percentage=1, hold_out_per_path=False)
+    assert sides(found) == ([path.read_text()], ["b"])  # two are two rows
     found = run(path, max_length=9)  # windows, which overlap by a token
     windows = [found.train.row(i).input_ids for i in range(len(found.train))]
     assert TOKENIZER.decode(np.concatenate([windows[0], *(w[1:] for w in windows[1:])])) == path.read_text() + "<|end|>"

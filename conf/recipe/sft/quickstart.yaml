@@ -16,6 +16,7 @@ data:
   path: [data/quickstart/sft.jsonl, data/quickstart/sft_held_out.jsonl]
   max_length: 96
   validation_split_percentage: 10 # exactly the second file, whose prompts are not in the first
+  hold_out_per_path: false
 optim:
   lr: 3.0e-3
   weight_decay: 0.1

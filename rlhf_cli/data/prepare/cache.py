@@ -19,7 +19,7 @@ import psutil
 from rlhf_cli.data.render.builtin_templates import Template
 from rlhf_cli.data.render.clock import printed_times
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, SourceConfig
+from rlhf_cli.schema import ComparisonDataConfig, LearningSourceConfig, SourceConfig
 from rlhf_cli.schema.options import AUTO, Unset
 
 INFO = "info.json"
@@ -45,6 +45,8 @@ def token_settings(data: SourceConfig) -> dict[str, Any]:
     settings = {name: value for name, value in vars(data).items() if name not in BESIDE_TOKENS}
     if settings.get("allow_missing_prompt"):  # as before the option existed, so that those digests stay the same
         del settings["allow_missing_prompt"]
+    if isinstance(data, LearningSourceConfig) and not (data.splits_each_path and data.splits_rows):  # likewise
+        del settings["hold_out_per_path"]
     if isinstance(data, ComparisonDataConfig):
         if data.split_by == "row" or not data.splits_rows:  # likewise
             del settings["split_by"]

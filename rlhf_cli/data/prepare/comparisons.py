@@ -18,7 +18,14 @@ from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import answer_row, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
 from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, read_examples, shown
-from rlhf_cli.data.prepare.held_out import has_few_prompts, held_out_prompts, percentage_for, prompt_key, row_key
+from rlhf_cli.data.prepare.held_out import (
+    has_few_prompts,
+    held_out_prompts,
+    percentage_for,
+    prompt_key,
+    row_key,
+    split_mixture,
+)
 from rlhf_cli.data.prepare.images import image_columns
 from rlhf_cli.data.prepare.labels import (
     Spellings,
@@ -106,7 +113,7 @@ def prepare_comparisons(
         first = first_row(data, [*sources, *eval_sources])
         labels, spellings, held_out = survey_rows(data, sources, eval_sources, first)
         examples = both_sides(
-            comparison_examples(data, sources, first, spellings, held_out),
+            _split_examples(data, sources, first, spellings, held_out),
             comparison_examples(data, eval_sources, first, spellings),
         )
         encoder = make_encoder(tokenizer, processor, has_images)
@@ -169,7 +176,7 @@ def comparison_texts(data: PreferenceDataConfig, template: Template) -> Iterator
     sources = open_sources(data, data.path)
     first = first_row(data, sources)
     _, spellings, held_out = survey_rows(data, sources, open_eval_sources(data), first)
-    read = partial(comparison_examples, data, sources, first, spellings, held_out)
+    read = partial(_split_examples, data, sources, first, spellings, held_out)
     return shown(read, data.validation_split_percentage, template)
 
 
@@ -214,6 +221,26 @@ def comparison_examples(
         return _why_dropped(example) or example
 
     return read_examples(data, parsed_rows(data, sources), to_example)
+
+
+def _split_examples(
+    data: PreferenceDataConfig,
+    sources: Sequence[Source],
+    first: ParsedRow,
+    spellings: Spellings,
+    held_out: Container[int] | None,
+) -> Iterator[Example]:
+    """The examples of data.path, with the sides that `survey_rows` chose, or else those of a mixture."""
+
+    def last_rows(rows: np.ndarray) -> set[int]:
+        return held_out_prompts(range(len(rows)), data.validation_split_percentage, 0)
+
+    read = partial(comparison_examples, data, sources, first, spellings, held_out)
+    if not isinstance(data, ComparisonDataConfig):
+        return split_mixture(data, read)
+    if held_out is not None:
+        return read()
+    return split_mixture(data, read, data.split_seed, last_rows if data.split_by == "row" else None)
 
 
 def _kind(row: ParsedRow) -> Kind:
@@ -267,7 +294,7 @@ def survey_rows(
         return Survey()
     if isinstance(first, LabelledRow):
         return _survey_labels(data, sources, eval_sources, first)
-    if data.split_by == "row" or not data.splits_rows:
+    if data.split_by == "row" or data.splits_each_path or not data.splits_rows:
         return Survey()
     percentage = data.validation_split_percentage
     keys = [prompt_key(example) for example in comparison_examples(data, sources, first, {})]
@@ -287,11 +314,11 @@ def _survey_labels(
         with suppress(RowError):  # reported below
             counts.update([label_of(row, {})] if isinstance(row, LabelledRow) else [])
     spellings = merge_spellings(counts)
-    texts: defaultdict[str, list[int]] = defaultdict(list)  # label -> digests
+    texts: defaultdict[tuple[int, str], list[int]] = defaultdict(list)  # entry of data.path and label -> digests
     for example in comparison_examples(data, sources, first, spellings):
-        texts[str(example.label)].append(example.digests[0])
+        texts[example.source.number if data.splits_each_path else 0, str(example.label)].append(example.digests[0])
     eval_labels = {str(example.label) for example in comparison_examples(data, eval_sources, first, spellings)}
-    names = label_order({*texts, *eval_labels})
+    names = label_order({label for _, label in texts} | eval_labels)
     if len(names) == 1:
         raise DataError(
             f"data.path: every row has the label {names[0]!r}; a classifier needs at least two labels."
@@ -299,7 +326,8 @@ def _survey_labels(
         )
     num_rows = sum(map(len, texts.values()))
     percentage = percentage_for(data.validation_split_percentage, num_rows, num_rows) if data.splits_rows else 0.0
-    held_out = stratified_draw([texts[name] for name in names], percentage, data.split_seed)
+    strata = [texts[entry, name] for entry in range(len(sources)) for name in names]
+    held_out = stratified_draw(strata, percentage, data.split_seed)
     return Survey(names, spellings, held_out)
 
 

@@ -7,7 +7,7 @@ so that it is never divided between training and evaluation and its prompt can b
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -28,6 +28,7 @@ from rlhf_cli.data.prepare.comparisons import (
     fit_sequences,
 )
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples
+from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.labels import MISSING, SPREADSHEET_ERROR, WHOLE_NUMBER
 from rlhf_cli.data.prepare.parallel import Tokenization
 from rlhf_cli.data.prepare.summary import Report
@@ -71,8 +72,7 @@ def prepare_feedback(
 
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
         percentage = data.validation_split_percentage
-        held_out = choose_held_out(list(map(_summary, _examples(data, sources))), percentage) if percentage else set()
-        examples = both_sides(_with_sides(_examples(data, sources), held_out), _examples(data, eval_sources))
+        examples = both_sides(_split_examples(data, sources), _examples(data, eval_sources))
         encoder = make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "dpo")
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
@@ -154,8 +154,20 @@ def _summary(example: Example) -> tuple[int, tuple[float, ...]]:
     return row_digest(replace(row, messages=row.messages[: row.num_context])), example.ranks
 
 
-def _with_sides(examples: Iterator[Example], held_out: Container[int]) -> Iterator[Example]:
-    for number, example in enumerate(examples):
+def _split_examples(data: FeedbackDataConfig, sources: Sequence[Source]) -> Iterator[Example]:
+    """The examples of data.path with their sides. A mixture of pairs is split as in the other stages."""
+    percentage = data.validation_split_percentage
+    summaries = list(map(_summary, _examples(data, sources))) if percentage else []
+
+    def choose(rows: np.ndarray) -> set[int]:
+        return choose_held_out([summaries[row] for row in rows], percentage)
+
+    if data.splits_each_path and percentage:
+        are_pairs = all(len(labels) == 2 for _, labels in summaries)
+        yield from split_mixture(data, partial(_examples, data, sources), choose=None if are_pairs else choose)
+        return
+    held_out = choose_held_out(summaries, percentage)
+    for number, example in enumerate(_examples(data, sources)):
         example.held_out = number in held_out
         yield example
 

@@ -1,4 +1,4 @@
-"""Choose the comparisons to evaluate a reward model on, in whole prompts, and the prompts to evaluate a policy on.
+"""Choose the rows to evaluate on: for a reward model, for a policy, and from each entry of a mixture.
 
 A model scores better on prompts that it was trained on, so rows that share a prompt stay on one side.
 """
@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 import numpy as np
 
 from rlhf_cli.data.prepare.examples import Example, eval_count
-from rlhf_cli.data.rows import DialogueRow, row_digest
+from rlhf_cli.data.rows import DialogueRow, row_digest, split_response
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
+from rlhf_cli.schema import LearningSourceConfig
 from rlhf_cli.schema.options import Unset
 
 # With data.validation_split_percentage=auto. An accuracy has an error of up to 0.05 on 100 prompts, 0.011 on 2,000.
@@ -55,7 +56,7 @@ def has_few_prompts(keys: Sequence[int]) -> bool:
     return len(set(keys)) < min(FEW_PROMPTS, len(keys) / FEW_PROMPTS)
 
 
-def held_out_prompts(keys: Sequence[int], percentage: float, seed: int) -> set[int]:
+def held_out_prompts(keys: Sequence[int], percentage: float, seed: int, resolved: float | None = None) -> set[int]:
     """Return the keys to evaluate on; none if they would have less than half of the wanted rows.
 
     A percentage is taken from the end. If all prompts differ, these are the rows that `rlhf sft` holds out of the same
@@ -63,13 +64,14 @@ def held_out_prompts(keys: Sequence[int], percentage: float, seed: int) -> set[i
 
     Args:
         keys: The `prompt_key` of each row.
+        resolved: The number that `auto` stands for, if these rows are only a part of the data.
     """
     sizes = Counter(reversed(keys))
     order = list(sizes)
     if isinstance(percentage, Unset):
         salt = np.array([seed], np.uint64) * GOLDEN_64
         order = [order[i] for i in np.argsort(mix_64(np.array(order, np.uint64) + salt))]
-    goal = eval_count(len(keys), percentage_for(percentage, len(keys), len(sizes)))
+    goal = eval_count(len(keys), percentage_for(percentage, len(keys), len(sizes)) if resolved is None else resolved)
     held_out = set()
     num_taken = 0
     for key in order:
@@ -80,12 +82,82 @@ def held_out_prompts(keys: Sequence[int], percentage: float, seed: int) -> set[i
     return held_out if 2 * num_taken >= goal else set()
 
 
-def sample_prompts(keys: np.ndarray, count: int) -> np.ndarray:
+def held_out_per_entry(
+    keys: np.ndarray,
+    entries: np.ndarray,
+    percentage: float,
+    seed: int = 0,
+    choose: Callable[[np.ndarray], set[int]] | None = None,
+) -> np.ndarray:
+    """Return a mask (N,) of the rows to evaluate on, in which every entry of `data.path` has its part.
+
+    Each entry chooses without regard to the others, so that stages agree even if they mix different files. A prompt
+    that one holds out is then held out of all others, unless that would leave one nothing to train on.
+
+    Args:
+        keys, entries: The prompt and the entry of each row, (N,).
+        choose: From the positions of an entry's rows to the indices among them to hold out; None = whole prompts.
+    """
+    resolved = percentage_for(percentage, len(keys), len(np.unique(keys)))
+
+    def whole_prompts(rows: np.ndarray) -> set[int]:
+        own = keys[rows].tolist()
+        chosen = set() if has_few_prompts(own) else held_out_prompts(own, percentage, seed, resolved)
+        indices = {index for index, key in enumerate(own) if key in chosen}
+        return indices or held_out_prompts(range(len(own)), percentage, seed, resolved)
+
+    parts = [np.flatnonzero(entries == entry) for entry in np.unique(entries)]
+    is_held_out = np.zeros(len(keys), np.bool_)
+    prompts = keys[:0]
+    for rows in parts:
+        is_held_out[rows[sorted((choose or whole_prompts)(rows))]] = True
+        prompts = np.append(prompts, np.setdiff1d(keys[rows], keys[rows][~is_held_out[rows]]))
+    with_shared = is_held_out | np.isin(keys, prompts)
+    for rows in parts:
+        if not with_shared[rows].all():
+            is_held_out[rows] = with_shared[rows]
+    return is_held_out
+
+
+def split_mixture(
+    data: LearningSourceConfig,
+    read: Callable[[], Iterator[Example]],
+    seed: int = 0,
+    choose: Callable[[np.ndarray], set[int]] | None = None,
+) -> Iterator[Example]:
+    """Yield the examples of `read`. Those of a mixture are read twice, and get their side by `held_out_per_entry`."""
+    if not (data.splits_each_path and data.splits_rows):
+        yield from read()
+        return
+    found = np.array([(_shared_key(example), example.source.number) for example in read()], np.uint64).reshape(-1, 2)
+    sides = held_out_per_entry(found[:, 0], found[:, 1], data.validation_split_percentage, seed, choose)
+    for example, is_held_out in zip(read(), sides.tolist(), strict=True):
+        example.held_out = is_held_out
+        yield example
+
+
+def _shared_key(example: Example) -> int:
+    """Like `prompt_key`, but a conversation has the prompt that an RL stage takes from it."""
+    text = example.texts[0]
+    if isinstance(text, DialogueRow):
+        return row_digest(replace(text, messages=split_response(text)[0]))
+    return row_key(example)
+
+
+def sample_prompts(keys: np.ndarray, count: int, entries: np.ndarray | None = None) -> np.ndarray:
     """Return the ascending positions of up to `count` different prompts among `keys`, (N,) uint64.
 
     They come first in the order that `held_out_prompts` samples in with seed 0, so a reward model that was trained on
-    the same rows with `auto` has held them out too.
+    the same rows with `auto` has held them out too. With `entries` (N,), each entry gives its first ones in proportion
+    to its size, and at least one unless that is all it has.
     """
     distinct, positions = np.unique(keys, return_index=True)
     most = int(len(distinct) * HIGHEST_PERCENTAGE / 100) if len(distinct) >= FEWEST_ROWS else 0
-    return np.sort(positions[np.argsort(mix_64(distinct))[: min(count, most)]])
+    hashes = mix_64(distinct)
+    turns = np.ones(len(distinct))  # the fraction of its entry that precedes a prompt
+    for entry in () if entries is None else np.unique(entries):
+        own = np.flatnonzero(np.isin(distinct, keys[entries == entry]))
+        own = own[np.argsort(hashes[own])]
+        if len(own) > 1:
+            turns[own] = np.minimum(turns[own], np.arange(len(own)) / len(own))
+    return np.sort(positions[np.lexsort((hashes, turns))[: min(count, most)]])

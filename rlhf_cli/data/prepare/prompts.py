@@ -32,12 +32,12 @@ from rlhf_cli.data.prepare.examples import Example, eval_count, parsed_rows, rea
 from rlhf_cli.data.prepare.held_out import FEWEST_ROWS
 from rlhf_cli.data.prepare.images import require_processor, watching
 from rlhf_cli.data.prepare.parallel import RowProgress, Tokenization, exceeds
-from rlhf_cli.data.prepare.summary import Report, nothing_left, report_stats
+from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
 from rlhf_cli.data.prompts.mapped import MappedFile
 from rlhf_cli.data.prompts.sequence import Prompt as Prompt
 from rlhf_cli.data.prompts.sequence import Reply as Reply
 from rlhf_cli.data.prompts.sequence import longest_prompt
-from rlhf_cli.data.prompts.split import report_leakage, split_prompts
+from rlhf_cli.data.prompts.split import evaluation_rows, report_leakage, split_prompts
 from rlhf_cli.data.prompts.table import PromptWriter, StoredPrompts
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.data.read.streams import file_type
@@ -106,7 +106,7 @@ class TableInfo(NamedTuple):
     """What the cache stores with parsed prompts.
 
     Attributes:
-        boundary: The number of the first evaluation row.
+        boundary: The number of the first evaluation row, unless each entry of `data.path` is split.
         token_entry: The name of `PreparedPrompts.entry`.
         sources, digest: `PreparedPrompts.info` and `digest`.
     """
@@ -128,7 +128,7 @@ def prepare_prompts(
 ) -> PreparedPrompts:
     """Parse and tokenize the prompts, or open them from the cache.
 
-    The last `data.validation_split_percentage` of the prompts are for evaluation, before overlong ones are dropped.
+    The last `data.validation_split_percentage` of each entry are for evaluation, before overlong ones are dropped.
     Without any such prompts, `data.num_held_out` are sampled.
     Tokens have a cache entry of their own, which stays valid when the files move and in later releases.
 
@@ -151,7 +151,8 @@ def prepare_prompts(
     reader = PromptReader(data, sources, eval_sources, encoder, template, report, tools)
     table, info, entry = (reader.open_cached() if entry is None else None) or reader.read(entry)
 
-    prompts, eval_prompts = split_prompts(data, table, info.boundary)
+    is_eval = evaluation_rows(data, table, info.boundary)
+    prompts, eval_prompts = split_prompts(data, table, is_eval)
     infos = info.sources
     if not prompts:
         raise nothing_left("no prompt is left", infos[: len(sources)], data)
@@ -160,8 +161,12 @@ def prepare_prompts(
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
     report_stats(infos, report, "data.max_prompt_length", reader.limit)
     digests = table.index["digest"]
-    report_leakage(digests[: info.boundary], digests[info.boundary :], bool(eval_sources))
-    paths = [infos[source]["path"] for source in table.index["source"][eval_prompts.row_numbers]]
+    report_leakage(digests[~is_eval], digests[is_eval], bool(eval_sources))
+    entries = table.index["source"]
+    taken = entries[eval_prompts.row_numbers] if eval_prompts and not eval_sources else None
+    trained = entries[np.unique(prompts.row_numbers)]
+    report_mixture([source.path for source in sources], trained, taken, entries[prompts.row_numbers], report)
+    paths = [infos[source]["path"] for source in entries[eval_prompts.row_numbers]]
     held_out = eval_prompts or None
     if data.num_held_out and held_out is None:
         few = f"no prompts are held out of fewer than {FEWEST_ROWS}, so over-optimization can go unnoticed"
@@ -386,7 +391,8 @@ class PromptReader:
         entry, infos = self._load_tokens(original_entry)
         table = self._writer.finish()
         progress = RowProgress("hashing", self.sources, self.data.limit, self.report)
-        digest = _digest(self.data, self.of_images, progress, *split_prompts(self.data, table, boundary))
+        sides = split_prompts(self.data, table, evaluation_rows(self.data, table, boundary))
+        digest = _digest(self.data, self.of_images, progress, *sides)
         info = TableInfo(boundary, entry.name if entry else "", infos, digest)
         # Image files can change, appear or vanish while the data files stay the same.
         if entry and original_entry is None and not self._may_have_images:

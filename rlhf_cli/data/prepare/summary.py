@@ -7,6 +7,8 @@ from collections.abc import Callable, Sequence
 from itertools import chain
 from typing import Any
 
+import numpy as np
+
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
 from rlhf_cli.notices import notify
@@ -46,6 +48,31 @@ def report_stats(infos: Sequence[Info], report: Report, key: str, limit: int) ->
         for note, count in info.get("template_notes", {}).items():
             notify("suspect_data", f"data: {info['path']}: {count} rows: {note}")
         _report_overlong(info, report, key, limit)
+
+
+def report_mixture(
+    paths: Sequence[str], trained: np.ndarray, held_out: np.ndarray | None, per_epoch: np.ndarray, report: Report
+) -> None:
+    """Print what each of several entries of `data.path` contributes, and warn of one that contributes nothing.
+
+    Args:
+        trained, held_out, per_epoch: The entry of each training row, of each held-out row (None if none are taken from
+            `data.path`), and of each sample of an epoch.
+    """
+    for number, path in enumerate(paths if len(paths) > 1 else ()):
+        num_trained = int((trained == number).sum())
+        num_held_out = 0 if held_out is None else int((held_out == number).sum())
+        samples = per_epoch == number
+        if held_out is not None or len(per_epoch) != len(trained):
+            epoch = f"{samples.sum():,} samples per epoch, {samples.mean():.0%} of all"
+            report(f"data: {path}: {num_trained:,} rows to train on ({epoch}), {num_held_out:,} held out")
+        if not num_trained:
+            fate = "all its usable rows are held out" if num_held_out else "none of its rows is used"
+            advice = "data.hold_out_per_path and data.weights" if num_held_out else "data.limit and its dropped rows"
+            notify("unused_path", f"data.path: {path} contributes nothing: {fate}. Check {advice}")
+        elif held_out is not None and not num_held_out:
+            advice = "Check data.hold_out_per_path, or set data.eval_path"
+            notify("unused_path", f"data.path: no row of {path} is held out, so evaluation ignores it. {advice}")
 
 
 def _report_overlong(info: Info, report: Report, key: str, limit: int) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import chain, islice
+from itertools import chain, groupby, islice
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
@@ -24,8 +24,9 @@ from rlhf_cli.data.parse.formats import refuse_misreadings, skip_reason, to_trai
 from rlhf_cli.data.prepare import cache, images
 from rlhf_cli.data.prepare.cache import Columns, append_columns, load_entry, new_entry
 from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples, shown
+from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
-from rlhf_cli.data.prepare.summary import Report, nothing_left, report_stats
+from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render import tokenize
 from rlhf_cli.data.render.images import truncated
@@ -77,7 +78,9 @@ def prepare_text(
     """
 
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
-        examples = both_sides(text_examples(data, sources), text_examples(data, eval_sources))
+        examples = both_sides(
+            split_mixture(data, partial(text_examples, data, sources)), text_examples(data, eval_sources)
+        )
         encoder = tokenize.make_encoder(tokenizer, processor, has_images)
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
         chunks = tokenization.chunks(examples, partial(_fit, data))
@@ -127,7 +130,7 @@ def train_texts(data: DataConfig, template: Template) -> Iterator[str]:
     """The texts of the training side as the model will see them, to train a tokenizer on: dialogues in their template,
     whose own words a tokenizer of words or characters has to know."""
     read = partial(text_examples, data, open_sources(data, data.path))
-    return shown(read, data.validation_split_percentage, template)
+    return shown(partial(split_mixture, data, read), data.validation_split_percentage, template)
 
 
 def text_examples(data: DataConfig, sources: Sequence[Source]) -> Iterator[Example]:
@@ -145,12 +148,13 @@ def text_examples(data: DataConfig, sources: Sequence[Source]) -> Iterator[Examp
         return rows.drop_reason(text, data.filters) or Example(source, (text,))
 
     examples = read_examples(data, parsed_rows(data, sources, data.row_format), to_example)
-    return cut_lone_document(examples, data.validation_split_percentage)
+    for _, own in groupby(examples, lambda example: example.source.number if data.splits_each_path else 0):
+        yield from cut_lone_document(own, data.validation_split_percentage, data.splits_each_path)
 
 
-def cut_lone_document(examples: Iterator[Example], percentage: float) -> Iterator[Example]:
+def cut_lone_document(examples: Iterator[Example], percentage: float, is_mixed: bool) -> Iterator[Example]:
     """The examples; if they are one single .txt, two: the last `percentage` of its characters from the line break
-    before on is held out."""
+    before on is held out. One that is too short for that stays whole if it `is_mixed` with other entries."""
     start = list(islice(examples, 2))
     text = start[0].texts[0] if len(start) == 1 else None
     if not (isinstance(text, rows.TextRow) and text.document and percentage):
@@ -160,6 +164,9 @@ def cut_lone_document(examples: Iterator[Example], percentage: float) -> Iterato
     boundary = text.text.rfind("\n", 0, boundary) + 1 or boundary
     parts = text.text[:boundary], text.text[boundary:]
     if not all(part.strip() for part in parts):
+        if is_mixed:
+            yield from start
+            return
         raise DataError(
             f"{text.source}: cannot be split at data.validation_split_percentage={percentage:g}: one side would be"
             " empty; use more text, another percentage, or data.eval_path"
@@ -246,17 +253,30 @@ def load_tokens(
     train = part_of(columns, 0, end, data.weights) if columns else None
     if train is None or not train.repeats.sum():
         raise nothing_left("nothing is left to train on", info["train"], data)
+    entries = columns["sources"][:end]
+    trained = _entries_of_rows(columns, np.flatnonzero(train.repeats))
     evaluation = None
+    held_out = None
     if eval_paths(data) or data.validation_split_percentage or "eval" in parts:
         columns, start = (parts["eval"], 0) if "eval" in parts else (columns, end)
         evaluation = part_of(columns, start, len(columns["sources"]), None)
         if not len(evaluation):
             raise nothing_left("nothing is left to evaluate on", info["eval"] or info["train"], data)
+        if not eval_paths(data):
+            held_out = _entries_of_rows(columns, np.arange(start, len(columns["sources"])))
     report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
+    if data.LENGTH_KEY:  # otherwise the options that the warnings name do not apply
+        report_mixture(paths_of(data.path), trained, held_out, np.repeat(entries, train.repeats), report)
     for stats in infos:
         if others := stats.get("other_columns"):
             report(f"data: {stats['path']}: columns not used for training: {', '.join(others)}")
     return Loaded(train, evaluation, info | {"sources": infos}, entry)
+
+
+def _entries_of_rows(columns: Columns, positions: np.ndarray) -> np.ndarray:
+    """Return the entry of `data.path` for each row at these positions. A row with several sequences counts once."""
+    _, firsts = np.unique(columns["row_numbers"][positions], return_index=True)
+    return np.asarray(columns["sources"][positions[firsts]])
 
 
 def _find_or_write(

@@ -1,0 +1,112 @@
+"""Several entries of data.path: the rows that each stage holds out of them, and what is said about each."""
+
+from itertools import count
+
+import pytest
+
+from rlhf_cli import schema
+from rlhf_cli.data.prepare.comparisons import prepare_comparisons
+from rlhf_cli.data.prepare.feedback import prepare_feedback
+from rlhf_cli.data.prepare.prompts import prepare_prompts
+from rlhf_cli.data.prepare.text import prepare_text
+from rlhf_cli.data.render.templates import TEMPLATES
+from tests.support.data_tokenizers import byte_bpe, data_keys
+from tests.support.notices import record_notices
+
+TOKENIZER = byte_bpe()
+STAGES = {
+    "sft": (schema.DataConfig, prepare_text),
+    "rm": (schema.ComparisonDataConfig, prepare_comparisons),
+    "dpo": (schema.PreferenceDataConfig, prepare_comparisons),
+    "kto": (schema.FeedbackDataConfig, prepare_feedback),
+    "rl": (schema.PromptDataConfig, None),
+}
+RESPONSES = count()
+
+
+def pairs(numbers):
+    return [{"prompt": f"[{number}]", "chosen": f"Yes {next(RESPONSES)}", "rejected": "No"} for number in numbers]
+
+
+@pytest.fixture
+def prepare(tmp_path):
+    def prepare(stage, *files, lines=None, **options):
+        config, function = STAGES[stage]
+        data = config(cache_dir=str(tmp_path / "cache"), **data_keys(tmp_path, *files, **options))
+        report = record_notices(lines).append
+        if stage == "rl":
+            return prepare_prompts(data, TOKENIZER, TEMPLATES["none"], report)
+        return function(data, TOKENIZER, "digest", TEMPLATES["none"], report)
+
+    return prepare
+
+
+def numbers(rows):
+    """The number in each prompt, as often as an epoch has it."""
+    if not hasattr(rows, "repeats"):
+        sequences = [prompt.token_ids for prompt in rows]
+    else:
+        starts = rows.offsets[getattr(rows, "groups", slice(None))][:-1]
+        sequences = [rows.input_ids[start : start + 8] for start in starts.repeat(rows.repeats)]
+    return sorted(int(TOKENIZER.decode(ids).partition("]")[0][1:]) for ids in sequences)
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_every_stage_holds_out_the_end_of_each_file(prepare, stage):
+    lines = []
+    files = pairs(range(40)), pairs(range(100, 110))
+    data = prepare(stage, *files, lines=lines, weights=[1, 4], validation_split_percentage=10)
+    assert numbers(data.eval) == [36, 37, 38, 39, 109]
+    assert numbers(data.train) == sorted([*range(36), *list(range(100, 109)) * 4])
+    assert any(
+        line.endswith("b.jsonl: 9 rows to train on (36 samples per epoch, 50% of all), 1 held out") for line in lines
+    )
+    assert not any(line.startswith("warning") for line in lines)
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_a_prompt_in_two_files_is_on_one_side(prepare, stage):
+    data = prepare(stage, pairs(range(20)), pairs([19, *range(100, 108), 3]), validation_split_percentage=10)
+    assert numbers(data.eval) == [3, 3, 18, 19, 19]
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_the_former_split_warns_of_a_file_that_is_not_trained_on(prepare, stage):
+    lines = []
+    files = pairs(range(18)), pairs([100, 101])
+    prepare(stage, *files, validation_split_percentage=10)  # its cache entry must not be taken
+    data = prepare(stage, *files, lines=lines, validation_split_percentage=10, hold_out_per_path=False)
+    assert numbers(data.eval) == [100, 101]
+    assert any(line.startswith("warning") and "b.jsonl contributes nothing" in line for line in lines)
+
+
+@pytest.mark.parametrize("stage", STAGES)
+def test_the_digest_of_one_file_does_not_depend_on_the_option(prepare, stage):
+    rows = pairs(range(10))
+    found = [prepare(stage, rows, validation_split_percentage=10, hold_out_per_path=flag) for flag in (False, True)]
+    assert found[0].digest == found[1].digest
+
+
+def test_files_about_one_prompt_give_single_rows(prepare):
+    data = prepare("sft", pairs([1] * 20), pairs([1] * 20), validation_split_percentage=10)
+    assert (len(data.train), len(data.eval)) == (36, 4)
+
+
+def test_sampled_prompts_come_from_each_file_and_a_reward_model_holds_them_out_too(prepare):
+    files = pairs(range(300)), pairs(range(1000, 1004))
+    held_out = numbers(prepare("rl", *files, num_held_out=8).eval)
+    assert [number >= 1000 for number in held_out] == [False] * 7 + [True]
+    assert set(held_out) < set(numbers(prepare("rm", *files).eval))
+
+
+def test_labels_are_stratified_within_each_file(prepare):
+    files = ([{"text": f"[{start + i}]", "label": i % 2} for i in range(size)] for start, size in ((0, 60), (100, 4)))
+    held_out = prepare("rm", *files, validation_split_percentage=5).eval
+    assert sorted(zip(held_out.sources, held_out.labels, strict=True)) == [(0, 0)] * 2 + [(0, 1)] * 2 + [(1, 0), (1, 1)]
+
+
+def test_each_document_gives_its_last_lines(prepare, tmp_path):
+    for name, start in (("a.txt", 10), ("b.txt", 20)):
+        (tmp_path / name).write_text("".join(f"[{start + line}]\n" for line in range(10)))
+    data = prepare("sft", tmp_path / "a.txt", tmp_path / "b.txt", validation_split_percentage=20)
+    assert (numbers(data.train), numbers(data.eval)) == ([10, 20], [18, 28])
