@@ -24,6 +24,8 @@ OPTIONS: list[tuple[str, str, Any]] = [
     (EVERY_STAGE, "model.gradient_checkpointing", False),
     (EVERY_STAGE, "model.tiled_mlp", False),
     (EVERY_STAGE, "data.hold_out_per_path", False),
+    (EVERY_STAGE, "data.row_weights", False),
+    (EVERY_STAGE, "ppo.ptx.data.row_weights", False),
     ("ppo raft distill", "train.micro_batch_tokens", None),
     ("ppo raft distill", "reward.batch_size", 16),
     ("ppo raft distill generate evaluate", "generation.max_new_tokens", 128),

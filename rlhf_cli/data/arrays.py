@@ -30,6 +30,7 @@ class TokenRows:
     row_digests (N,) uint64: digest of the row's text (windows of one row share it), by which a later stage finds rows
     that an earlier one trained on. repeats (N,) int64: how often an epoch sees each sequence (data.weights).
     images (N,): those whose tokens each sequence has; None if no sequence has any.
+    weights (N,) float64: multiply the training loss of each sequence; None if the data has none.
     """
 
     input_ids: np.ndarray
@@ -38,6 +39,7 @@ class TokenRows:
     row_digests: np.ndarray
     repeats: np.ndarray
     images: Sequence[Images] | None = None
+    weights: np.ndarray | None = None
 
     def __len__(self) -> int:
         return len(self.offsets) - 1
@@ -53,6 +55,11 @@ class TokenRows:
     def num_trained(self, rows: Iterable[int]) -> int:
         """Trained tokens of these sequences together, which is the number of targets that `collate` makes of them."""
         return sum(int(self.row(index).trained.sum()) for index in rows)
+
+    def token_weights(self, rows: list[int]) -> np.ndarray:
+        """The weight of each trained token of these sequences, in order."""
+        assert self.weights is not None
+        return np.repeat(self.weights[rows], np.array([self.num_trained([index]) for index in rows], np.int64))
 
     @cached_property
     def lengths(self) -> np.ndarray:
@@ -72,7 +79,7 @@ class ComparisonRows:
     repeats (G,) int64: how often an epoch sees each group (data.weights). lines (G,) int64: where the row stands in its
     file. paths: the entries of data.path (or data.eval_path) that sources numbers. trained (tokens,) bool: which tokens
     are of an answer, its end included. images (G,): of each group, whose sequences all have their tokens within the
-    first `prompt_lengths`; None if no group has any.
+    first `prompt_lengths`; None if no group has any. weights (G,): see `weights_of`; None if the data has none.
     """
 
     input_ids: np.ndarray
@@ -89,9 +96,14 @@ class ComparisonRows:
     paths: tuple[str, ...]
     trained: np.ndarray
     images: Sequence[Images] | None = None
+    weights: np.ndarray | None = None
 
     def __len__(self) -> int:
         return len(self.groups) - 1
+
+    def weights_of(self, groups: Sequence[int] | np.ndarray) -> np.ndarray:
+        """The factor of each of these groups' training loss, float64."""
+        return np.ones(len(groups)) if self.weights is None else self.weights[np.asarray(groups, np.int64)]
 
     def images_of(self, group: int) -> Images:
         return () if self.images is None else self.images[group]
@@ -124,6 +136,7 @@ class ComparisonRows:
             ranks=self.ranks[first:last],
             sequence_digests=self.sequence_digests[first:last],
             images=None if self.images is None else self.images[start:end],
+            weights=None if self.weights is None else self.weights[start:end],
             **{name: getattr(self, name)[start:end] for name in of_groups},
         )
 

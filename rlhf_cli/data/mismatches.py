@@ -60,6 +60,7 @@ class Mismatches:
             images=None
             if source.images is None
             else [source.images_of(row) for row in self._prompts[numbers].tolist()],
+            weights=None,
             ranks=source.ranks[sequences],
             sequence_digests=source.sequence_digests[sequences],
             **{name: getattr(source, name)[owners] for name in of_rows},

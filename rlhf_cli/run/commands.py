@@ -67,7 +67,7 @@ def _score(config: SupervisedConfig | RlConfig, place: str, manifest: Mapping[st
         arguments.append(f"data.split={_value(split)}")
     if data.format != "auto":
         arguments.append(f"data.format={data.format}")
-    arguments += [f"data.columns.{role}={_value(name)}" for role, name in data.columns.items()]
+    arguments += [f"data.columns.{role}={_value(name)}" for role, name in data.columns.items() if role != "weight"]
     return NextCommand("score responses", ["score", *arguments])
 
 

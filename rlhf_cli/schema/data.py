@@ -17,6 +17,7 @@ DataFormat = Literal["auto", "text_only", "text2text", "conversation", "paired",
 TemplateKeyword = Literal["auto", "hh", "chatml", "chatml_tools", "alpaca", "tokenizer", "none"]
 TemplateName = TemplateKeyword | str  # the path of a Jinja file
 TEMPLATE_EXTENSIONS = (".jinja", ".j2", ".jinja2")
+WEIGHT = "weight"  # in data.columns
 CACHE_HELP = "directory of the token cache; null = $RLHF_CACHE or ~/.cache/rlhf"
 WEIGHTS_HELP = "mixing weights, one per path: how often an epoch sees its rows (0.5 = half of them, 2 = each twice)"
 
@@ -48,11 +49,19 @@ class FilterConfig(Options):
 
 @dataclass
 class SourceConfig(Options):
+    TAKES_ROW_WEIGHTS = False
+
     path: str | list[str] | None = opt(None, "file, directory, glob or Hub dataset, or a list of these")
     split: str = opt("train", "split of a Hub dataset or of a local copy, e.g. train_sft or train[:10%]")
     revision: str | None = opt(None, "branch, tag or commit of the Hub datasets in path; per entry: NAME@REVISION")
     format: DataFormat = opt("auto", "format of the rows; auto = detect it from the column names")
     columns: dict[str, str] = opt({}, "maps standard column names to yours, e.g. {prompt: question, response: answer}")
+    row_weights: bool = opt(
+        True,
+        "a column that `columns` maps to weight multiplies a row's loss in SFT, rm, DPO and KTO, and is rejected"
+        " elsewhere; false = it is an ordinary column",
+        before=False,
+    )
     limit: int | None = opt(None, "read only this many rows", ge=1)
     on_bad_row: Literal["error", "skip"] = opt("error", "stop at an invalid row, or skip and count it")
     max_row_mb: float | None = opt(
@@ -70,6 +79,13 @@ class SourceConfig(Options):
     def check(self) -> Iterator[Problem]:
         if not self.path:
             yield Problem("path", "is required: a file, directory, glob or Hub dataset, or a list of these")
+        if self.has_row_weights and not self.TAKES_ROW_WEIGHTS:
+            advice = "remove it, or pass it on as an ordinary column with row_weights=false"
+            yield Problem("columns.weight", f"weights a row's loss only in the data of SFT, rm, DPO and KTO; {advice}")
+
+    @property
+    def has_row_weights(self) -> bool:
+        return self.row_weights and WEIGHT in self.columns
 
 
 @dataclass
@@ -154,6 +170,8 @@ class TokenSourceConfig(SourceConfig):
 @dataclass
 class TrainingSourceConfig(TokenSourceConfig, LearningSourceConfig):
     """The data of a supervised stage."""
+
+    TAKES_ROW_WEIGHTS = True
 
 
 @dataclass

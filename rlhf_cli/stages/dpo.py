@@ -40,7 +40,7 @@ from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.supervised.evaluation import RewardEvaluation, evaluate_comparisons, record_evaluation, recorded_report
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
-from rlhf_cli.supervised.responses import policy_reader, sequence_ranks
+from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequence_weights
 from rlhf_cli.supervised.samples import SampleWriter, preference_samples
 from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 
@@ -159,12 +159,13 @@ class PreferenceLoss:
         return cls(function, metric_names)
 
     def __call__(
-        self, responses: Responses, ranks: Tensor, prompt_ids: Tensor, beta: float
+        self, responses: Responses, ranks: Tensor, prompt_ids: Tensor, beta: float, weights: Tensor | None = None
     ) -> tuple[Tensor, ComparisonStats, dict[str, Tensor]]:
         """Average the loss over each prompt's pairs, and then over the prompts.
 
         Args:
             ranks, prompt_ids: Shape (S,); see `ranked_pairs`.
+            weights: Shape (S,); the factor of its prompt's loss for each response. None = 1.
 
         Returns:
             The mean loss, the statistics of the rewards, and the means of the function's metrics, named loss/NAME.
@@ -173,11 +174,13 @@ class PreferenceLoss:
         output = self._pair_losses(responses, pairs, beta)
         # Every rank must run the model's backward pass, even where its losses are constants or it has no pairs.
         losses = output.losses + responses.logprobs[:0].sum()
+        weights = torch.ones_like(ranks) if weights is None else weights
+        losses = weights[pairs.better].to(losses) * losses
         loss, stats = mean_over_pairs(losses, responses.rewards, pairs)
         count = max(1, stats.num)
         if self.includes_sft:
             best, _ = best_and_worst(ranks, prompt_ids)
-            loss = loss - (best.to(loss.dtype) * responses.rewards).sum() / (beta * count)
+            loss = loss - ((weights * best).to(loss.dtype) * responses.rewards).sum() / (beta * count)
         metrics = {f"loss/{name}": (pairs.weights * values).sum() / count for name, values in output.metrics.items()}
         return loss, stats, metrics
 
@@ -234,18 +237,20 @@ class PreferenceObjective(Objective):
 
     def step_data(self, step: int) -> StepData:
         rows = self.schedule.rows(step)
-        return self.reader.step_data(self.data.train, rows, float(len(rows)))
+        return self.reader.step_data(self.data.train, rows, float(self.data.train.weights_of(rows).sum()))
 
     def loss(self, engine: Engine, rows: Sequence[int]) -> dict[str, Tensor]:
         batch = self.reader.collate(self.data.train, rows)
         responses = self._responses(engine, batch, "train")
         ranks = batch.ranks.to(responses.rewards.device)
         prompt_ids = batch.prompt_ids.to(responses.rewards.device)
-        loss, stats, loss_metrics = self.preference_loss(responses, ranks, prompt_ids, self.settings.beta)
+        weights = sequence_weights(self.data.train, rows).to(ranks.device)
+        loss, stats, loss_metrics = self.preference_loss(responses, ranks, prompt_ids, self.settings.beta, weights)
         loss_sum = loss * stats.num
         best, worst = best_and_worst(ranks, prompt_ids)
         if self.settings.sft_coef:
-            loss_sum = loss_sum - self.settings.sft_coef * (best * responses.logprobs / responses.lengths).sum()
+            mean_logprobs = weights * best * responses.logprobs / responses.lengths
+            loss_sum = loss_sum - self.settings.sft_coef * mean_logprobs.sum()
         return {
             "loss": loss_sum,
             "rewards/accuracies": stats.accuracy * stats.num,

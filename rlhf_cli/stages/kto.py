@@ -35,7 +35,7 @@ from rlhf_cli.stats.means import mean_of
 from rlhf_cli.supervised.evaluation import RewardEvaluation, record_evaluation, recorded_report
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
-from rlhf_cli.supervised.responses import policy_reader, sequence_ranks
+from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequence_weights
 from rlhf_cli.supervised.samples import SampleWriter, image_column, preference_samples
 from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 
@@ -108,8 +108,7 @@ class FeedbackObjective(Objective):
 
     def step_data(self, step: int) -> StepData:
         rows = self.schedule.rows(step)
-        num_responses = self.data.train.counts[rows].sum()
-        return self.reader.step_data(self.data.train, rows, float(num_responses))
+        return self.reader.step_data(self.data.train, rows, float(sequence_weights(self.data.train, rows).sum()))
 
     def begin_step(self, engine: Engine, step: int) -> dict[str, float]:
         rows = self.schedule.rows(step)
@@ -124,7 +123,8 @@ class FeedbackObjective(Objective):
         logprobs = self.reader.logprobs(engine, batch)
         rewards = self._rewards(logprobs, batch, "train")
         is_desirable = batch.ranks.to(rewards.device) == DESIRABLE
-        sums = {"loss": self._losses(rewards, is_desirable, self._step_kl).sum()}
+        losses = self._losses(rewards, is_desirable, self._step_kl)
+        sums = {"loss": (sequence_weights(self.data.train, rows).to(losses) * losses).sum()}
         for side, scale in self._metric_scales.items():
             is_side = is_desirable == (side == "chosen")
             sums[f"rewards/{side}"] = scale * rewards[is_side].sum()

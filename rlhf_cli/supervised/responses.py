@@ -204,6 +204,11 @@ def saved_fraction(source: ComparisonRows, prefixes: PrefixLengths) -> float:
     return float(1 - source.lengths_sharing(prefixes(source)).sum() / max(1, source.lengths.sum()))
 
 
+def sequence_weights(source: ComparisonRows, rows: Sequence[int] | np.ndarray) -> Tensor:
+    """Return the weight of its row for each response of these rows, shape (S,), float64."""
+    return torch.from_numpy(source.weights_of(rows).repeat(source.counts[np.asarray(rows, np.int64)]))
+
+
 def sequence_ranks(source: ComparisonRows, rows: np.ndarray) -> list[np.ndarray]:
     """Return the ranks of each row's responses; a smaller rank is better."""
     return [source.ranks[source.sequences(row)] for row in rows]

@@ -52,12 +52,16 @@ class TextReader:
         return split[ranks.data_rank]
 
     def loss(self, engine: Engine, micro_batch: MicroBatch) -> torch.Tensor:
-        """Return the summed loss of all trained tokens, a scalar with a graph."""
+        """Return the summed loss of all trained tokens, each times its row's weight, a scalar with a graph."""
         packed = self.pack_length is not None
         device = engine.ranks.device
         batch = collate(self.rows, micro_batch, self.pad_id, packed=packed, flatten=self.flatten)
-        loss_sum: torch.Tensor = engine.forward(**batch.to(device).model_inputs)
-        return loss_sum
+        if self.rows.weights is None:
+            loss_sum: torch.Tensor = engine.forward(**batch.to(device).model_inputs)
+            return loss_sum
+        logprobs: torch.Tensor = engine.forward(**batch.to(device).model_inputs, logprobs=True).logprobs
+        weights = self.rows.token_weights([row for rows in micro_batch for row in rows])
+        return -(torch.from_numpy(weights).to(logprobs) * logprobs).sum()
 
     @torch.no_grad()
     def evaluate(self, engine: Engine, run: Run) -> dict[str, float]:
@@ -105,7 +109,8 @@ class TextObjective(Objective):
         source = self.text.rows
         micro_batches = self.text.micro_batches(rows, self.run.ranks)
         lengths = source.lengths[rows]
-        return StepData(micro_batches, float(source.num_trained(rows)), int(lengths.sum()), len(rows), lengths=lengths)
+        total = source.num_trained(rows) if source.weights is None else source.token_weights(rows.tolist()).sum()
+        return StepData(micro_batches, float(total), int(lengths.sum()), len(rows), lengths=lengths)
 
     def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, torch.Tensor]:
         return {"loss": self.text.loss(engine, batch)}

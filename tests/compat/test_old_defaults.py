@@ -45,6 +45,8 @@ def test_released_recipes_keep_their_settings():
     assert len(commands) == 53
     for command in commands:
         found = differences(command)
+        if "weight" not in RELEASED[command].get("data", {}).get("columns", {}):
+            found.pop("data.row_weights", None)
         if not isinstance(RELEASED[command].get("data", {}).get("path"), list):  # one file is split as it was
             found.pop("data.hold_out_per_path", None)
         if found.pop("defaults_of", None):

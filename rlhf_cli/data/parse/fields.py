@@ -52,7 +52,7 @@ THOUSANDS_OR_DECIMAL = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
 
 def find_column(values: Mapping[str, Any], name: str) -> str | None:
     """The column that holds our field `name`, or None."""
-    for column in ALIASES[name]:
+    for column in ALIASES.get(name, (name,)):
         if column in values:
             return column
     return None

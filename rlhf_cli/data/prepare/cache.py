@@ -45,6 +45,8 @@ def token_settings(data: SourceConfig) -> dict[str, Any]:
     settings = {name: value for name, value in vars(data).items() if name not in BESIDE_TOKENS}
     if settings.get("allow_missing_prompt"):  # as before the option existed, so that those digests stay the same
         del settings["allow_missing_prompt"]
+    if not data.has_row_weights:  # likewise
+        del settings["row_weights"]
     if isinstance(data, LearningSourceConfig) and not (data.splits_each_path and data.splits_rows):  # likewise
         del settings["hold_out_per_path"]
     if isinstance(data, ComparisonDataConfig):

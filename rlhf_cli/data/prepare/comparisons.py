@@ -17,7 +17,7 @@ from rlhf_cli.data.arrays import ComparisonRows, Tokens, repeats_from_weights
 from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import answer_row, describe_formats
 from rlhf_cli.data.prepare.cache import Columns
-from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, read_examples, shown
+from rlhf_cli.data.prepare.examples import Example, both_sides, parsed_rows, read_examples, shown, weight_column
 from rlhf_cli.data.prepare.held_out import (
     has_few_prompts,
     held_out_prompts,
@@ -337,19 +337,24 @@ def _survey_labels(
 def comparison_columns(label_numbers: dict[str, int], has_images: bool, examples: list[Example]) -> Columns:
     sequences = [ids for example in examples for ids, _ in example.sequences]
     of_images = image_columns(example.images for example in examples) if has_images else {}
-    return of_images | {
-        "input_ids": np.concatenate(sequences),
-        "trained": np.concatenate([trained for example in examples for _, trained in example.sequences]),
-        "offsets": np.cumsum([len(ids) for ids in sequences]),
-        "groups": np.cumsum([len(example.texts) for example in examples]),
-        "ranks": np.array([rank for example in examples for rank in example.ranks]),
-        "margins": np.array([example.margin for example in examples]),
-        "labels": np.array([-1 if example.label is None else label_numbers[example.label] for example in examples]),
-        "sequence_digests": np.array([digest for example in examples for digest in example.digests], np.uint64),
-        "row_numbers": np.array([example.number for example in examples]),
-        "sources": np.array([example.source.number for example in examples], np.int32),
-        "lines": np.array([example.line for example in examples]),
-    }
+    weights = weight_column([example.weight for example in examples])
+    return (
+        of_images
+        | weights
+        | {
+            "input_ids": np.concatenate(sequences),
+            "trained": np.concatenate([trained for example in examples for _, trained in example.sequences]),
+            "offsets": np.cumsum([len(ids) for ids in sequences]),
+            "groups": np.cumsum([len(example.texts) for example in examples]),
+            "ranks": np.array([rank for example in examples for rank in example.ranks]),
+            "margins": np.array([example.margin for example in examples]),
+            "labels": np.array([-1 if example.label is None else label_numbers[example.label] for example in examples]),
+            "sequence_digests": np.array([digest for example in examples for digest in example.digests], np.uint64),
+            "row_numbers": np.array([example.number for example in examples]),
+            "sources": np.array([example.source.number for example in examples], np.int32),
+            "lines": np.array([example.line for example in examples]),
+        }
+    )
 
 
 def comparison_rows(

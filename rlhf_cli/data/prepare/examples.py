@@ -11,9 +11,12 @@ from functools import cached_property, partial
 from itertools import islice
 from typing import Any
 
+import numpy as np
+
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images, digest_of
+from rlhf_cli.data.parse.fields import Fields
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
@@ -26,7 +29,7 @@ from rlhf_cli.data.render.templates import Template, render
 from rlhf_cli.data.rows import RowColumns, RowError
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import PromptDataConfig, SourceConfig
-from rlhf_cli.schema.data import PromptSourceConfig, TokenSourceConfig
+from rlhf_cli.schema.data import WEIGHT, PromptSourceConfig, TokenSourceConfig
 
 
 @dataclass
@@ -37,6 +40,7 @@ class Example:
     line: of a comparison's row in its file.
     held_out: whether it is for evaluation, None = if it is one of the last. number: among the examples of all sources;
     sequences: the tokens of each text, and then what is used of them, none if the example is left out.
+    weight: multiplies its loss; None unless data.columns maps one.
     spans: the images in each of the sequences, or empty for a row without images.
     """
 
@@ -50,6 +54,7 @@ class Example:
     number: int = 0
     sequences: list[Tokens] = field(default_factory=list)
     spans: list[ImageSpans] = field(default_factory=list)
+    weight: float | None = None
 
     @property
     def images(self) -> Images:
@@ -179,6 +184,8 @@ def read_examples(
             example = to_example(source, row)
             for text in () if isinstance(example, str) else example.texts:
                 rows.check_unicode(text)
+            if data.has_row_weights and not isinstance(example, str):
+                example.weight = _row_weight(source, row)
         except RowError as error:
             source.bad_row(error, data.on_bad_row)
             continue
@@ -190,6 +197,21 @@ def read_examples(
             source.stats.dropped[example] += 1
         else:
             yield example
+
+
+def _row_weight(source: Source, row: rows.ParsedRow) -> float:
+    """Raises RowError unless the row has a finite weight of at least 0."""
+    if WEIGHT in source.stats.other_columns:
+        source.stats.other_columns.remove(WEIGHT)
+    weight = Fields(dict(row.columns), row.source).number(WEIGHT)
+    if weight < 0:
+        raise RowError(row.source, f"field {WEIGHT!r} is negative", f"got {weight:g}")
+    return weight
+
+
+def weight_column(weights: list[float | None]) -> dict[str, np.ndarray]:
+    """The column of a cache entry for these `Example.weight`; none for data without weights."""
+    return {} if None in weights else {WEIGHT: np.array(weights, np.float64)}
 
 
 def both_sides(examples: Iterable[Example], eval_examples: Iterable[Example]) -> Iterator[Example]:

@@ -101,9 +101,11 @@ def report_balance(settings: KtoMethodConfig, data: PreparedComparisons, report:
         advice = "check the label column, data.path and data.limit"
         notify("unbalanced_labels", f"all training responses are {only}; {advice}")
         return
-    ratio = settings.desirable_weight * desirable / (settings.undesirable_weight * undesirable)
+    totals = (data.train.repeats * data.train.weights_of(np.arange(len(data.train))))[data.train.owners]
+    sides = np.array([totals[data.train.ranks == label].sum() for label in (DESIRABLE, UNDESIRABLE)])
+    ratio = settings.desirable_weight * sides[0] / (settings.undesirable_weight * sides[1])
     if not BALANCED[0] <= ratio <= BALANCED[1]:
-        weights = np.array([undesirable, desirable]) / min(desirable, undesirable)
+        weights = sides[::-1] / sides.min()
         notify(
             "unbalanced_labels",
             f"the desirable responses weigh {ratio:.2g} times as much as the undesirable ones, but KTO works"

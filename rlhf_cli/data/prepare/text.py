@@ -23,7 +23,15 @@ from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import refuse_misreadings, skip_reason, to_training, unread_prompt
 from rlhf_cli.data.prepare import cache, images
 from rlhf_cli.data.prepare.cache import Columns, append_columns, load_entry, new_entry
-from rlhf_cli.data.prepare.examples import Example, both_sides, eval_count, parsed_rows, read_examples, shown
+from rlhf_cli.data.prepare.examples import (
+    Example,
+    both_sides,
+    eval_count,
+    parsed_rows,
+    read_examples,
+    shown,
+    weight_column,
+)
 from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
@@ -33,7 +41,7 @@ from rlhf_cli.data.render.images import truncated
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import DataConfig, TrainingSourceConfig
-from rlhf_cli.schema.data import DEFAULT_WINDOW, MAX_SEQUENCE_LENGTH
+from rlhf_cli.schema.data import DEFAULT_WINDOW, MAX_SEQUENCE_LENGTH, WEIGHT
 from rlhf_cli.schema.options import AutoLength, known_length
 
 CACHE_VERSION = 1  # of the columns in an entry
@@ -172,21 +180,26 @@ def cut_lone_document(examples: Iterator[Example], percentage: float, is_mixed: 
             " empty; use more text, another percentage, or data.eval_path"
         )
     for part, held_out in zip(parts, (False, True), strict=True):
-        yield Example(start[0].source, (replace(text, text=part),), held_out=held_out)
+        yield Example(start[0].source, (replace(text, text=part),), held_out=held_out, weight=start[0].weight)
 
 
 def _columns(has_images: bool, examples: list[Example]) -> Columns:
     sequences = [(example, *tokens) for example in examples for tokens in example.sequences]
     spans = (own for example in examples for own in example.spans or [()] * len(example.sequences))
     of_images = images.image_columns(tuple(span.image for span in own) for own in spans) if has_images else {}
-    return of_images | {
-        "input_ids": np.concatenate([ids for _, ids, _ in sequences]),
-        "trained": np.concatenate([trained for _, _, trained in sequences]),
-        "offsets": np.cumsum([len(ids) for _, ids, _ in sequences]),
-        "row_digests": np.array([example.digests[0] for example, _, _ in sequences], np.uint64),
-        "row_numbers": np.array([example.number for example, _, _ in sequences]),
-        "sources": np.array([example.source.number for example, _, _ in sequences], np.int32),
-    }
+    weights = weight_column([example.weight for example, _, _ in sequences])
+    return (
+        of_images
+        | weights
+        | {
+            "input_ids": np.concatenate([ids for _, ids, _ in sequences]),
+            "trained": np.concatenate([trained for _, _, trained in sequences]),
+            "offsets": np.cumsum([len(ids) for _, ids, _ in sequences]),
+            "row_digests": np.array([example.digests[0] for example, _, _ in sequences], np.uint64),
+            "row_numbers": np.array([example.number for example, _, _ in sequences]),
+            "sources": np.array([example.source.number for example, _, _ in sequences], np.int32),
+        }
+    )
 
 
 def _token_rows(columns: Columns, start: int, end: int, path_weights: list[float] | None) -> TokenRows:
@@ -240,7 +253,7 @@ def load_tokens(
             survey = images.survey_images(data, open_sources(data, data.path), open_eval_sources(data))
 
     def part_of(columns: Columns, start: int, end: int, weights: list[float] | None) -> RowsT:
-        of_text = {name: column for name, column in columns.items() if name not in images.COLUMNS}
+        of_text = {name: column for name, column in columns.items() if name not in (*images.COLUMNS, WEIGHT)}
         return replace(make_rows(of_text, start, end, weights), images=images.image_table(columns, survey, start, end))
 
     info: dict[str, Any] = found[0]
@@ -251,6 +264,11 @@ def load_tokens(
     columns = parts.get("train", {})
     end = int(np.searchsorted(columns["row_numbers"], info["train_rows"])) if columns else 0
     train = part_of(columns, 0, end, data.weights) if columns else None
+    if train is not None and WEIGHT in columns:  # rows of weight 0 count in the split, but are in no batch
+        row_weights = np.array(columns[WEIGHT][:end])
+        train = replace(train, weights=row_weights, repeats=train.repeats * (row_weights > 0))
+        total = f"{row_weights.min():g} to {row_weights.max():g}; {(row_weights == 0).sum():,} of weight 0 are skipped"
+        report(f"data: the column {data.columns[WEIGHT]!r} weights the loss of each training row: {total}")
     if train is None or not train.repeats.sum():
         raise nothing_left("nothing is left to train on", info["train"], data)
     entries = columns["sources"][:end]

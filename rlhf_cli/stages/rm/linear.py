@@ -53,7 +53,7 @@ class RowLosses:
         """`rows` are ascending. `num_labels` is 0 for pairs and rankings."""
         self.sequences = np.flatnonzero(np.isin(source.owners, rows))
         self.owners = torch.from_numpy(np.repeat(np.arange(len(rows)), source.counts[rows]))
-        self.weights = torch.from_numpy(source.repeats[rows]).double()
+        self.weights = torch.from_numpy(source.repeats[rows] * source.weights_of(rows))
         self.num_scores = max(1, num_labels)
         self.compares = not num_labels
         self._center_coef = center_coef

@@ -38,7 +38,11 @@ class ClassificationStats(NamedTuple):
 
 
 def pairwise_reward_loss(
-    chosen: Tensor, rejected: Tensor, margin: Tensor | float | None = None, center_coef: float = 0.0
+    chosen: Tensor,
+    rejected: Tensor,
+    margin: Tensor | float | None = None,
+    center_coef: float = 0.0,
+    weights: Tensor | None = None,
 ) -> tuple[Tensor, ComparisonStats]:
     """Return the mean of −log σ(chosen − rejected − margin) + center_coef (chosen + rejected)² over the pairs.
 
@@ -48,12 +52,14 @@ def pairwise_reward_loss(
     Args:
         chosen, rejected: Scores, shape (P,).
         margin: Shape (P,), or one margin for all pairs.
+        weights: Shape (P,); they multiply the losses.
     """
     assert chosen.shape == rejected.shape == (len(chosen),), f"{chosen.shape} and {rejected.shape}"
     chosen = at_least_fp32(chosen)
     rejected = at_least_fp32(rejected)
     count = max(1, len(chosen))
-    loss = pair_losses(chosen, rejected, margin, center_coef).sum() / count
+    losses = pair_losses(chosen, rejected, margin, center_coef)
+    loss = (losses if weights is None else weights.to(losses) * losses).sum() / count
     difference = (chosen - rejected).detach()
     accuracy = pairwise_accuracy(difference).sum() / count
     mean_margin = difference.sum() / count
@@ -62,7 +68,7 @@ def pairwise_reward_loss(
 
 
 def kwise_reward_loss(
-    scores: Tensor, ranks: Tensor, prompt_ids: Tensor, center_coef: float = 0.0
+    scores: Tensor, ranks: Tensor, prompt_ids: Tensor, center_coef: float = 0.0, weights: Tensor | None = None
 ) -> tuple[Tensor, ComparisonStats]:
     """Average the pairwise loss over each prompt's pairs of different rank, then over the prompts that have one.
 
@@ -71,15 +77,19 @@ def kwise_reward_loss(
     Args:
         scores: Shape (S,).
         ranks, prompt_ids: Shape (S,); see `ranked_pairs`.
+        weights: Shape (G,); they multiply the losses of the prompts 0 to G - 1.
     """
     assert scores.shape == ranks.shape == prompt_ids.shape == (len(scores),)
     scores = at_least_fp32(scores)
     pairs = ranked_pairs(ranks, prompt_ids)
-    return mean_over_pairs(pair_losses(scores[pairs.better], scores[pairs.worse], None, center_coef), scores, pairs)
+    losses = pair_losses(scores[pairs.better], scores[pairs.worse], None, center_coef)
+    if weights is not None:
+        losses = weights.to(losses)[prompt_ids[pairs.better]] * losses
+    return mean_over_pairs(losses, scores, pairs)
 
 
 def classification_loss(
-    logits: Tensor, labels: Tensor, class_weights: Tensor | None = None
+    logits: Tensor, labels: Tensor, class_weights: Tensor | None = None, row_weights: Tensor | None = None
 ) -> tuple[Tensor, ClassificationStats]:
     """Return the weighted mean of the rows' cross-entropy.
 
@@ -87,10 +97,13 @@ def classification_loss(
         logits: Shape (G, C).
         labels: Shape (G,), int64 in [0, C).
         class_weights: Shape (C,); None gives every row the weight 1.
+        row_weights: Shape (G,); they multiply the class weights.
     """
     assert labels.shape == (len(logits),)
     logits = at_least_fp32(logits)
     weights = logits.new_ones(len(labels)) if class_weights is None else class_weights.to(logits)[labels]
+    if row_weights is not None:
+        weights = weights * row_weights.to(weights)
     total = weights.sum()
     losses = functional.cross_entropy(logits, labels, reduction="none")
     loss = (weights * losses).sum() / total.clamp(min=torch.finfo(total.dtype).tiny)
@@ -110,7 +123,8 @@ def pair_losses(better: Tensor, worse: Tensor, margin: Tensor | float | None, ce
 def class_weights(data: PreparedComparisons) -> Tensor:
     """Return weights (C,) that give every class the same total weight: rows / (C x rows of the class).
 
-    Repeated rows count each time. If every class has rows, the mean weight of a row is 1.
+    Rows count by their repeats and weights. If every class has rows, the mean weight of a row is 1.
     """
-    counts = np.bincount(data.train.labels, data.train.repeats, minlength=len(data.labels))
-    return torch.from_numpy(counts.sum() / (len(counts) * np.maximum(counts, 1))).float()
+    totals = data.train.repeats * data.train.weights_of(np.arange(len(data.train)))
+    counts = np.bincount(data.train.labels, totals, minlength=len(data.labels))
+    return torch.from_numpy(counts.sum() / (len(counts) * np.where(counts > 0, counts, 1))).float()

@@ -115,18 +115,19 @@ class RewardModelObjective(Objective):
 
     def step_data(self, step: int) -> StepData:
         rows = self.schedule.rows(step)
-        weight = float(len(rows))
+        weights = torch.from_numpy(self.data.train.weights_of(rows)).float()
         if self.class_weights is not None:
-            weight = float(self.class_weights[torch.from_numpy(self.data.train.labels[rows])].sum())
-        return self.reader.step_data(self.data.train, rows, weight)
+            weights *= self.class_weights[torch.from_numpy(self.data.train.labels[rows])]
+        return self.reader.step_data(self.data.train, rows, float(weights.sum()))
 
     def loss(self, engine: Engine, rows: Sequence[int]) -> dict[str, Tensor]:
         scores, batch = self._forward(engine, self.data.train, rows)
+        row_weights = torch.from_numpy(self.data.train.weights_of(rows))
         if self.data.kind == "labels":
             weights = None if self.class_weights is None else self.class_weights.to(scores.device)
-            loss, label_stats = classification_loss(scores, batch.labels.to(scores.device), weights)
+            loss, label_stats = classification_loss(scores, batch.labels.to(scores.device), weights, row_weights)
             return {"loss": loss * label_stats.weight, "accuracy": label_stats.accuracy * label_stats.num}
-        loss, stats = self._comparison_loss(scores[:, 0], batch.ranks, batch.prompt_ids, batch.margins)
+        loss, stats = self._comparison_loss(scores[:, 0], batch.ranks, batch.prompt_ids, batch.margins, row_weights)
         sums = {name: mean * stats.num for name, mean in stats._asdict().items() if name != "num"}
         return {"loss": loss * stats.num, **sums}
 
@@ -220,18 +221,19 @@ class RewardModelObjective(Objective):
         return self._forward(engine, source, rows, head_inputs=True)[0]
 
     def _comparison_loss(
-        self, scores: Tensor, ranks: Tensor, prompt_ids: Tensor, margins: Tensor
+        self, scores: Tensor, ranks: Tensor, prompt_ids: Tensor, margins: Tensor, weights: Tensor | None = None
     ) -> tuple[Tensor, ComparisonStats]:
         """Return the mean loss of pairs or rankings, and their statistics.
 
         Args:
             scores: Shape (S,), like `ranks` and `prompt_ids`.
             margins: The target margin of each pair, shape (G,).
+            weights: The factor of each row's loss, shape (G,).
         """
         center_coef = self.settings.center_coef
         if self.data.kind == "pairs":
-            return pairwise_reward_loss(scores[0::2], scores[1::2], margins.to(scores.device), center_coef)
-        return kwise_reward_loss(scores, ranks.to(scores.device), prompt_ids.to(scores.device), center_coef)
+            return pairwise_reward_loss(scores[0::2], scores[1::2], margins.to(scores.device), center_coef, weights)
+        return kwise_reward_loss(scores, ranks.to(scores.device), prompt_ids.to(scores.device), center_coef, weights)
 
     def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
         scores = self.reader.measure(self._scores, engine, source, stoppable=stoppable)
