@@ -31,11 +31,13 @@ ConfigT = TypeVar("ConfigT", bound=schema.StageConfig)
 
 def resolve_lengths(config: ConfigT, report: Callable[[str], None] = print) -> ConfigT:
     """Return the config with a number for each length. Raises ConfigError if the model's context is too short."""
+    _check_given_length(config)
     return _apply(config, choose_lengths(config), report) if _auto_keys(config) else config
 
 
 def resolve_run_lengths(config: ConfigT, run_dir: Path, report: Callable[[str], None]) -> ConfigT:
     """Like `resolve_lengths`, but a resumed training run keeps the numbers in its manifest. All ranks must call it."""
+    from_main(lambda: _check_given_length(config))
     keys = _auto_keys(config)
 
     def choose() -> dict[str, int]:
@@ -47,6 +49,14 @@ def resolve_run_lengths(config: ConfigT, run_dir: Path, report: Callable[[str], 
         return chosen
 
     return _apply(config, from_main(choose), report) if keys else config
+
+
+def _check_given_length(config: Any) -> None:
+    """Raise ModelError for a data.max_length that the model cannot read, before any data is tokenized."""
+    if SEQUENCE in dict(schema.flatten(schema.to_dict(config))).keys() - _auto_keys(config) and config.context_models:
+        length = config.data.max_length
+        if length > (context := _shortest_context(config)):
+            raise ModelError(f"{SEQUENCE}: {length} exceeds the model's context length of {context}; lower it")
 
 
 def choose_lengths(config: Any) -> dict[str, int]:

@@ -65,7 +65,11 @@ class SourceConfig(Options):
     limit: int | None = opt(None, "read only this many rows", ge=1)
     on_bad_row: Literal["error", "skip"] = opt("error", "stop at an invalid row, or skip and count it")
     max_row_mb: float | None = opt(
-        32.0, "a row larger than this, in MB, is invalid; null = no limit", before=None, gt=0
+        32.0,
+        "a larger row is invalid; counts 2^20 characters in text files and workbooks, and as many bytes in Parquet"
+        " and Hub datasets; null = no limit",
+        before=None,
+        gt=0,
     )
     images: Literal["auto", "ignore"] = opt(
         "auto",

@@ -197,7 +197,8 @@ def _is_desirable(data: FeedbackDataConfig, source: Source, row: DialogueRow) ->
 
     Skipping those would be wrong: of ratings from 1 to 5, only the worst would remain, as desirable.
     """
-    column = KTO_TAG if KTO_TAG in row.columns and "label" not in data.columns else "label"
+    is_mapped = "label" in data.columns and "label" in row.columns
+    column = KTO_TAG if KTO_TAG in row.columns and not is_mapped else "label"
     if column not in row.columns:
         raise RowError(row.source, "no label", LAYOUTS)
     if column in source.stats.other_columns:

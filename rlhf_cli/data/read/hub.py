@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -14,6 +16,7 @@ from rlhf_cli.errors import DataError
 SAVED_SPLITS = "dataset_dict.json"
 SAVED_BY_DATASETS = ("state.json", SAVED_SPLITS)
 REFERENCE = re.compile(r"(?P<name>[^:@]+)(?::(?P<config>[^:@]+))?(?:@(?P<revision>[^:@]+))?(?::(?P<late>[^:@]+))?")
+READ_ONLY = (errno.EACCES, errno.EPERM, errno.EROFS)
 COMMIT = re.compile(r"[0-9a-f]{7,40}")
 
 
@@ -44,20 +47,35 @@ def is_saved_dataset(folder: Path) -> bool:
     return any((folder / name).is_file() for name in SAVED_BY_DATASETS)
 
 
-def load_from_hub(dataset: HubDataset, split: str, or_only_split: bool = False) -> Any:
-    """With `or_only_split`, a dataset with a single split gives that one, whatever its name."""
+def load_from_hub(dataset: HubDataset, split: str, own_cache: Path, or_only_split: bool = False) -> Any:
+    """With `or_only_split`, a dataset with a single split gives that one, whatever its name.
+
+    The library writes lock files even to read its cache. If it may not, it works in `own_cache` instead.
+    """
     import datasets  # takes seconds, and local files do not need it
 
-    pinned = {"revision": dataset.revision} if dataset.revision else {}
-    try:
+    def load(**options: str) -> Any:
+        options |= {"revision": dataset.revision} if dataset.revision else {}
         try:
-            loaded = datasets.load_dataset(dataset.name, dataset.config, split=split, **pinned)
+            return datasets.load_dataset(dataset.name, dataset.config, split=split, **options)
         except ValueError:
-            splits = datasets.load_dataset(dataset.name, dataset.config, split=None, **pinned) if or_only_split else {}
+            splits = datasets.load_dataset(dataset.name, dataset.config, split=None, **options) if or_only_split else {}
             if len(splits) != 1:
                 raise
-            (loaded,) = splits.values()
+            return next(iter(splits.values()))
+
+    try:
+        try:
+            loaded = load()
+        except OSError as error:
+            if error.errno not in READ_ONLY:
+                raise
+            _link_cached_copies(dataset, Path(datasets.config.HF_DATASETS_CACHE).expanduser(), own_cache)
+            loaded = load(cache_dir=str(own_cache))
     except (OSError, ValueError, RuntimeError, datasets.exceptions.DatasetsError) as error:
+        if isinstance(error, OSError) and error.errno in READ_ONLY:
+            advice = "set HF_DATASETS_CACHE, and for a download also HF_HOME, to a writable directory"
+            raise DataError(f"{dataset} cannot be loaded: {error}; {advice}") from error
         if "Config name is missing" in str(error):
             choices = re.findall(r"'([^']+)'", str(error).partition("Example")[0]) or ["CONFIG"]
             example = dataset._replace(config=choices[0])
@@ -73,6 +91,22 @@ def load_from_hub(dataset: HubDataset, split: str, or_only_split: bool = False) 
     if commit and COMMIT.fullmatch(dataset.revision or "") and not commit.startswith(str(dataset.revision)):
         raise DataError(f"{dataset}: the Hub cannot be reached, and the cached copy is of another revision, {commit}")
     return loaded
+
+
+def _link_cached_copies(dataset: HubDataset, shared: Path, own: Path) -> None:
+    """Link each OWNER___NAME/CONFIG/VERSION/COMMIT of a cache into another one. Locks are made beside these folders."""
+    from datasets.naming import camelcase_to_snakecase
+
+    *owner, name = dataset.name.split("/")
+    folder = "___".join([*owner, camelcase_to_snakecase(name)])
+    for link in own.glob(f"{folder}/*/*/*"):
+        if link.is_symlink() and not link.exists():
+            link.unlink(missing_ok=True)
+    for info in shared.glob(f"{folder}/*/*/*/dataset_info.json"):
+        link = own / info.parent.relative_to(shared)
+        link.parent.mkdir(parents=True, exist_ok=True)
+        with suppress(FileExistsError):
+            link.symlink_to(info.parent.absolute())
 
 
 def commit_of(loaded: Any) -> str | None:

@@ -19,6 +19,7 @@ from rlhf_cli.artifacts import MANIFEST, near, read_manifest
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
+from rlhf_cli.data.prepare.cache import cache_root
 from rlhf_cli.data.read import folders, hub
 from rlhf_cli.data.read.json_files import read_json
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
@@ -28,7 +29,7 @@ from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import SourceConfig
-from rlhf_cli.schema.data import LearningSourceConfig
+from rlhf_cli.schema.data import WEIGHT, LearningSourceConfig
 
 READERS: dict[str, Callable[[Path, ReadOptions], Rows]] = {
     ".json": read_json,
@@ -99,6 +100,7 @@ class Source:
         sheet: The sheet of a workbook, if the entry names one.
         splits: The files of each split of a folder, if `split` is an expression such as "train[:100]".
         notes: Remarks on which files were chosen.
+        entries_with: For a mapped column that one of its files lacks, an entry that has it.
         stats: Statistics of the last pass over the rows.
         on_media: Is called for each row that refers to an image, a video or audio, with its images or its fault.
     """
@@ -114,6 +116,7 @@ class Source:
     splits: folders.Splits = field(default_factory=dict)
     hub_id: hub.HubDataset | None = None
     notes: list[str] = field(default_factory=list)
+    entries_with: dict[str, str] = field(default_factory=dict)
     stats: SourceStats = field(default_factory=SourceStats)
     on_media: Callable[[Source, Images, str], None] | None = None
 
@@ -126,7 +129,8 @@ class Source:
             if self.hub_id is not None:
                 # A benchmark has only a test split. It may be scored by default, but not trained on.
                 only_scores = type(self.data) is SourceConfig
-                return hub.load_from_hub(self.hub_id, self.split, only_scores and self.split == "train")
+                own_cache = cache_root(getattr(self.data, "cache_dir", None)) / "datasets"
+                return hub.load_from_hub(self.hub_id, self.split, own_cache, only_scores and self.split == "train")
             return hub.load_saved(Path(self.path).expanduser(), self.split)
 
     @cached_property
@@ -363,14 +367,18 @@ def read_rows(source: Source, columns: Mapping[str, str]) -> Rows:
 
 def read_files(source: Source, columns: Mapping[str, str]) -> Iterator[Rows]:
     """Like `read_rows`, with one iterator for each file."""
-    options = _read_options(source, columns)
+    options = _read_options(source, columns or source.data.columns)
+
+    def mapped(rows: Rows, name: str, folder: Path, file_name: str = "") -> Rows:
+        checked = _checked(rows, name, folder, file_name)
+        return _mapped(checked, source, name, columns) if columns else checked
 
     def rows_of(file: Path) -> Rows:
-        return _checked(READERS[file_type(file)](file, options), str(file), columns, file.parent, file.name)
+        return mapped(READERS[file_type(file)](file, options), str(file), file.parent, file.name)
 
     if source.hub is not None:
         folder = Path() if source.hub_id else Path(source.path).expanduser()
-        yield _checked(_dataset_rows(source, options), source.path, columns, folder)
+        yield mapped(_dataset_rows(source, options), source.path, folder)
     elif source.splits:
         lengths = {name: sum(1 for file in files for _ in rows_of(file)) for name, files in source.splits.items()}
         for name, numbers in hub.split_ranges(source.split, lengths):
@@ -409,19 +417,16 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
     )
 
 
-def _checked(rows: Rows, name: str, columns: Mapping[str, str], folder: Path, file_name: str = "") -> Rows:
-    """Rename the columns of one file's rows. Raises DataError if the file is corrupt or has no rows."""
+def _checked(rows: Rows, name: str, folder: Path, file_name: str) -> Rows:
+    """Give one file's rows their place. Raises DataError if the file is corrupt or has no rows."""
     last = ""
-    is_first = True
     try:
         for row in rows:
             if isinstance(row, Row) and is_too_deep(row.values):
                 column = next(column for column, value in row.values.items() if is_too_deep([value]))
                 yield RowError(row.source, "nested too deeply", f"{column!r} has {MAX_NESTING} levels or more")
             elif isinstance(row, Row):
-                renamed = _rename_columns(row, columns, is_first) if columns else row
-                yield renamed._replace(folder=folder, file_name=file_name)
-                is_first = False
+                yield row._replace(folder=folder, file_name=file_name)
             else:
                 yield row
             last = row.source
@@ -431,25 +436,59 @@ def _checked(rows: Rows, name: str, columns: Mapping[str, str], folder: Path, fi
         raise DataError(f"{name}: has no rows")
 
 
-def _rename_columns(row: Row, columns: Mapping[str, str], is_first: bool) -> Row:
-    """Apply `data.columns`. A mapped column replaces one that already has our name.
+def _mapped(rows: Rows, source: Source, name: str, columns: Mapping[str, str]) -> Rows:
+    """Apply `data.columns` to one file, as far as its first row has the columns. Later rows may lack optional ones.
 
-    "reward_model.ground_truth" refers to a field of the objects in a column. A column that the first row of a file
-    lacks is an error in the request; later rows may lack optional ones.
+    Raises DataError for a column that no file has, or that only later rows have.
     """
-    values = row.values
+    missing: dict[str, str] | None = None
+    for row in rows:
+        if isinstance(row, RowError):
+            yield row
+            continue
+        values = _with_inner_fields(row.values, columns)
+        found = {ours: own for ours, theirs in columns.items() if (own := _spelling(theirs, values)) in values}
+        if missing is None:
+            missing = {ours: theirs for ours, theirs in columns.items() if ours not in found}
+            for ours, theirs in missing.items():
+                if (other := _file_with(source, theirs)) is None:
+                    problem = f"{row.source} has no column {theirs!r}; its columns are {', '.join(values)}"
+                    raise DataError(f"data.columns: {problem}")
+                source.warn(
+                    f"data.columns.{ours}={theirs} applies to {other}, but not to {name}, which lacks that column"
+                )
+        if late := missing.keys() & found.keys():
+            raise DataError(
+                f"data.columns: {row.source} has the column {found[min(late)]!r}; add it to the first row too"
+            )
+        replaced = {*found.values(), *(ours for ours in columns if ours not in missing)}
+        others = {column: value for column, value in values.items() if column not in replaced}
+        if WEIGHT in missing and source.data.has_row_weights:
+            others[WEIGHT] = 1.0
+        yield row._replace(values=others | {ours: values[own] for ours, own in found.items()})
+
+
+def _with_inner_fields(values: dict[str, Any], columns: Mapping[str, str]) -> dict[str, Any]:
+    """Add the fields that are named like "reward_model.ground_truth" as columns."""
     for theirs in columns.values():
         column, _, inner = theirs.partition(".")
         if theirs not in values and isinstance(values.get(column), dict) and inner in values[column]:
             values = values | {theirs: values[column][inner]}
-    columns = {ours: _spelling(theirs, values) for ours, theirs in columns.items()}
-    missing = [theirs for theirs in columns.values() if theirs not in values]
-    if is_first and missing:
-        raise DataError(f"data.columns: {row.source} has no column {missing[0]!r}; its columns are {', '.join(values)}")
-    renamed = {*columns.values(), *columns}
-    others = {name: value for name, value in values.items() if name not in renamed}
-    mapped = {ours: values[theirs] for ours, theirs in columns.items() if theirs in values}
-    return row._replace(values=others | mapped)
+    return values
+
+
+def _file_with(source: Source, column: str) -> str | None:
+    """Return an entry of the data in which some file's first row has the column."""
+    if column not in source.entries_with:
+        data = source.data
+        evaluation = open_eval_sources(data) if isinstance(data, LearningSourceConfig) else []
+        for other in (*open_sources(data, data.path), *evaluation):
+            firsts = (next((row.values for row in rows if isinstance(row, Row)), {}) for rows in read_files(other, {}))
+            all_values = (_with_inner_fields(values, data.columns) for values in firsts)
+            if any(_spelling(column, values) in values for values in all_values):
+                source.entries_with[column] = other.path
+                break
+    return source.entries_with.get(column)
 
 
 def _spelling(name: str, values: Mapping[str, Any]) -> str:

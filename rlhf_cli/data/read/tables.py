@@ -29,6 +29,7 @@ from rlhf_cli.errors import DataError
 HEADER_SEARCH_LINES = 50  # title rows and empty rows may precede the header
 ONE_COLUMN = "\x1f"  # the delimiter of a table with one column, whose cells may contain commas
 INVISIBLE = " \t\r\n\xa0\u200b\ufeff\x1a"
+COMMENT = re.compile(r"#.|//")  # "#" alone names a column of row numbers
 MISPLACED_QUOTE = "misplaced quote"
 ARROW_BATCH_ROWS = 256
 ARROW_BATCH_BYTES = 1 << 24  # rows with images come in smaller batches
@@ -58,6 +59,10 @@ def find_header(first_rows: Sequence[Sequence[str]], options: ReadOptions) -> in
     for index in used[1:]:
         if known[index] > 1 or (not known[first] and known[index] == len(filled[index]) >= len(filled[first])):
             return index
+    # One known name is enough directly below comments and titles.
+    below = next((index for index in used if len(filled[index]) > 1 and not COMMENT.match(filled[index][0])), first)
+    if known[below] and not any(known[:below]):
+        return below
     # Without known names, a title is a lone cell above a row that fills the table's width.
     wide = next((index for index in used if len(filled[index]) > 1), first)
     is_title = first_rows[first][0].strip() and len(first_rows[first]) == len(first_rows[wide])
