@@ -26,6 +26,7 @@ OPTIONS: list[tuple[str, str, Any]] = [
     (EVERY_STAGE, "data.hold_out_per_path", False),
     (EVERY_STAGE, "data.row_weights", False),
     (EVERY_STAGE, "ppo.ptx.data.row_weights", False),
+    ("ppo raft distill score generate evaluate annotate", "data.cell_types", "legacy"),
     ("ppo raft distill", "train.micro_batch_tokens", None),
     ("ppo raft distill", "reward.batch_size", 16),
     ("ppo raft distill generate evaluate", "generation.max_new_tokens", 128),

@@ -6,6 +6,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
@@ -20,7 +22,7 @@ from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.errors import DataError
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.code.source import CodeSource
-from rlhf_cli.reward.columns import column_of
+from rlhf_cli.reward.columns import VERL_REFERENCE, column_of
 from rlhf_cli.reward.environment import EPISODE_ARGUMENTS, EnvironmentSource
 from rlhf_cli.reward.function.conventions import IMAGE_ARGUMENTS
 from rlhf_cli.reward.function.source import FunctionSource
@@ -186,6 +188,14 @@ class Rewards:
                         f" data has {columns or 'no column'}. Map one with data.columns={{{names[0]}: ...}}"
                     )
 
+    def report_cell_types(self, infos: Sequence[Mapping[str, Any]]) -> None:
+        """Warn of the columns of tables that a function or a server gets. `infos`: the manifest's `data`."""
+        for source in self.sources:
+            if isinstance(source, HttpSource):
+                report_types(infos, source.who)
+            elif isinstance(source, FunctionSource):
+                report_types(infos, f"reward source {source.name!r}", partial(_takes_column, source))
+
     def check_tests(self, rows: Iterable[Prompt | ScoredText]) -> None:
         """Raise DataError, naming the rows, if a code source cannot run the tests of some. No test is run."""
         code = next((source for source in self.sources if isinstance(source, CodeSource)), None)
@@ -196,6 +206,15 @@ class Rewards:
                 else ScoredText(row.messages or row.text, "", row.columns, row.source)
                 for row in rows
             )
+
+
+def _takes_column(source: FunctionSource, name: str) -> bool:
+    """verl's and OpenRLHF's functions get only a few columns, and a reference as text from any file."""
+    if source.convention in ("verl", "openrlhf"):
+        return name in (
+            ("label", "labels") if source.convention == "openrlhf" else ("data_source", "extra_info", VERL_REFERENCE)
+        )
+    return source.parameters.takes(name)
 
 
 def nan_to_none(values: Tensor | np.floating) -> Any:

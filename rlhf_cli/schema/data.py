@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, Length, Options, Unset, UnsetFloat, opt, section
+from rlhf_cli.schema.options import FloatOrAuto, Length, Options, Unset, UnsetFloat, opt, section, unread
 
 # The most that "auto" allows, if the model's context length permits it.
 MAX_SEQUENCE_LENGTH = 8192
@@ -61,6 +61,12 @@ class SourceConfig(Options):
         "a column that `columns` maps to weight multiplies a row's loss in SFT, rm, DPO and KTO, and is rejected"
         " elsewhere; false = it is an ordinary column",
         before=False,
+    )
+    cell_types: Literal["auto", "typed", "text", "legacy"] = opt(
+        "auto",
+        "extra columns of CSV and Excel files, for rewards and environments: auto = booleans and numbers where nothing"
+        " is lost, with a warning; typed = also reference answers, 1.10 and JSON; text; legacy = text, with a warning",
+        before="legacy",
     )
     limit: int | None = opt(None, "read only this many rows", ge=1)
     on_bad_row: Literal["error", "skip"] = opt("error", "stop at an invalid row, or skip and count it")
@@ -168,6 +174,7 @@ class TokenSourceConfig(SourceConfig):
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
+        yield from unread(self, ("cell_types",), "data that rewards or environments read")
         yield from _weight_problems(self.weights, self.path)
 
 

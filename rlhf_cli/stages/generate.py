@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from rlhf_cli.data.kept_images import with_kept_images
+from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
@@ -51,6 +52,7 @@ def generate(config: GenerateConfig, run: Run[GenerateConfig]) -> dict[str, floa
     questions = prompts_from_main(
         lambda: read_questions(config.model, config.data, run.say, toolbox), ranks, run.run_dir
     )
+    report_types(questions.info, "any reward that scores the responses")
     template = questions.format.template
     run.update_manifest(**template.manifest_entries, data=questions.info)
     run.say(f"template: {describe(template)}")

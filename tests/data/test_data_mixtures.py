@@ -10,6 +10,7 @@ from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.errors import DataError
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
 
@@ -110,3 +111,36 @@ def test_each_document_gives_its_last_lines(prepare, tmp_path):
         (tmp_path / name).write_text("".join(f"[{start + line}]\n" for line in range(10)))
     data = prepare("sft", tmp_path / "a.txt", tmp_path / "b.txt", validation_split_percentage=20)
     assert (numbers(data.train), numbers(data.eval)) == ([10, 20], [18, 28])
+
+
+def test_a_mapping_applies_to_the_files_that_have_its_columns(prepare):
+    lines = []
+    own = [{"Frage": "[1]", "response": "a", "ratio": 2}, {"Frage": "[2]", "response": "a", "ratio": 0}]
+    usual = [{"prompt": "[3]", "response": "a", "weight": 80}]
+    data = prepare("sft", usual, own, lines=lines, columns={"prompt": "Frage", "weight": "ratio"})
+    assert (numbers(data.train), data.train.weights.tolist()) == ([1, 3], [1, 2, 0])
+    assert any("prompt=Frage" in line and "a.jsonl" in line and "b.jsonl" in line for line in lines)
+    assert prepare("sft", usual).train.weights is None
+    with pytest.raises(DataError, match="no column 'Farge'"):
+        prepare("sft", usual, own, columns={"prompt": "Farge"})
+    with pytest.raises(DataError, match=r"a\.jsonl:2 has the column 'Frage'"):
+        prepare("sft", usual + own, own, columns={"prompt": "Frage"})
+
+
+@pytest.mark.parametrize("weight", [-1, "heavy", None, "", "inf"])
+def test_a_bad_weight_is_a_bad_row(prepare, weight):
+    with pytest.raises(DataError, match=r"a\.jsonl:1: field 'weight'"):
+        prepare("dpo", [pairs([1])[0] | {"ratio": weight}], columns={"weight": "ratio"})
+
+
+@pytest.mark.parametrize("config", [schema.PromptDataConfig, schema.SourceConfig, schema.data.PtxDataConfig])
+def test_other_stages_reject_a_mapped_weight(config):
+    assert [problem.key for problem in config(path="a", columns={"weight": "w"}).check()] == ["columns.weight"]
+    assert not list(config(path="a", columns={"weight": "w"}, row_weights=False).check())
+
+
+def test_a_header_with_one_known_name_is_found_below_comments(prepare, tmp_path):
+    (tmp_path / "p.csv").write_text(
+        "# Exported: today\n# Source: shop, Berlin\nprompt,ground_truth,topic\n[1],2,sums\n"
+    )
+    assert numbers(prepare("rl", tmp_path / "p.csv").train) == [1]

@@ -32,7 +32,7 @@ COMPARABLE_READING = 3  # of release 0.3.0, whose digests are computed as today
 # others do not change the tokens. Every other option of `data` is in it.
 BESIDE_TOKENS = {
     *("path", "eval_path", "split", "eval_split", "revision", "filters", "weights", "packing", "cache_dir"),
-    *("template", "chat_template_kwargs", "add_special_tokens", "max_row_mb", "num_held_out"),
+    *("template", "chat_template_kwargs", "add_special_tokens", "max_row_mb", "num_held_out", "cell_types"),
     *("images", "image_dir", "image_urls", "max_image_megapixels"),
 }
 

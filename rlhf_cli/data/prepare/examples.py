@@ -16,6 +16,7 @@ import numpy as np
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import Images, digest_of
+from rlhf_cli.data.parse import cells
 from rlhf_cli.data.parse.fields import Fields
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
@@ -98,6 +99,7 @@ def _parsed_rows(
         missing_prompts = MissingPrompts(data)
     only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
     formats: dict[tuple[int, int, str | None], str] = {}
+    with_errors: set[tuple[int, str]] = set()
 
     def found() -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
         for source in sources:
@@ -127,6 +129,9 @@ def _parsed_rows(
             if parsed.columns and not row_format and (is_first or not source.stats.other_columns):
                 unread = other_columns(row, formats[key], parsed)
                 _add_new(source.stats.other_columns, (name for name in unread if name not in image_columns))
+            parsed = replace(parsed, columns=RowColumns(parsed.columns, values), line=row.line)
+            if row.storage == "table" and not isinstance(data, TokenSourceConfig):
+                parsed = _with_cell_types(source, file_number, parsed, with_errors)
         except RowError as error:
             source.bad_row(error, data.on_bad_row)
             continue
@@ -136,7 +141,23 @@ def _parsed_rows(
             and math.isnan(margin)
         ):
             source.warn(f"{source.path}: a margin of NaN is read as no margin; write null if that is intended")
-        yield source, replace(parsed, columns=RowColumns(parsed.columns, values), line=row.line)
+        yield source, parsed
+
+
+def _with_cell_types(
+    source: Source, file_number: int, row: rows.ParsedRow, with_errors: set[tuple[int, str]]
+) -> rows.ParsedRow:
+    """A table's row as rewards and environments get it. `with_errors`: the sources and columns that were warned of."""
+    mode = source.data.cell_types
+    for name, warning in cells.spreadsheet_errors(row, mode):
+        if (source.number, name) not in with_errors:
+            with_errors.add((source.number, name))
+            source.warn(warning)
+    if mode == "text" or not (row.columns or isinstance(row, rows.DialogueRow | rows.LabelledRow)):
+        return row
+    if file_number not in source.column_types:
+        source.column_types[file_number] = cells.column_types(_file_rows(source, file_number), mode)
+    return cells.with_types(row, source.column_types[file_number], mode, source.stats.cell_types)
 
 
 def _file_rows(source: Source, file_number: int) -> Rows:

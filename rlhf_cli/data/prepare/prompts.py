@@ -25,6 +25,7 @@ from rlhf_cli import __version__
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import ImagePath, ImageRef, Images, ImageTokens, without_paths
+from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
@@ -160,6 +161,8 @@ def prepare_prompts(
     if has_evaluation and not eval_prompts:
         raise nothing_left("no prompt is left to evaluate on", infos[len(sources) :] or infos, data)
     report_stats(infos, report, "data.max_prompt_length", reader.limit)
+    if tools is not None:
+        report_types(infos, "the environment")
     digests = table.index["digest"]
     report_leakage(digests[~is_eval], digests[is_eval], bool(eval_sources))
     entries = table.index["source"]
@@ -501,7 +504,11 @@ class PromptReader:
             if isinstance(row, rows.TextRow):
                 text = _decode(self.encoder, ids[int(ids[0] == self.encoder.bos_id) :])
                 self._writer.replace_row(number, replace(row, text=text))
-        return [stats | {"path": source.path} for stats, source in zip(info["sources"], self.sources, strict=True)]
+        infos = [stats | {"path": source.path} for stats, source in zip(info["sources"], self.sources, strict=True)]
+        for stats, source in zip(infos, self.sources, strict=True):  # the entry serves every data.cell_types
+            stats.pop("cell_types", None)
+            stats.update({"cell_types": source.stats.cell_types} if source.stats.cell_types else {})
+        return infos
 
 
 def _for_template(row: rows.TrainingRow) -> rows.TrainingRow:

@@ -68,6 +68,7 @@ class SourceStats:
         dropped: Number of rows for each reason.
         overlong: Number of rows that were kept with "truncate" or "split".
         longest: Tokens of the longest row, if it exceeds the length limit.
+        cell_types: How the extra columns of tables are passed on; see parse/cells.py.
         warnings: Remarks of the reader, such as a skipped title row.
         template_notes: Number of rows for each remark about the chat template.
     """
@@ -85,6 +86,7 @@ class SourceStats:
     image_tokens: int = 0
     images_digest: str = ""
     longest: int = 0
+    cell_types: dict[str, str] = field(default_factory=dict)
     warnings: list[str] = field(default_factory=list)
     template_notes: Counter[str] = field(default_factory=Counter)
 
@@ -101,6 +103,7 @@ class Source:
         splits: The files of each split of a folder, if `split` is an expression such as "train[:100]".
         notes: Remarks on which files were chosen.
         entries_with: For a mapped column that one of its files lacks, an entry that has it.
+        column_types: The result of `cells.column_types` for each table that was read, by the number of its file.
         stats: Statistics of the last pass over the rows.
         on_media: Is called for each row that refers to an image, a video or audio, with its images or its fault.
     """
@@ -117,6 +120,7 @@ class Source:
     hub_id: hub.HubDataset | None = None
     notes: list[str] = field(default_factory=list)
     entries_with: dict[str, str] = field(default_factory=dict)
+    column_types: dict[int, dict[str, str]] = field(default_factory=dict)
     stats: SourceStats = field(default_factory=SourceStats)
     on_media: Callable[[Source, Images, str], None] | None = None
 
@@ -159,7 +163,7 @@ class Source:
         info = {"path": self.path, "digest": self.digest, **vars(self.stats)}
         if not trained:
             del info["trained_tokens"]
-        for name in ("images", "image_tokens", "images_digest", "longest", "warnings", "template_notes"):
+        for name in ("images", "image_tokens", "images_digest", "longest", "cell_types", "warnings", "template_notes"):
             if not info[name]:
                 del info[name]
         if self.hub_id is not None and (commit := hub.commit_of(self.hub)):

@@ -63,6 +63,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     rewards = open_rewards(config.reward, ranks.device)
     if images:
         rewards.expect_images()
+    rewards.report_cell_types(info)
     from_main(lambda: rewards.check_tests(first_of_each_row(config.data)))
     if config.score.probes:
         check_probes(rewards)
@@ -159,6 +160,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
     rewards = open_rewards(config.reward, device=None)
     if images:
         rewards.expect_images()
+    rewards.report_cell_types(info)
     rewards.check_tests(first_of_each_row(config.data))
     rows += rewards.descriptions.items()
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1)

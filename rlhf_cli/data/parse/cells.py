@@ -1,0 +1,110 @@
+"""Give the extra columns of a CSV file or a workbook the types that they would have in JSON (`data.cell_types`)."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from rlhf_cli.data import rows
+from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
+from rlhf_cli.data.parse.messages import parse_literal
+from rlhf_cli.notices import notify
+
+REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}
+NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]+)?([eE][+-]?[0-9]{1,2})?")
+RESEMBLES_VALUE = re.compile(r"[+-]?[0-9.,]*[0-9]%?|nan?|n/a|null|none", re.IGNORECASE)
+BOOLEANS = "booleans"
+NUMBERS = "numbers"
+DECIMALS = "decimals"  # numbers that would be printed differently, such as 1.10
+JSON = "lists or objects"
+OTHER = "other"  # neither words nor a value: 007, 1,5 and NA
+TEXT = "text"
+TEXT_BOOLEANS = "text, in which 'False' is truthy"
+DOUBTFUL = "text, not as numbers or lists"
+
+
+def read_cell(cell: str) -> tuple[str | None, Any]:
+    """Return the kind and the value of a cell; None for both if it is empty or an error."""
+    text = cell.strip()
+    if not text or text in SPREADSHEET_ERRORS:
+        return None, None
+    if text.lower() in ("true", "false"):
+        return BOOLEANS, text.lower() == "true"
+    if found := NUMBER.fullmatch(text):
+        number = float(text) if found[2] or found[3] else int(text)
+        return (NUMBERS if repr(number) == text else DECIMALS), number
+    if text.startswith(("[", "{")):
+        with suppress(ValueError):
+            return JSON, parse_literal(text)
+    return (OTHER if RESEMBLES_VALUE.fullmatch(text) else TEXT), cell
+
+
+def column_types(table: Iterable[rows.Row | rows.RowError], mode: str) -> dict[str, str]:
+    """Return how each column of a file is passed on, by its `_key`, unless it is plain text."""
+    kinds: defaultdict[str, set[str | None]] = defaultdict(set)
+    for row in table:
+        for name, cell in row.values.items() if isinstance(row, rows.Row) else ():
+            kinds[_key(name)].add(read_cell(str(cell))[0])
+    types = {}
+    for name, found in kinds.items():
+        found.discard(None)
+        is_typed = mode == "typed" or (mode == "auto" and name not in REFERENCES and not found & {DECIMALS, JSON})
+        found = {NUMBERS if kind == DECIMALS else kind for kind in found}
+        if is_typed and found in ({BOOLEANS}, {NUMBERS}, {JSON}):
+            types[name] = str(found.pop())
+        elif BOOLEANS in found:
+            types[name] = TEXT_BOOLEANS
+        elif found and TEXT not in found and mode != "legacy":
+            types[name] = DOUBTFUL
+    return types
+
+
+def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: dict[str, str]) -> rows.ParsedRow:
+    """Convert the cells that user code gets as columns, and add those that need a warning to `seen`."""
+    original = dict(rows.original_row(row.columns))
+    columns = dict(row.columns)
+    is_labelled = isinstance(row, rows.LabelledRow)
+    label_or_answer = find_column(original, "label" if is_labelled else "response") or ""
+    for name in dict.fromkeys((*columns, label_or_answer)):
+        if type(original.get(name)) is str and (kind := types.get(_key(name))):
+            is_converted = kind in (BOOLEANS, NUMBERS, JSON)
+            if not (is_converted and mode == "typed"):
+                seen[name] = kind
+            if is_converted:
+                original[name] = read_cell(original[name])[1]
+                if name in columns:
+                    columns[name] = original[name]
+    if isinstance(row, rows.LabelledRow) and original[label_or_answer] is not None:
+        row = replace(row, label=original[label_or_answer])
+    return replace(row, columns=rows.RowColumns(columns, original))
+
+
+def spreadsheet_errors(row: rows.ParsedRow, mode: str) -> Iterator[tuple[str, str]]:
+    """Yield each extra column that holds an error value, with a warning. Raises RowError for a reference answer."""
+    for name, cell in row.columns.items():
+        if isinstance(cell, str) and cell.strip() in SPREADSHEET_ERRORS:
+            error = rows.RowError(row.source, f"field {name!r} is a spreadsheet error", f"got {cell!r}")
+            if _key(name) in REFERENCES and mode != "legacy":
+                raise error
+            yield name, f"{error}. If a reward reads this column, correct or remove such rows"
+
+
+def report_types(infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[str], bool] = bool) -> None:
+    """Warn of the columns that user code `takes` from tables, since the types that it expects cannot be known."""
+    for info in infos:
+        if columns := [f"{name!r} as {kind}" for name, kind in info.get("cell_types", {}).items() if takes(name)]:
+            notify(
+                "reward_input",
+                f"{info['path']}: a table's cells have no types, and {who} gets {'; '.join(columns)}. If the code"
+                ' expects text, as in x == "True", set data.cell_types=text. If it expects typed values, set'
+                " data.cell_types=typed, and give each column one kind of value",
+            )
+
+
+def _key(name: str) -> str:
+    """Column names may be respelled after they are read."""
+    return "_".join(name.lower().split())

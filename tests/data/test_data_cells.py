@@ -1,0 +1,110 @@
+"""The types with which the cells of tables reach rewards, and spreadsheet errors among them."""
+
+import csv
+
+import openpyxl
+import pytest
+import torch
+
+from rlhf_cli.data.prepare.prompts import prepare_prompts
+from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.errors import DataError
+from rlhf_cli.files import write_rows
+from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.schema import PromptDataConfig, RewardConfig, SourceConfig, build
+from rlhf_cli.stages.score.rows import scorable_rows
+from tests.support.data_tokenizers import byte_bpe
+from tests.support.notices import record_notices
+
+TOKENIZER = byte_bpe()
+CODE = """
+def typed(prompts, responses, refuse, limit):
+    return [(limit_ or 0) + (10 if refuse_ else 0) for refuse_, limit_ in zip(refuse, limit)]
+
+def textual(prompts, responses, refuse):
+    return [float(cell == "True") for cell in refuse]
+"""
+TABLE = [
+    ["prompt", "response", "refuse", "limit", "id"],
+    ["a", "b", False, 2, 1],
+    ["c", "d", True, 0.5, 2],
+    ["e", "f", False, None, 3],
+]
+
+
+def write_table(path, table):
+    if path.suffix == ".jsonl":
+        write_rows(path, (dict(zip(table[0], row, strict=True)) for row in table[1:]))
+    elif path.suffix == ".csv":
+        with path.open("w", newline="") as file:
+            csv.writer(file).writerows(table)
+    else:
+        workbook = openpyxl.Workbook()
+        for row in table:
+            workbook.active.append(row)
+        workbook.save(path)
+    return str(path)
+
+
+def score(path, function, **options):
+    """The rewards of TABLE in this file, and the warnings."""
+    (path.parent / "cell_rewards.py").write_text(CODE)
+    source = {"type": "function", "path": str(path.parent / "cell_rewards.py"), "function": function}
+    rewards = open_rewards(build(RewardConfig, {"sources": [source]}), torch.device("cpu"))
+    lines = record_notices()
+    data = SourceConfig(path=write_table(path, TABLE), **options)
+    sources = open_sources(data, data.path)
+    texts = [text for _, (text,) in scorable_rows(data, sources)]
+    rewards.report_cell_types([source.as_info() for source in sources])
+    return rewards.score(texts).score.tolist(), " ".join(lines)
+
+
+def prompts(folder, cells, name="x", **options):
+    path = write_table(folder / "p.csv", [["prompt", name], *([f"p{i}", cell] for i, cell in enumerate(cells))])
+    data = PromptDataConfig(path=path, cache_dir=str(folder / "cache"), **options)
+    return prepare_prompts(data, TOKENIZER, TEMPLATES["none"], [].append)
+
+
+@pytest.mark.parametrize("suffix", [".jsonl", ".csv", ".xlsx"])
+def test_every_kind_of_file_gives_the_same_rewards(tmp_path, suffix):
+    assert score(tmp_path / f"a{suffix}", "typed")[0] == [2, 10.5, 0]
+    assert score(tmp_path / f"a{suffix}", "typed", cell_types="typed") == ([2, 10.5, 0], "")
+
+
+def test_a_function_that_expects_text_is_told_the_column_and_the_option(tmp_path):
+    _, warning = score(tmp_path / "a.csv", "textual")
+    assert ("'refuse'" in warning, "data.cell_types=text" in warning, "'id'" in warning) == (True, True, False)
+    assert score(tmp_path / "a.csv", "textual", cell_types="text") == ([0, 1, 0], "")
+    rewards, warning = score(tmp_path / "a.csv", "textual", cell_types="legacy")
+    assert (rewards, "'refuse'" in warning) == ([0, 1, 0], True)
+
+
+@pytest.mark.parametrize(
+    ("name", "cells", "auto", "typed"),
+    [
+        ("x", ["TRUE", "false", ""], [True, False, None], [True, False, None]),
+        ("x", ["0", "-1.5"], [0, -1.5], [0, -1.5]),
+        ("x", ["007", "8"], None, None),
+        ("x", ["1.10", "1.2"], None, [1.1, 1.2]),
+        ("x", ["False", "maybe"], None, None),
+        ("x", ['["a"]', "[]"], None, [["a"], []]),
+        ("ground_truth", ["4", "5"], None, [4, 5]),
+    ],
+)
+def test_a_column_gets_its_type_only_where_nothing_is_lost(tmp_path, name, cells, auto, typed):
+    for mode, expected in {"text": None, "auto": auto, "typed": typed, "legacy": None}.items():
+        found = prompts(tmp_path, cells, name, cell_types=mode)
+        assert repr([prompt.columns[name] for prompt in found.train]) == repr(expected or cells)
+        if mode != "legacy":
+            assert ("cell_types" in found.info[0]) == (mode == "auto" or (mode == "typed" and not typed))
+
+
+def test_a_spreadsheet_error_is_not_a_reference_answer(tmp_path):
+    cells = ["Lima", "#N/A", "#REF!"]
+    with pytest.raises(DataError, match=r"p\.csv:3.*#N/A"):
+        prompts(tmp_path, cells, "reference")
+    assert len(prompts(tmp_path, cells, "reference", on_bad_row="skip").train) == 1
+    lines = record_notices()
+    assert len(prompts(tmp_path, cells, "gold").train) == 3
+    assert ["p.csv:3" in line and "'gold'" in line for line in lines] == [True]
