@@ -76,7 +76,9 @@ def test_the_former_split_warns_of_a_file_that_is_not_trained_on(prepare, stage)
     lines = []
     files = pairs(range(18)), pairs([100, 101])
     prepare(stage, *files, validation_split_percentage=10)  # its cache entry must not be taken
-    data = prepare(stage, *files, lines=lines, validation_split_percentage=10, hold_out_per_path=False)
+    prepare(stage, *files, lines=lines, validation_split_percentage=10, hold_out_per_path=False)
+    assert not any(line.startswith("warning") for line in lines), "exactly the last file, which has no weight"
+    data = prepare(stage, *files, lines=lines, validation_split_percentage=10, hold_out_per_path=False, weights=[1, 9])
     assert numbers(data.eval) == [100, 101]
     assert any(line.startswith("warning") and "b.jsonl contributes nothing" in line for line in lines)
 

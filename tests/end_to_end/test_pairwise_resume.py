@@ -136,7 +136,10 @@ FACTORS = {
         "derived": Choice(
             ("train.micro_batch_size=auto",), in_stages={SUPERVISED: ("train.global_batch_size=auto", "optim.lr=auto")}
         ),
-        "token_budget": Choice(("train.micro_batch_tokens=96", "model.gradient_checkpointing=0.5")),
+        "token_budget": Choice(
+            ("train.micro_batch_tokens=96", "model.gradient_checkpointing=0.5"),
+            in_stages={SUPERVISED: ("data.columns.weight=ratio",)},
+        ),
     },
     "weights": {
         "full": Choice(),

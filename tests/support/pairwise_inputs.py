@@ -155,6 +155,8 @@ def write_data(path: Path, stage: str, has_calls: bool, has_images: bool = False
             rows.append({"prompt": prompt, "completion": response(), "label": number % 2 == 0, **tools})
         else:
             rows.append({"prompt": prompt, "reference": "3", "start": number % 3, "tests": TESTS})
+        if stage in ("sft", "rm", "dpo", "kto"):
+            rows[-1]["ratio"] = 0.5 + number % 3
         if has_images:
             rows[-1]["images"] = [write_image(path.parent, number + 30 * i).path for i in range(number % 3)]
     return write_rows(path, rows)

@@ -97,6 +97,8 @@ class Draw:
         rows = []
         for number in range(count):
             row = {"prompt": self._text()}
+            if self.stage in ("sft", "rm", "dpo", "kto"):
+                row["ratio"] = 0.5 + number % 3
             if self.stage in ("rm", "dpo"):
                 rows.append(row | {"chosen": self._text(), "rejected": self._text()})
             elif self.stage == "kto":
@@ -147,6 +149,7 @@ class Draw:
         self.options += ["train.max_steps=2", f"train.global_batch_size={self.batch()}", "data.max_length=32"]
         if self.stage != "rm":
             self.options += self.pick(["generation.num_prompts=0"], ["generation.max_new_tokens=4"])
+        self.options += self.maybe("data.columns.weight=ratio")
 
     def _rl(self) -> None:
         section = "ppo" if self.stage == "grpo" else self.stage

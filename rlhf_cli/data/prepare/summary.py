@@ -9,10 +9,11 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.data.read.sources import paths_of
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
 from rlhf_cli.notices import notify
-from rlhf_cli.schema import SourceConfig, flatten, to_dict
+from rlhf_cli.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
 from rlhf_cli.schema.options import AutoLength
 
 LARGE_FRACTION = 0.05  # of a source's rows; losing more to the length limit is a warning
@@ -51,7 +52,11 @@ def report_stats(infos: Sequence[Info], report: Report, key: str, limit: int) ->
 
 
 def report_mixture(
-    paths: Sequence[str], trained: np.ndarray, held_out: np.ndarray | None, per_epoch: np.ndarray, report: Report
+    data: TrainingSourceConfig | PromptDataConfig,
+    trained: np.ndarray,
+    held_out: np.ndarray | None,
+    per_epoch: np.ndarray,
+    report: Report,
 ) -> None:
     """Print what each of several entries of `data.path` contributes, and warn of one that contributes nothing.
 
@@ -59,11 +64,15 @@ def report_mixture(
         trained, held_out, per_epoch: The entry of each training row, of each held-out row (None if none are taken from
             `data.path`), and of each sample of an epoch.
     """
-    for number, path in enumerate(paths if len(paths) > 1 else ()):
+    paths = paths_of(data.path)
+    sides = set(np.unique(trained)), set(() if held_out is None else np.unique(held_out))
+    # A percentage that takes exactly the last file stands for data.eval_path, as in the quickstart.
+    is_eval_file = data.weights is None and sides == (set(range(len(paths) - 1)), {len(paths) - 1})
+    for number, path in enumerate(paths if len(paths) > 1 and not is_eval_file else ()):
         num_trained = int((trained == number).sum())
         num_held_out = 0 if held_out is None else int((held_out == number).sum())
         samples = per_epoch == number
-        if held_out is not None or len(per_epoch) != len(trained):
+        if held_out is not None or data.weights is not None:
             epoch = f"{samples.sum():,} samples per epoch, {samples.mean():.0%} of all"
             report(f"data: {path}: {num_trained:,} rows to train on ({epoch}), {num_held_out:,} held out")
         if not num_trained:

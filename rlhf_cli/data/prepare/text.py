@@ -284,7 +284,7 @@ def load_tokens(
             held_out = _entries_of_rows(columns, np.arange(start, len(columns["sources"])))
     report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
     if data.LENGTH_KEY:  # otherwise the options that the warnings name do not apply
-        report_mixture(paths_of(data.path), trained, held_out, np.repeat(entries, train.repeats), report)
+        report_mixture(data, trained, held_out, np.repeat(entries, train.repeats), report)
     for stats in infos:
         if others := stats.get("other_columns"):
             report(f"data: {stats['path']}: columns not used for training: {', '.join(others)}")

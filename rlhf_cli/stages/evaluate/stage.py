@@ -154,6 +154,7 @@ def check_rewards(config: EvaluateConfig, questions: Questions) -> Rewards:
     rewards = open_rewards(config.reward, device=None)
     if questions.has_images:
         rewards.expect_images()
+    rewards.report_cell_types(questions.info)
     rewards.check_columns(PromptColumns(questions.prompts), config.environment.is_enabled)
     rewards.check_tests(questions.prompts)
     return rewards
