@@ -18,6 +18,7 @@ TemplateKeyword = Literal["auto", "hh", "chatml", "chatml_tools", "alpaca", "tok
 TemplateName = TemplateKeyword | str  # the path of a Jinja file
 TEMPLATE_EXTENSIONS = (".jinja", ".j2", ".jinja2")
 WEIGHT = "weight"  # in data.columns
+CELL_READERS = "data that rewards or environments read"
 CACHE_HELP = "directory of the token cache; null = $RLHF_CACHE or ~/.cache/rlhf"
 WEIGHTS_HELP = "mixing weights, one per path: how often an epoch sees its rows (0.5 = half of them, 2 = each twice)"
 
@@ -174,7 +175,7 @@ class TokenSourceConfig(SourceConfig):
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
-        yield from unread(self, ("cell_types",), "data that rewards or environments read")
+        yield from unread(self, ("cell_types",), CELL_READERS)
         yield from _weight_problems(self.weights, self.path)
 
 
@@ -253,6 +254,8 @@ class PtxDataConfig(TextDataConfig):
     def check(self) -> Iterator[Problem]:
         if self.path:
             yield from super().check()
+        else:
+            yield from unread(self, ("cell_types",), CELL_READERS)
 
 
 @dataclass
