@@ -15,7 +15,9 @@ from rlhf_cli import cli
 from rlhf_cli.artifacts import find, find_readable, read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
+from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
+from rlhf_cli.export.checkpoints import prepare_checkpoint
 from rlhf_cli.files import digest_tree, write_rows
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
@@ -28,6 +30,7 @@ from rlhf_cli.schema import ReadModelConfig
 from tests.releases import RELEASES, read_json, rewind, unpack
 
 REWARD = """import os, signal
+from life_scale import SCALE
 
 calls = []
 
@@ -35,10 +38,10 @@ def length(prompts, responses):
     calls.append(len(responses))
     if len(calls) == 2 and os.environ.get("INTERRUPT"):
         os.kill(os.getpid(), signal.SIGTERM)
-    return [len(response) * {factor} for response in responses]
+    return [len(response) * SCALE + {offset} for response in responses]
 """
 # What each stage depends on, directly or through its parents.
-INPUTS = {"sft": ["texts"], "rm": ["texts", "pairs"], "grpo": ["texts", "pairs", "reward", "weight"]}
+INPUTS = {"sft": ["texts"], "rm": ["texts", "pairs"], "grpo": ["texts", "pairs", "reward", "module", "weight"]}
 
 
 class Project:
@@ -64,7 +67,9 @@ class Project:
         version = self.versions[name]
         rows = [{"prompt": f"Add {n}.", "chosen": f"It is {n + version}.", "rejected": "No."} for n in range(8)]
         if name == "reward":
-            (self.files / "reward.py").write_text(REWARD.format(factor=version))
+            (self.files / "reward.py").write_text(REWARD.format(offset=version))
+        elif name == "module":
+            (self.files / "life_scale.py").write_text(f"SCALE = {version}\n")
         elif name != "weight":
             write_rows(self.files / f"{name}.jsonl", rows)
 
@@ -156,7 +161,7 @@ def test_exactly_the_stages_whose_inputs_changed_are_repeated(seed, starts, tmp_
     project = Project(tmp_path / "project", monkeypatch)
     harmless = ["move_project", "copy_project", "move_runs", "move_files", "respell", "clean"]
     project.run_script(starts, interrupts=True)
-    edits = generator.sample(INPUTS["grpo"], len(INPUTS["grpo"])) if seed else ["pairs"]
+    edits = generator.sample(INPUTS["grpo"], len(INPUTS["grpo"])) if seed else ["module"]
     for number, edit in enumerate([None, *(step for name in edits for step in (name, None))]):
         # The first round applies all actions to an interrupted run.
         for action in generator.sample(harmless, 2 if number else len(harmless)):
@@ -203,6 +208,17 @@ def test_moved_runs_of_a_release_resume(release, moved, starts):
     assert cli.main(["ppo", "run_dir=scratch/ppo"]) == 0, "its stored paths are followed"
     assert starts == ["resumed"]
     assert read_manifest(moved / "ppo")["parents"][0]["run_dir"] == str(moved / "sft")
+
+
+@pytest.mark.slow
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("release", ["0.5.0"])
+def test_a_checkpoint_becomes_a_model_between_two_moves(release, moved):
+    checkpoint = "rm/checkpoints/step_00000002"
+    prepare_checkpoint(str(moved / checkpoint), read_stored)
+    runs = moved.rename(moved.with_name("again"))
+    assert find_readable(str(runs / checkpoint)).base == str(runs / "sft/model")
+    assert Outdated().reasons(runs / checkpoint) == []
 
 
 @pytest.mark.parametrize("release", [RELEASES[0], RELEASES[-1]])
