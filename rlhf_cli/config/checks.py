@@ -22,12 +22,15 @@ from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.export.checkpoints import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.export.llama_cpp import missing_tools
+from rlhf_cli.run.outdated import compare_stored, with_current_paths
 from rlhf_cli.run.steps import checkpoints_of
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 from rlhf_cli.schema.reward import RlRewardConfig
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
+CONTINUE_FROM = "ppo.continue_from"
+BOUND_TO_PARENT = ("model.path", "model.revision", "model.trainable.", "model.train_vision", "lora.", "ppo.sharing")
 
 Section = TypeVar("Section")
 # Reward sources that are models: the key of its path, the source, what lies there.
@@ -351,6 +354,32 @@ def _check_rl(problems: Problems, config: schema.RlConfig, weights_needed: bool)
         _check_shared_base(problems, config, policy, rewards)
     if rewards is not None and models.critic is not None:
         _check_critic(problems, config, policy, rewards, weights_needed)
+    if found := problems.ask(CONTINUE_FROM, artifacts.find_readable, models.continued_run, "policy"):
+        _check_branch(problems, config, found)
+
+
+def _check_branch(problems: Problems, config: schema.RlConfig, found: Artifact) -> None:
+    """A branch needs the models of its parent: the same reference, and the same frozen weights."""
+    run_dir = Path(found.named).expanduser()
+    metrics = run_dir / "metrics.jsonl"
+    if found.manifest.get("stage") != config.stage or not (metrics.is_file() and metrics.stat().st_size):
+        problems.add(CONTINUE_FROM, f"{found.named} is not the directory of a finished PPO or GRPO run with metrics")
+        return
+    if config.models.critic is not None and not any(run_dir.glob("critic/*.safetensors")):
+        problems.add(CONTINUE_FROM, f"{found.named} has no critic/; restore it, or use model.path={found.named}")
+    values = schema.to_dict(config)
+    stored = with_current_paths(run_dir, found.manifest, read_stored(run_dir), values)
+    ours = dict(schema.flatten(values))
+    for key, value in schema.flatten(stored):
+        is_bound = key == "ppo.critic" or (key.startswith(BOUND_TO_PARENT) and key != "lora.factored_experts")
+        if is_bound and ours.get(key) != value:
+            problems.add(key, f"must be {value!r}, as in {found.named} ({CONTINUE_FROM}); leave it unset")
+    needed = ["model.path", "the base of model.path", config.models.reference_key]
+    if config.models.critic is not None and config.lora.enabled:  # one of them is the base of its adapter
+        needed += ["ppo.critic", *(f"reward.sources[{number}].path" for number in range(len(config.reward.sources)))]
+    for named, state in compare_stored(run_dir, found.manifest, stored, tuple(needed)):
+        if state == "changed" and named.kind != "code":
+            problems.add(CONTINUE_FROM, f"{named.path} has changed since {found.named} read it; restore it")
 
 
 def _check_lengths(

@@ -17,15 +17,17 @@ from typing import Any, NamedTuple
 from rlhf_cli.config.choices import Origin, started_at
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import misplaced_value
-from rlhf_cli.config.layers import BY_STAGE, VARS, split_unknown, unknown_options
+from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, split_unknown, unknown_options
 from rlhf_cli.config.merge import Merged, Sources
 from rlhf_cli.config.request import Request, is_set_by_user, merge_with_defaults, read_request
 from rlhf_cli.config.run_dir import has_progress
 from rlhf_cli.config.spelling import Spelling, canonical
-from rlhf_cli.config.stored import assigned, restore, with_reward_of_run
+from rlhf_cli.config.stored import assigned, read_stored, restore, with_reward_of_run
+from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, RewardConfig, StageInfo, flatten, to_dict
-from rlhf_cli.schema.options import collect
+from rlhf_cli.schema import STAGES, RewardConfig, RlConfig, StageInfo, flatten, to_dict
+from rlhf_cli.schema import written as as_written
+from rlhf_cli.schema.options import collect, nested
 from rlhf_cli.schema.protections import PROTECTED, choose_protections, with_options
 from rlhf_cli.schema.reward import PpoRewardConfig
 
@@ -123,6 +125,11 @@ def compose_stage(
         merged = merge_with_defaults(stage, request, now)
         config, unfit, unmet = _typed(spelling, merged, request)
         resumed = _resumed_run(config, run_dir) if resumes else None
+        parent = _continued_run(config)
+        if (source := resumed or parent) and (lists := _stored_lists(stage, config, request, source)):
+            request = request._replace(layers=[*request.layers, Layer(nested(stage.config, lists))])
+            merged = merge_with_defaults(stage, request, now)
+            config, unfit, unmet = _typed(spelling, merged, request)
         time = now
         if resumed and merged.uses_time:
             time = started_at(resumed) or now
@@ -134,6 +141,12 @@ def compose_stage(
         if _names_a_run(config):
             config, _, unmet = collect(stage.config, with_reward_of_run(to_dict(config), origin.given))
         chosen, line = choose_protections(config, partial(is_set_by_user, sources=merged.sources, origin=origin))
+        if parent:  # it has chosen its protections already
+            values, kept = restore(to_dict(config) | {"resume": "auto"}, origin, parent, spelling.shown)
+            config, _, unmet = collect(stage.config, values | {"resume": config.resume})
+            notes += [] if resumed else kept
+            chosen = {}
+            line = ""
         if resumed:
             values, kept = restore(to_dict(config), origin, resumed, spelling.shown)
             if config.resume == "redo" and not values["defaults_of"]:  # a changed command may choose otherwise
@@ -143,7 +156,7 @@ def compose_stage(
             line = ""
             config, stored_unfit, unmet = collect(stage.config, values)
             unfit += [Problem(key, f"{message} (in {resumed / 'config.yaml'})") for key, message in stored_unfit]
-        else:
+        elif not parent:
             unprotected = {key: attrgetter(key)(config) for key in chosen}
             if chosen:
                 config, _, unmet = collect(stage.config, with_options(to_dict(config), chosen))
@@ -157,7 +170,7 @@ def compose_stage(
     if request.file_problems or merged.unresolved:
         raise ConfigError(problems)
     problems += spelling.applied(_with_place(p, merged.sources) for p in _switched_off(stage, config, request))
-    if not resumed:
+    if not (resumed or parent):
         problems += spelling.applied(_unread_normalize(config, request))
     wrong = {canonical(stage, problem.key) for problem in problems}
     unmet = spelling.applied(_with_place(problem, merged.sources) for problem in unmet if problem.key not in wrong)
@@ -276,6 +289,19 @@ def _protected_again(config: Any, values: dict[str, Any], source: Composed) -> t
 def _names_a_run(config: Any) -> bool:
     """Whether the config takes its reward from another run."""
     return bool(getattr(getattr(config, "reward", None), "run", None))
+
+
+def _stored_lists(stage: StageInfo, config: Any, request: Request, run_dir: Path) -> dict[str, Any]:
+    """A run's lists whose entries the command line sets, and that no file has."""
+    options = {option for key in request.words.written if (option := list_of(stage, key))}
+    empty = {option for option in options - request.words.written.keys() if not attrgetter(option)(config)}
+    return {key: value for key, value in flatten(as_written(read_stored(run_dir))) if key in empty} if empty else {}
+
+
+def _continued_run(config: Any) -> Path | None:
+    """The run that this config branches from, if it is there. Its settings stand in for those that are not set."""
+    named = config.models.continued_run if isinstance(config, RlConfig) else None
+    return Path(named).expanduser() if named and has_progress(Path(named).expanduser()) else None
 
 
 def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:

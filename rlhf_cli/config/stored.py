@@ -116,7 +116,8 @@ def _reset_unread(schema: type, values: dict[str, Any], given: Mapping[str, Any]
 def _contains(values: Any, path: list[str]) -> bool:
     try:
         for name in path:
-            values = values[int(name) if name.isdecimal() else name]
+            is_index = name.isdecimal() and isinstance(values, list)  # entries that are set by index are a mapping
+            values = values[int(name) if is_index else name]
     except (LookupError, TypeError):
         return False
     return True

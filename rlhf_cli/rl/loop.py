@@ -65,7 +65,7 @@ from rlhf_cli.run.model.response_limit import measure_limit
 from rlhf_cli.run.model.trial import try_largest_pass
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
-from rlhf_cli.run.session import Run, saved_state
+from rlhf_cli.run.session import Run, prune_best, saved_state
 from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import LOADING, any_rank, memory_phase
 from rlhf_cli.runtime.output.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
@@ -401,12 +401,13 @@ class IterationLoop(Generic[StateT]):
 
     # --- the end
 
-    def finish(self, summary: Sequence[str], advice: str) -> dict[str, float]:
+    def finish(self, summary: Sequence[str], advice: str, keeps_state: bool = False) -> dict[str, float]:
         """Choose the result, save the models, plot the metrics and close the manifest.
 
         Args:
             summary: Metrics of the result's iteration that the manifest also gets.
             advice: What to change if the policy has hardly moved.
+            keeps_state: Keep a checkpoint of the last iteration even with train.save_every=0.
 
         Returns:
             The final metrics.
@@ -437,9 +438,22 @@ class IterationLoop(Generic[StateT]):
                 findings.append(f"The findings cover all {state.iteration} iterations, also those after model/.")
         selection = {"iteration": outcome.iteration, "reason": outcome.reason} if outcome.reason else None
         output = self.models.writers[POLICY].output()
-        run.close(status="complete", output=output, metrics=metrics, selection=selection)
+        keeps_state = keeps_state and not (config.train.save_every or state.halted)
+        run.close(keeps_best=keeps_state, status="complete", output=output, metrics=metrics, selection=selection)
+        if keeps_state:
+            self._save_final_state()
         run.show_closing_lines([*findings, *self._describe(outcome, policies)])
         return metrics
+
+    def _save_final_state(self) -> None:
+        """Try to save a checkpoint. The run is complete already, so neither a full disk nor a kill can lose it."""
+        run = self.run
+        size = f"{sum(part.num_bytes for part in self.parts.values()) / 1e9:.3g} GB"
+        run.say(f"keeping the final state ({size}), from which more iterations continue; `rlhf clean` deletes it")
+        consequence = "the results are saved, and ppo.continue_from can branch from them with a new optimizer"
+        run.autosave(partial(run.save_checkpoint, self.state, self.parts), "final state", consequence)
+        if run.ranks.is_main:
+            prune_best(run.run_dir)
 
     def _policies(self, outcome: Outcome) -> dict[str, Mapping[str, Tensor] | None]:
         """The weights to save, by directory; see `Models.save`. All ranks call it."""

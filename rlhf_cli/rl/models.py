@@ -235,16 +235,25 @@ class Models:
         config = self.config
         start = self._start
         num_tokens = len(self.bundle.tokenizer)
+        continued = config.models.continued_run
+        if continued is not None:
+            delivered = find_start(continued, None)
+            start = start._replace(adapter=delivered.adapter) if config.lora.enabled else delivered
         model = load_base(config, start, self.dtype, self.run.ranks.device, num_tokens)
         if config.lora.enabled:
             self._base = shared_copy(model)
         trained = make_trainable(model, config, start, self.run.say, num_tokens)
         warn_of_untrained_tokens(trained, config, self.bundle, self.run, self.ends.policy)
         prepare_expert_adapters(trained, self.run)  # before the snapshot, so that the reference rounds alike
-        continues = config.lora.enabled and start.adapter is not None
-        self._initial_policy = frozen_snapshot(trained) if continues else self._base
+        self._initial_policy = self._base
+        if config.lora.enabled and self._start.adapter is not None:
+            initial = trained
+            if continued is not None:
+                initial = make_trainable(shared_copy(self._base), config, self._start, lambda _: None, num_tokens)
+                prepare_expert_adapters(initial, self.run)
+            self._initial_policy = frozen_snapshot(initial)
         enable_router_loss(trained, config.model.router_aux_loss_coef, self.run.say)
-        return self._train(trained, POLICY, config.optim.lr, start.path, str(config.model.path))
+        return self._train(trained, POLICY, config.optim.lr, start.path, str(continued or config.model.path))
 
     def _load_critic(self, origin: CriticSource) -> Engine:
         config = self.config

@@ -30,6 +30,7 @@ from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.edited_code import apply_code_changes, read_code
 from rlhf_cli.run.lengths import resolve_run_lengths
+from rlhf_cli.run.model.branch import inherit_choices
 from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.run.out_of_memory import Failures, record_failure
 from rlhf_cli.run.revisions import with_commits
@@ -59,6 +60,7 @@ ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageCon
 TrainingConfig = SupervisedConfig | RlConfig
 
 AUTOSAVE_SECONDS = 1800.0  # between fallback checkpoints when train.save_every=0
+UNSAVED = "training continues, but progress since the last checkpoint is unsaved"
 
 
 def engine_part(engine: Engine) -> CheckpointPart:
@@ -187,15 +189,14 @@ class Run(Generic[ConfigT]):
         """Whether it is time for `autosave`; always False except on rank 0."""
         return self.ranks.is_main and time.monotonic() > self.last_autosave_time + AUTOSAVE_SECONDS
 
-    def autosave(self, save: Callable[[], None]) -> None:
+    def autosave(self, save: Callable[[], None], subject: str = "checkpoint", consequence: str = UNSAVED) -> None:
         """Save the fallback checkpoint for `train.save_every=0`, or warn if that fails. All ranks call it."""
         self.is_autosaving = True
         self.last_autosave_time = time.monotonic()
         try:
             save()
         except RunFailed as error:
-            consequence = "training continues, but progress since the last checkpoint is unsaved"
-            notify("write_failed", f"{error}; {consequence}", subject="checkpoint")
+            notify("write_failed", f"{error}; {consequence}", subject=subject)
         self.is_autosaving = False
 
     def load_checkpoint(self: Run[TrainingConfig], path: Path, parts: Parts) -> bool:
@@ -334,8 +335,12 @@ class Run(Generic[ConfigT]):
             shutil.rmtree(self.run_dir / PARTS)
         return metrics
 
-    def close(self, **manifest_changes: Any) -> None:
-        """Stop the progress bar, wait for all ranks, and write the model card and the final manifest."""
+    def close(self, keeps_best: bool = False, **manifest_changes: Any) -> None:
+        """Stop the progress bar, wait for all ranks, and write the model card and the final manifest.
+
+        Args:
+            keeps_best: The caller is about to save a checkpoint that refers to the best weights.
+        """
         self.stop_progress()
         barrier()
         if not self.ranks.is_main:
@@ -351,7 +356,8 @@ class Run(Generic[ConfigT]):
             self._recap_notices()
         elif is_complete and train is not None and not train.save_every:
             checkpoint.remove_all(self.run_dir)  # they are autosaves
-        prune_best(self.run_dir)  # not before: a checkpoint of a failure would refer to them
+        if not keeps_best:
+            prune_best(self.run_dir)  # not before: a checkpoint of a failure would refer to them
 
     def interrupted(self, done: str) -> dict[str, float]:
         """End an interrupted run whose progress is saved. `done` describes it, such as "step 12"."""
@@ -394,6 +400,8 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     if display is not None:
         DownloadBar.terminal = process.terminal if config.logging.progress != "none" else None
         manifest.begin(run_dir, to_dict(config), ranks.world_size)
+        if isinstance(config, RlConfig) and config.models.continued_run is not None:
+            inherit_choices(run_dir, Path(config.models.continued_run).expanduser())
         notices.install(manifest.notice_handler(run_dir, display.say))
     else:
         notices.install(notices.Handler(None, run_dir))

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import Artifact, find, find_model, locate, why_no_critic
+from rlhf_cli.artifacts import Artifact, find, find_input, find_model, locate, read_manifest, why_no_critic
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads import reward_head
@@ -136,6 +136,8 @@ def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -
     trust = config.model.trust_remote_code
     if wanted is None:
         return None
+    if config.models.continued_run is not None:
+        return _continued_critic(Path(config.models.continued_run).expanduser(), trust)
     start = find_start(config.model.path, config.model.revision)
     from_policy = CriticSource(policy, start.revision, start.adapter, "the policy's weights with a new head")
     if wanted == "policy":
@@ -169,6 +171,17 @@ def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -
     if wanted == "reward":
         raise ModelError(f"ppo.critic: reward is not possible: {why_not}. Use ppo.critic=policy or auto")
     return from_policy._replace(about=f"{from_policy.about} ({why_not})")
+
+
+def _continued_critic(run_dir: Path, trust_remote_code: bool) -> CriticSource:
+    found = find(run_dir / "critic")
+    if found.base is None:
+        scale = reward_head.score_scale(reward_head.read_reward_config(found.path, trust_remote_code=trust_remote_code))
+        return CriticSource(found.path, None, None, found.path, scale)
+    base, revision = found.weights(None)
+    if Path(base).is_absolute():
+        base = str(find_input(run_dir, read_manifest(run_dir), base, Path.exists))
+    return CriticSource(base, revision, found.path, found.path, ScoreScale())  # its head was saved with the factor
 
 
 def _why_unfit(

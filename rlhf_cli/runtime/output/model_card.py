@@ -33,7 +33,7 @@ from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.notices import Notice, affecting_result, notify, stored_notices
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
 from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
-from rlhf_cli.schema.stages.info import applying
+from rlhf_cli.schema.stages.info import CONTINUED, applying
 
 # Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
 SETTINGS = "optim.lr optim.schedule train.global_batch_size train.epochs train.seed data.max_length"
@@ -161,6 +161,7 @@ def _history(run_dir: Path, manifest: Mapping[str, Any]) -> list[Stage]:
         stages.append(Stage(manifest, settings, _ptx_sources(run_dir, settings)))
         parents = manifest.get("parents") or []
         # The model that a run starts from is its first parent; later ones are rewards, references and critics.
+        parents = [parent for parent in parents if parent.get("role") == CONTINUED] or parents
         if not parents or not parents[0].get("run_dir") or not _starts_from(manifest, parents[0]):
             break
         if stages[-1].settings.get("model.init") == "scratch":
@@ -187,7 +188,7 @@ def _parent_manifest(child: Mapping[str, Any], parent: Mapping[str, Any], run_di
 
 def _starts_from(manifest: Mapping[str, Any], parent: Mapping[str, Any]) -> bool:
     has_score_head = (manifest.get("output") or {}).get("task") == "sequence_classification"
-    return parent.get("role") in ("policy", "adapter") or has_score_head
+    return parent.get("role") in ("policy", "adapter", CONTINUED) or has_score_head
 
 
 def _settings(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
@@ -296,7 +297,8 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
     for number, stage in enumerate(stages, start=1):
         settings = stage.settings
         # A continued adapter keeps its own rank and alpha, whatever the options say.
-        has_new_adapter = settings.get("lora.enabled") and stage.start_adapter is None
+        is_branch = bool(settings.get("ppo.continue_from"))
+        has_new_adapter = settings.get("lora.enabled") and stage.start_adapter is None and not is_branch
         # Early releases stored shared options that their stage did not read.
         names = [name for name in SETTINGS.split() if name in stage.info.options]
         if settings.get("train.max_steps") is not None:
@@ -305,7 +307,9 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
         names += LORA_SETTINGS.split() if has_new_adapter else []
         custom = stage.info.custom_functions(settings)  # their values hold paths
         chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings) and name not in custom]
-        if settings.get("lora.enabled") and not has_new_adapter:
+        if is_branch:
+            chosen.append("continues an earlier run with its reference, and a new optimizer")
+        elif settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")
         if plan := describe_memory_plan(stage.manifest):
             chosen.append(f"memory plan: {_code(plan)}")

@@ -29,6 +29,9 @@ def applying(entries: Iterable[str | When], settings: Mapping[str, Any]) -> list
     return selected
 
 
+CONTINUED = "continued"  # the role of a run whose training another one continues
+
+
 class ModelInput(NamedTuple):
     """An option that names models which a run reads but does not train.
 

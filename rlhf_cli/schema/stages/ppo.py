@@ -24,6 +24,7 @@ from rlhf_cli.schema.options import (
 from rlhf_cli.schema.reward import PpoRewardConfig, ScorePlan, check_missing_eos
 from rlhf_cli.schema.stages.base import BatchPlan
 from rlhf_cli.schema.stages.info import (
+    CONTINUED,
     ENTROPY_PANEL,
     INPUT_OPTIONS,
     RL_OPTIONS,
@@ -195,6 +196,16 @@ class PpoMethodConfig(RlMethodConfig):
         " the standard error of their difference, and the other one is saved too; last: the last one",
         before="last",
     )
+    keep_final_state: bool = opt(
+        True,
+        "with train.save_every=0: keep a checkpoint of the last iteration (12 bytes per trained parameter) if the disk"
+        " has room for two, so that a higher ppo.num_iterations extends the run; `rlhf clean` deletes it",
+    )
+    continue_from: str | None = opt(
+        None,
+        "a finished run to branch from: its model/, critic, reference, place in the prompts and the options that you"
+        " do not set, with a new optimizer and learning rate schedule; ppo.num_iterations counts the new iterations",
+    )
     ptx: PtxConfig = section(PtxConfig, "language-model loss on pretraining data (PPO-ptx)")
 
     def check(self) -> Iterator[Problem]:
@@ -335,6 +346,7 @@ class PpoConfig(RewardMaximizingConfig):
             critic=ppo.critic if ppo.has_critic else None,
             critic_lr=ppo.critic_lr,
             ema_decay=ppo.ema,
+            continued_run=ppo.continue_from,
         )
 
     @property
@@ -428,11 +440,15 @@ PPO = StageInfo(
     may_differ=(
         "ppo.kl_samples",
         "ppo.frozen",
+        "ppo.keep_final_state",
         When("ppo.importance_cap", "ppo.lag", 0),  # without a lag it belongs to the engine, which may change too
         "ppo.ptx.data.cache_dir",
         "ppo.ptx.data.max_row_mb",
     ),
-    inputs=(ModelInput("ppo.critic", "critic", keywords=("auto", "reward", "policy")),),
+    inputs=(
+        ModelInput("ppo.critic", "critic", keywords=("auto", "reward", "policy")),
+        ModelInput("ppo.continue_from", CONTINUED),
+    ),
     algorithm_option="ppo.advantage",
     method="PPO",
     variants=(

@@ -178,6 +178,7 @@ class ModelPlan(NamedTuple):
         critic: What the critic starts from, as `ppo.critic` gives it; None without a critic.
         critic_lr: The critic's peak learning rate; None for the policy's.
         ema_decay: Of a moving average of the policy's weights; None without one.
+        continued_run: A finished run whose policy and critic replace the initial ones, but not the reference.
     """
 
     reference: str | None
@@ -189,6 +190,7 @@ class ModelPlan(NamedTuple):
     critic: str | None = None
     critic_lr: float | None = None
     ema_decay: float | None = None
+    continued_run: str | None = None
 
     @property
     def reference_role(self) -> str:

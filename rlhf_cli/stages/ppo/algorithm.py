@@ -31,8 +31,11 @@ from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.models import Models
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.tax_text import warn_of_trained_rows
+from rlhf_cli.run.model.branch import branch_state, store_statistics
 from rlhf_cli.run.session import Run, as_rank
+from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.engine import Engine
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.critic import calibrate_critic
@@ -45,7 +48,7 @@ from rlhf_cli.stages.ppo.ptx import load_ptx
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.ppo.rollout import Rollout, produce_rollout
 from rlhf_cli.stages.ppo.state import PpoState
-from rlhf_cli.stages.ppo.update import Updater
+from rlhf_cli.stages.ppo.update import Updater, learning_rates
 
 SUMMARY = (
     "objective/scores",
@@ -74,6 +77,8 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     ptx, ptx_digest = load_ptx(config, bundle, run)
 
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
+    inherited, lines = from_main(lambda: branch_state(run.requested, len(prompts.train), state.data_digest))
+    vars(state).update(inherited)  # a checkpoint replaces them
     loop = IterationLoop(config, bundle, prompts, state, run)
     config = run.config  # with the memory plan
     if ptx is not None and loop.tax_meter is not None:
@@ -83,6 +88,11 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         models.value_scale = ScoreScale(*state.value_scale)
     if config.optim.lr == 0:
         config = with_learning_rates(config, models, state, run)
+    if state.iteration == 0:
+        for line in lines:
+            run.say(f"ppo.continue_from: {line}")
+    elif state.iteration < config.ppo.num_iterations and run.ranks.is_main:
+        run.say(describe_resumed_rate(config, state, run))
     if config.ppo.lag and models.engine_name == "own" and recurrent_state(plain_model(models.policy.module).config):
         notify(
             "slow_setup",
@@ -105,7 +115,9 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
             return run.interrupted(f"iteration {state.iteration}")
 
     advice = stronger_run(config, length_in_iterations(config), default_lr(config, models.policy))
-    return loop.finish(SUMMARY, advice)
+    if run.ranks.is_main:
+        store_statistics(run.run_dir, state)
+    return loop.finish(SUMMARY, advice, config.ppo.keep_final_state)
 
 
 run = as_rank(train)
@@ -168,6 +180,15 @@ def train_on_rollout(
     state.kl_coef = next_kl_coef(state.kl_coef, metrics["objective/kl"], len(samples), ppo)
     counters = loop.finish_iteration(samples, num_steps, work)
     report_iteration(config, loop, batch, scores, counters | metrics | rollout.metrics)
+
+
+def describe_resumed_rate(config: PpoConfig, state: PpoState, run: Run[PpoConfig]) -> str:
+    """The learning rate jumps when a run is extended, since its schedule then has another length."""
+    ppo = config.ppo
+    rate = learning_rates(config, state.iteration * config.iterations.num_steps)["lr"]
+    before = "".join(f" from {line['lr']:.2g}" for line in read_metrics(run.run_dir)[-1:] if "lr" in line)
+    schedule = f"{config.optim.schedule} schedule of {ppo.num_iterations} iterations"
+    return f"the optimizer's state is restored; the learning rate goes{before} to {rate:.2g} ({schedule})"
 
 
 def default_lr(config: PpoConfig, engine: Engine, is_critic: bool = False) -> float:

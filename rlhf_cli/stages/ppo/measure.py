@@ -121,7 +121,7 @@ def measure_for_update(passes: ForwardPasses, batch: RolloutBatch, updater: Upda
 
     if models.ends.ids:
         return
-    if not loss_reads_reference and iteration == 0 and config.ppo.ref is None:
+    if not loss_reads_reference and iteration == 0 and config.ppo.ref is None and config.ppo.continue_from is None:
         batch.ref_logprobs = batch.logprobs  # the same model; the first step fills in the rest of both
         return
     with models.reference.gathered() as call:

@@ -1,0 +1,95 @@
+"""`ppo.continue_from`: what a finished run hands to a branch, other than the weights that rl/models.py loads."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.artifacts import find, read_manifest, update_manifest
+from rlhf_cli.files import read_yaml, write_json
+from rlhf_cli.notices import notify
+from rlhf_cli.ops.kl import next_kl_coef
+from rlhf_cli.run.outdated import compare_request
+from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.schema import PpoConfig, public, to_dict
+from rlhf_cli.stored_heads import read_object
+
+STATISTICS = "reward_statistics.json"  # in a finished run
+SCORING_FIELDS = ("type", "function", "url", "model", "weight", "kwargs", "name")  # of a source, beside its files
+
+
+def inherit_choices(run_dir: Path, parent: Path) -> None:
+    """Give a branch the Hub commits of its parent, and the options that were measured on the initial policy."""
+    ours = read_manifest(run_dir)
+    theirs = read_manifest(parent)
+    derived = {key: value for key, value in (theirs.get("derived") or {}).items() if key != "reward.moments"}
+    update_manifest(run_dir, commits=(theirs.get("commits") or {}) | ours["commits"], derived=derived | ours["derived"])
+
+
+def store_statistics(run_dir: Path, state: Any) -> None:
+    """Keep the few numbers that a branch needs and that the metrics lack."""
+    first = state.unedited or next(iter(state.evaluations), None)
+    statistics = {"moments": state.moments, "eval_moments": state.eval_moments, "unedited": first}
+    try:
+        write_json(run_dir / STATISTICS, statistics | {"data_digest": state.data_digest})
+    except OSError as error:
+        notify("write_failed", f"could not write {STATISTICS} for ppo.continue_from: {error}")
+
+
+def branch_state(config: PpoConfig, num_prompts: int, data_digest: str | None) -> tuple[dict[str, Any], list[str]]:
+    """Return the fields of the loop's state that a new run takes from its parent, and lines that describe them.
+
+    Args:
+        data_digest: That of the new run; None in a dry run.
+    """
+    ppo = config.ppo
+    if ppo.continue_from is None:
+        _note_restart(config)
+        return {}, []
+    parent = Path(ppo.continue_from).expanduser()
+    manifest = read_manifest(parent)
+    stored = read_yaml(parent / "config.yaml")
+    logged = [line for line in read_metrics(parent) if line["step"]]
+    last = logged[-1]["step"]
+    delivered = int(manifest["metrics"].get("best_iteration", last))
+    fields: dict[str, Any] = {"cursor": round(logged[-1]["epoch"] * num_prompts)}
+    lines = [f"the policy of iteration {delivered} of {parent}, with its reference, after {fields['cursor']} prompts"]
+    if ppo.has_critic and delivered != last:
+        lines.append(f"the critic is that of iteration {last}, shifted to this policy's mean return")
+    lines.append(f"the optimizer is new, and the learning rate has a new schedule of {ppo.num_iterations} iterations")
+    if ppo.kl_controller == "adaptive" and ppo.kl_coef == stored["ppo"]["kl_coef"]:
+        line = next((line for line in logged if line["step"] > delivered), logged[-1])
+        size = stored["ppo"]["rollout_batch_size"] if delivered == last else 0  # otherwise it is the logged one
+        fields["kl_coef"] = next_kl_coef(line["objective/kl_coef"], line["objective/kl"], size, ppo)
+        lines.append(f"the adaptive KL coefficient continues at {fields['kl_coef']:.4g}")
+
+    statistics = read_object(parent / STATISTICS) if _has_same_reward(config, parent, stored) else {}
+    fields["moments"] = statistics.get("moments")
+    if config.reward.normalize and not statistics:
+        lines.append("running reward statistics start again, since none were stored for this reward")
+    same_prompts = all(stored["eval"].get(name) == getattr(config.eval, name) for name in ("num_prompts", "pick"))
+    if statistics and same_prompts and data_digest in (None, statistics["data_digest"]):
+        fields |= {name: statistics[name] for name in ("eval_moments", "unedited")}
+    elif config.limited_models:
+        lines.append("ppo.alarms.reward_gain counts from this policy, without the earlier run's gain")
+    return fields, lines
+
+
+def _has_same_reward(config: PpoConfig, parent: Path, stored: dict[str, Any]) -> bool:
+    values = to_dict(config)
+    ours, theirs = (
+        [[source.get(name) for name in SCORING_FIELDS] for source in public(each["reward"]["sources"])]
+        for each in (values, stored)
+    )
+    compared = compare_request(parent, read_manifest(parent), values, stored)
+    return ours == theirs and not any("reward." in named.option and state == "changed" for named, state in compared)
+
+
+def _note_restart(config: PpoConfig) -> None:
+    path = str(config.model.path)
+    if config.ppo.ref is None and find(path).manifest.get("stage") == config.stage:
+        notify(
+            "new_reference",
+            f"model.path={path} starts another experiment: that policy is the reference, so the KL restarts at 0, and"
+            f" its critic and place in the prompts are not used. To keep them, use ppo.continue_from instead",
+        )
