@@ -97,6 +97,7 @@ def _chain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
         "train.save_every=0",
     ]
     ppo = [*rl, "ppo.num_iterations=2", f"ppo.rollout_batch_size={size.responses // 2 * num_ranks}"]
+    ppo.append("ppo.keep_final_state=false")
     raft = [*rl, batch, "raft.num_iterations=2", f"raft.batch_size={4 * num_ranks}"]
     rl_checks = (
         has_gradients,
@@ -129,6 +130,7 @@ def _timed_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> li
         f"ppo.rollout_batch_size={size.responses * num_ranks}",
         "ppo.num_mini_batches=2",
         "ppo.num_iterations=3",
+        "ppo.keep_final_state=false",
     ]
     cases = [Case("sft_zero3", "sft", [*sft, ZERO3]), Case("grpo_lora", "grpo", [*grpo, "lora=r16"])]
     if has_vllm:
