@@ -25,7 +25,6 @@ OPTIONS: list[tuple[str, str, Any]] = [
     (EVERY_STAGE, "model.tiled_mlp", False),
     (EVERY_STAGE, "data.hold_out_per_path", False),
     (EVERY_STAGE, "data.row_weights", False),
-    (EVERY_STAGE, "ppo.ptx.data.row_weights", False),
     ("ppo raft distill score generate evaluate annotate", "data.cell_types", "legacy"),
     ("ppo raft distill", "train.micro_batch_tokens", None),
     ("ppo raft distill", "reward.batch_size", 16),

@@ -19,7 +19,6 @@ from rlhf_cli.artifacts import MANIFEST, near, read_manifest
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
-from rlhf_cli.data.prepare.cache import cache_root
 from rlhf_cli.data.read import folders, hub
 from rlhf_cli.data.read.json_files import read_json
 from rlhf_cli.data.read.streams import MEGABYTE, ReadOptions, Rows, count_lines, file_type, read_document
@@ -131,6 +130,8 @@ class Source:
             return None
         with _blaming(self.key):
             if self.hub_id is not None:
+                from rlhf_cli.data.prepare.cache import cache_root  # imports numpy, which the CLI process avoids
+
                 # A benchmark has only a test split. It may be scored by default, but not trained on.
                 only_scores = type(self.data) is SourceConfig
                 own_cache = cache_root(getattr(self.data, "cache_dir", None)) / "datasets"
