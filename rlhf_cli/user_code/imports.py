@@ -17,6 +17,7 @@ from typing import TypeGuard
 IMPORTERS = ("import_module", "__import__")
 FILE_LOADERS = ("spec_from_file_location", "SourceFileLoader", "run_path", "run_module")
 PATH_EDITS = ("sys.path.insert", "sys.path.append", "sys.path.extend")
+STAR = "**"  # of `from package import *`, which imports submodules only if the package has __all__
 
 
 class Imports:
@@ -39,6 +40,7 @@ class Imports:
         self._first = [Path(entry) for entry in ["", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]]
         installed = [path for path in map(Path, sys.path) if _is_library(path) or path == Path.cwd() / "src"]
         self._folders = [*self._first, *installed]
+        self._inserted: list[Path] = []  # each may come first in sys.path
         if self.file is not None:
             self._folders.append(self.file.parent)
             self._scan(self.file, "")
@@ -54,7 +56,8 @@ class Imports:
             return
         path_edits = [call for name, call in calls if name in PATH_EDITS]
         for call in path_edits:
-            self._folders += _added_folders(call, file)
+            folders = self._inserted if ast.unparse(call.func) == "sys.path.insert" else self._folders
+            folders += [folder for folder in _added_folders(call, file) if folder not in folders]
         for name in names:
             with suppress(ImportError):  # a relative import outside a package
                 if not self._follow(resolve_name(name, package)) and path_edits:
@@ -83,23 +86,35 @@ class Imports:
     def _follow(self, name: str) -> bool:
         """Add a module and its packages. Its last part may end in *. Returns whether its top-level name was found."""
         parts = name.split(".")
-        is_standard = parts[0] in sys.stdlib_module_names
-        folders = self._first if is_standard else self._folders
         if parts[0] in ("", "rlhf_cli") or parts[0].endswith("*"):
             return True
+        if parts[0] in sys.stdlib_module_names:
+            self._follow_in(parts, self._first)
+            return True
+        searches = [self._folders, *([folder] for folder in self._inserted)]
+        found = [self._follow_in(parts, folders) for folders in searches]
+        return any(found)
+
+    def _follow_in(self, parts: list[str], folders: list[Path]) -> bool:
+        found = None
         for depth, part in enumerate(parts):
             package = ".".join(parts[:depth])
+            if part == STAR and not (found and os.access(found, os.R_OK) and b"__all__" in found.read_bytes()):
+                break
             if part.endswith("*"):
-                for stem in sorted({path.stem for folder in folders for path in folder.glob(part)}):
+                stems = {path.stem for folder in folders for path in folder.glob(part.replace(STAR, "*"))}
+                for stem in sorted(stem for stem in stems if "." not in stem):
                     self._follow(f"{package}.{stem}".replace("*", ""))
                 break
             found, folders = _find(part, folders)
             if found is None and not folders:
-                return depth > 0 or is_standard
+                return depth > 0
             if depth == 0 and found and _is_library(found.parents[len(folders)]):
                 break
             folders = [folder for folder in folders if not _is_library(folder.parent)]  # parts of a namespace package
             key = "/".join([*parts[:depth], *([part] if folders else []), found.name]) if found else ""
+            while found and key in self.files and not found.samefile(self.files[key]):
+                key += "'"  # another module of this name, which may hide the first
             if found and key not in self.files:
                 self.files[key] = found
                 self._scan(found, ".".join(parts[: depth + 1]) if folders else package)
@@ -116,7 +131,7 @@ def _parse(source: bytes) -> tuple[list[str], list[tuple[str, ast.Call]]]:
     for node in nodes:
         if isinstance(node, ast.ImportFrom):
             prefix = "." * node.level + (f"{node.module}." if node.module else "")
-            names += [prefix + alias.name for alias in node.names]
+            names += [prefix + alias.name.replace("*", STAR) for alias in node.names]
     return names, [(ast.unparse(node.func), node) for node in nodes if isinstance(node, ast.Call)]
 
 

@@ -26,9 +26,12 @@ PROJECT = {
     "pkg/sub/twig.py": "",
     "pkg/sibling.py": "",
     "space/part.py": "",
+    "listed/__init__.py": "__all__ = ['one']",
+    "listed/one.py": "",
     "graders/a.py": "",
     "graders/b.py": "import top",
     "lib/far.py": "",
+    "lib/top.py": "",
     "venv/site-packages/library.py": "",
 }
 LOADED = """
@@ -75,6 +78,27 @@ def test_the_modules_are_those_that_python_loads(body, count):
     imports = Imports(Path("rewards/main.py"))
     assert found(imports) == loaded("rewards/main.py", "f")
     assert (len(imports.files), imports.unresolved) == (count, [])
+
+
+def test_a_star_imports_submodules_only_through_all():
+    Path("main.py").write_text("from pkg import *\nfrom listed import *\ndef f(): pass")
+    assert found(Imports(Path("main.py"))) == loaded("main.py", "f")
+
+
+def test_an_editors_swap_file_is_no_module():
+    Path("main.py").write_text("import_module(f'pkg.{name}')")
+    before = Imports(Path("main.py")).files
+    Path("pkg/.base.py.swp").touch()
+    assert Imports(Path("main.py")).files == before
+
+
+@pytest.mark.parametrize(("folder", "module"), [("lib", "top"), ("rewards", "yaml")])
+def test_a_folder_in_front_of_the_path_hides_other_modules(folder, module):
+    edit = f"sys.path.insert(0, '{folder}'); sys.modules.pop('{module}', None)"
+    Path("rewards/yaml.py").write_text("")
+    Path("main.py").write_text(f"import sys\n{edit}\nimport {module}\ndef f(): pass")
+    assert loaded("main.py", "f") == {f"{folder}/{module}.py"}
+    assert f"{folder}/{module}.py" in found(Imports(Path("main.py")))
 
 
 def test_a_dotted_name_includes_its_packages():
