@@ -21,6 +21,7 @@ def tool(tmp_path, monkeypatch):
     """A file that gives 2 * 3 as it was pinned, and 5 * 7 as it is now."""
     monkeypatch.setattr(sys, "path", list(sys.path))
     monkeypatch.setattr(sys, "meta_path", list(sys.meta_path))
+    monkeypatch.chdir(tmp_path)  # import_afresh unloads the modules of the working directory
     file = tmp_path / "tool.py"
     file.write_text(TOOL.replace("2", "5"))
     (tmp_path / "pinned_scale.py").write_text("SCALE = 7")
