@@ -5,16 +5,19 @@ from __future__ import annotations
 import json
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.files import write_json
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.rl.responses import read_questions
 from rlhf_cli.run.data.leakage import (
     TRAINED_ROWS,
+    eval_rows_seen,
     find_leaked,
     prompt_digests,
     save_row_digests,
@@ -93,3 +96,10 @@ def test_evaluate_names_the_runs_that_trained_on_its_prompts(policy, pairs, tmp_
     warn_of_trained_prompts(ppo, questions([*sorted(trained)[:3], *unseen[:5]]))
     found = [(n.name, n.message.split()[0], re.search(r"of (/\S+),", n.message)[1]) for n in notice_handler.notices]
     assert found == [("inherited_leakage", "2", str(ppo)), ("inherited_leakage", "3", str(policy))]
+
+
+def test_the_first_token_of_plain_text_is_no_prompt(tmp_path):
+    trained = np.array([0, 1, 1, 0, 0, 1], bool)  # a text, and a response to a prompt of two tokens
+    rows = TokenRows(np.arange(6), trained, np.array([0, 3, 6]), np.array([7, 8], np.uint64), np.ones(2, np.int64))
+    eval_rows_seen(tmp_path, SimpleNamespace(train=rows, eval=None))
+    assert len(np.load(tmp_path / TRAINED_ROWS)) == 2 + 1

@@ -21,12 +21,8 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.notices import notify
 
 TRAINED_ROWS = "train_rows.npy"  # in a run directory
-NOT_ANCESTORS = (
-    "reward",
-    "critic",
-    "reference",
-    "teacher",
-)  # roles of parents that a policy's weights do not come from
+# The roles of parents that a policy's weights do not come from.
+NOT_ANCESTORS = ("reward", "critic", "reference", "teacher")
 
 
 def _row_digests(rows: TokenRows | ComparisonRows) -> tuple[np.ndarray, np.ndarray]:
@@ -59,9 +55,12 @@ def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> l
 def _prompt_tokens(rows: TokenRows | ComparisonRows) -> Iterator[np.ndarray]:
     """The tokens before the first response of each row that is trained on."""
     starts = np.arange(len(rows)) if isinstance(rows, TokenRows) else rows.groups[:-1]
-    for sequence in starts[rows.repeats > 0]:
-        span = slice(*rows.offsets[sequence : sequence + 2])
-        yield rows.input_ids[span][: rows.trained[span].argmax()]
+    sequences = starts[rows.repeats > 0]
+    input_ids = np.asarray(rows.input_ids)  # a memory map is slow to slice
+    trained = np.asarray(rows.trained)
+    for start, end in zip(rows.offsets[sequences], rows.offsets[sequences + 1], strict=True):
+        if (length := trained[start:end].argmax()) > 1:  # plain text is trained on from its second token
+            yield input_ids[start : start + length]
 
 
 def _token_digest(token_ids: np.ndarray) -> int:
