@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import Artifact, find, find_input, find_model, locate, read_manifest, why_no_critic
+from rlhf_cli.artifacts import Artifact, find, find_model, find_readable, locate, why_no_critic
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads import reward_head
@@ -174,14 +174,11 @@ def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -
 
 
 def _continued_critic(run_dir: Path, trust_remote_code: bool) -> CriticSource:
-    found = find(run_dir / "critic")
+    found = find_readable(str(run_dir / "critic"))
     if found.base is None:
         scale = reward_head.score_scale(reward_head.read_reward_config(found.path, trust_remote_code=trust_remote_code))
         return CriticSource(found.path, None, None, found.path, scale)
-    base, revision = found.weights(None)
-    if Path(base).is_absolute():
-        base = str(find_input(run_dir, read_manifest(run_dir), base, Path.exists))
-    return CriticSource(base, revision, found.path, found.path, ScoreScale())  # its head was saved with the factor
+    return CriticSource(*found.weights(None), found.path, found.path, ScoreScale())  # its head has the factor in it
 
 
 def _why_unfit(
