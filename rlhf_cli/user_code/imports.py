@@ -74,9 +74,9 @@ class Imports:
         start = start.left if isinstance(start, ast.BinOp) and isinstance(start.op, ast.Add) else start
         if not _is_text(start):
             return False
-        name = start.value if start is argument else f"{start.value}*"
+        name = str(start.value) + ("" if start is argument else "*")
         anchors = [
-            node.value for node in ast.walk(call) if _is_text(node) and name.startswith(".") and node is not start
+            str(node.value) for node in ast.walk(call) if _is_text(node) and name.startswith(".") and node is not start
         ]
         with suppress(ImportError):
             self._follow(resolve_name(name, [*anchors, package][0]))
@@ -147,7 +147,7 @@ def _find(name: str, folders: Sequence[Path]) -> tuple[Path | None, list[Path]]:
 
 def _added_folders(call: ast.Call, file: Path) -> Iterator[Path]:
     """The folders that an edit of sys.path may mean: its strings, joined to the working directory or a parent."""
-    texts = sorted((node.lineno, node.col_offset, node.value) for node in ast.walk(call) if _is_text(node))
+    texts = sorted((node.lineno, node.col_offset, str(node.value)) for node in ast.walk(call) if _is_text(node))
     for start in (Path.cwd(), *file.absolute().parents[:3]):
         yield Path(os.path.normpath(start.joinpath(*(text for _, _, text in texts))))
 
