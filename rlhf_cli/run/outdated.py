@@ -144,7 +144,9 @@ def _is_same_input(manifest: Mapping[str, Any], recorded: RecordedInput, now: In
         is_same_part = before.place.name.partition(":")[2] == now.place.name.partition(":")[2]
         if not (is_same_format and is_same_part) or (has_images and files_of(before)):
             return False
-    return bool(files) and _compare(manifest, now, files).state == "same"
+    # Another model may have the same sizes and times, as in an image with fixed timestamps.
+    digests = {name: {"digest": stamp["digest"]} for name, stamp in files.items()}
+    return bool(files) and _compare(manifest, now, digests).state == "same"
 
 
 def set_path(config: dict[str, Any], named: Input) -> None:

@@ -377,3 +377,18 @@ def test_partial_results_survive_a_move_of_their_inputs(rlhf):
     assert folder("moved.jsonl") == first
     Path("moved.jsonl").write_text("changed")
     assert folder("moved.jsonl") != first
+
+
+def test_another_model_with_the_same_sizes_and_times_is_a_change(rlhf):
+    rlhf("sft")
+    other = shutil.copytree("base", "other")
+    (weights,) = Path(other).glob("*.safetensors")
+    weights.write_bytes(b"?" * weights.stat().st_size)
+    shutil.copystat(Path("base", weights.name), weights)  # as in images and archives with fixed timestamps
+    assert "model.path: was" in rlhf("sft", "model.path=other", exit_code=2)
+
+
+def test_exchanged_entries_are_a_change(rlhf):
+    Path("more.jsonl").write_text("other rows")
+    rlhf("sft", "data.path=[data.jsonl,more.jsonl]")
+    assert "data.path[0]: was" in rlhf("sft", "data.path=[more.jsonl,data.jsonl]", exit_code=2)
