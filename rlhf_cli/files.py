@@ -29,6 +29,7 @@ UTF16_MARKS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 MFD_CLOEXEC = 1  # linux/memfd.h
 LARGE_BYTES = 2**24  # a smaller file is read in milliseconds
 SETTLED_SECONDS = 2.0  # a newer file could change again within the resolution of its timestamps
+_UNSTORED_DIGESTS: dict[str, str] = {}  # of large files, if the cache is not writable
 
 Stamps = Mapping[str, Mapping[str, Any]]  # the size, mtime_ns and digest of files, by name
 
@@ -162,9 +163,11 @@ def cached_digest(path: Path) -> str:
     with suppress(OSError, ValueError):
         if len(digest := entry.read_text(encoding="ascii")) == 64:
             return digest
-    digest = digest_file(path)
-    with suppress(OSError):  # the cache is only a shortcut
+    digest = _UNSTORED_DIGESTS.get(key) or digest_file(path)
+    try:
         write_text(entry, digest)
+    except OSError:  # the cache is only a shortcut
+        _UNSTORED_DIGESTS[key] = digest
     return digest
 
 
