@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import Stamps, digest_tree, read_yaml, stamp_files, write_json
+from rlhf_cli.notices import notify
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.stored_heads import (
     GENERATES,
@@ -71,6 +72,8 @@ PICKLED = ("*.bin", "*.pt", "*.pth", "*.ckpt")
 TOKENIZER_FILES = ("*token*", "*vocab*", "*.model", "*.tiktoken")  # also of tokenizers with code of their own
 # A file that is added to a model changes it only if loading would read it.
 LOADED_PATTERNS = ("*.safetensors", "*config.json", "tokenizer*", "*.jinja")
+# The files of a base that affect an adapter's outputs, except for generation_config.json.
+BASE_PATTERNS = (*LOADED_PATTERNS, *TOKENIZER_FILES, "merges.txt", "*.py")
 
 
 # --- runs
@@ -289,15 +292,24 @@ class Artifact(NamedTuple):
         """The base's files when the adapter was trained; {} if its run has not recorded them."""
         with suppress(LookupError, TypeError):
             files = {entry["option"]: entry["files"] for entry in self.base_record["made_from"]["inputs"]}
-            return dict(files.get("the base of model.path") or files["model.path"])
+            found = dict(files.get("the base of model.path") or files["model.path"])
+            return found if CONFIG in found and self.base_digest else {}  # not a checkpoint's files, or an adapter's
         return {}
 
     def has_base(self, folder: Path) -> bool:
         """Whether a directory holds the adapter's base, as far as its run tells. Unchanged weights are not read."""
-        if CONFIG in self.base_files:  # of a checkpoint, other files are recorded
-            now = stamp_files(model_files(folder), self.base_files)
-            return self.base_files.keys() <= now.keys() and not model_differs(self.base_files, now)
+        if self.base_files:
+            return _has_files(folder, self.base_files, BASE_PATTERNS)
         return self.base_digest is None or digest_tree(folder) == self.base_digest
+
+    def has_base_weights(self, folder: Path) -> bool:
+        """Like `has_base`, for the weights alone. Without their digests, they must be older than the adapter."""
+        if self.base_files:
+            return _has_files(folder, self.base_files, ("*.safetensors",))
+        with suppress(LookupError, TypeError, ValueError):
+            started = datetime.fromisoformat(self.base_record["started"]).timestamp()
+            return max(file.stat().st_mtime for file in folder.glob("*.safetensors")) < started
+        return False
 
     @property
     def template(self) -> str | None:
@@ -401,6 +413,18 @@ def _as_adapter(found: Artifact) -> Artifact:
     return found._replace(settings=settings, is_adapter=True, base=base)
 
 
+def _has_files(folder: Path, recorded: Stamps, patterns: tuple[str, ...]) -> bool:
+    """Whether those of a model's files that match the patterns are as recorded."""
+
+    def matches(name: str) -> bool:
+        return name != "generation_config.json" and any(map(Path(name).match, patterns))
+
+    files = {name: file for name, file in model_files(folder).items() if matches(name)}
+    of_run = read_object(folder.parent / MANIFEST).get("output_files") if folder.name == "model" else None
+    now = stamp_files(files, of_run if isinstance(of_run, dict) else {}, recorded)
+    return set(filter(matches, recorded)) <= now.keys() and not model_differs(recorded, now)
+
+
 def check_base(adapter: Artifact, base: str) -> None:
     """Raise ModelError if a local base is not the one that an adapter was trained on."""
     if os.path.isdir(base) and not adapter.has_base(Path(base)):
@@ -464,7 +488,13 @@ def find_readable(path: str, *kinds: str, weights: bool = True) -> Artifact:
         wrong = f"{found.path} is an adapter whose base model is missing ({found.base or 'it names none'})"
         merge = f"rlhf merge-lora merge.adapter={found.path} merge.base=..."
         raise ModelError(f"{wrong}; merge it into a copy of its base first: {merge}")
-    check_base(found, found.base)
+    base = Path(found.base)
+    # Scores and merges need the exact base, but a policy's user may edit its context length or chat template.
+    if found.kind != "policy" or not (base.is_dir() and found.has_base_weights(base)):
+        check_base(found, found.base)
+    elif not found.has_base(base):
+        changed = f"files in {base} have changed since the adapter {found.named} was trained on it"
+        notify("changed_base", f"{changed}; restore them unless you edited them on purpose", subject=found.base)
     return found
 
 

@@ -86,6 +86,7 @@ KINDS = {
     "reward_gain": Kind(RESULT, ALARM, "A reward model's score rose further than it can be trusted.", True),
     "few_steps": Kind(WARNING, CHECK, "Fewer than 20 optimizer steps are planned."),
     "no_held_out": Kind(WARNING, CHECK, "There are too few prompts to hold any out.", True),
+    "changed_base": Kind(WARNING, CHECK, "Files of an adapter's base have changed since the adapter was trained."),
     "changed_input": Kind(WARNING, CHECK, "An input differs from that of the repeated run, or of the last start."),
     "untracked_import": Kind(WARNING, CHECK, "Your code imports a module whose edits cannot be noticed."),
     "ignored_option": Kind(WARNING, CHECK, "An option has no effect."),

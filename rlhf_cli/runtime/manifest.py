@@ -247,7 +247,7 @@ def _adapter_base_digest(adapter: Artifact) -> str | None:
     """Digest of an adapter's local base. Raises ModelError if the base has changed since the adapter was trained."""
     base = Path(str(adapter.base))
     digest = digest_tree(base) if adapter.base and base.is_dir() else None
-    if digest and adapter.base_digest not in (None, digest):
+    if digest and not adapter.has_base(base):
         raise ModelError(f"model.path: {base} has changed since {adapter.named} was trained on it; restore it")
     return digest
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import shutil
 from collections import Counter
@@ -18,10 +19,11 @@ from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
 from rlhf_cli.export.checkpoints import prepare_checkpoint
-from rlhf_cli.files import digest_tree, write_rows
+from rlhf_cli.files import digest_tree, write_json, write_rows
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.models.policy import open_policy
+from rlhf_cli.notices import was_raised
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import read_runs
@@ -239,3 +241,39 @@ def test_an_adapter_takes_only_its_own_base(release, tmp_path):
     (original / "runs/sft").rename(original / "runs/renamed")
     found = Path(find_readable(str(original / "runs/rm")).base)  # other runs have the same model
     assert digest_tree(found) == digest_tree(original / "runs/renamed/model")
+
+
+@pytest.fixture(params=["files", "digest"])
+def adapter(request, tmp_path):
+    """A policy's adapter on runs/sft. Its run has recorded the base's files, or only their digest as up to 0.4.0."""
+    unpack("0.5.0", tmp_path / "project")
+    run_dir = tmp_path / "project/runs/rm"
+    manifest = read_manifest(run_dir) | {"started": "2100-01-01T00:00:00+00:00"}
+    manifest["output"]["task"] = "causal_lm"
+    if request.param == "digest":
+        del manifest["made_from"]
+    write_json(run_dir / "manifest.json", manifest)
+    return run_dir
+
+
+@pytest.mark.parametrize("name", ["README.md", "generation_config.json", "config.json", "tokenizer_config.json"])
+def test_a_policy_adapter_needs_only_the_weights_of_its_base(adapter, name):
+    base = adapter.with_name("sft") / "model"
+    (base / name).write_text("{}")
+    assert find_readable(str(adapter)).base == str(base)
+    is_harmless = name in ("README.md", "generation_config.json") and "made_from" in read_manifest(adapter)
+    assert was_raised("changed_base") != is_harmless
+    (base / "model.safetensors").write_text("other weights")
+    os.utime(base / "model.safetensors", (5e9, 5e9))
+    with pytest.raises(ModelError, match="is not the model"):
+        find_readable(str(adapter))
+
+
+def test_a_reward_adapter_needs_its_base_config_but_no_generation_config(tmp_path):
+    unpack("0.5.0", tmp_path / "project")
+    runs = tmp_path / "project/runs"
+    (runs / "sft/model/generation_config.json").write_text("{}")
+    assert find_readable(str(runs / "rm")).base == str(runs / "sft/model")
+    (runs / "sft/model/config.json").write_text("{}")
+    with pytest.raises(ModelError, match="is not the model"):
+        find_readable(str(runs / "rm"))
