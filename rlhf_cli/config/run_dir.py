@@ -226,7 +226,7 @@ def _differences(
     after = _compared(with_derived_values(new, manifest))
     stage = STAGES[new["stage"]]
     may_differ = (*MAY_DIFFER, *applying(stage.may_differ, after))
-    problems = []
+    problems: list[str] = []
     notes = {}
     for key in sorted(before.keys() | after.keys()):
         absent = "unset" if "_kwargs." in key else None  # None is not the default of a user's function

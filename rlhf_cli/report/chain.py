@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -86,7 +86,7 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
     return [[box for box in boxes.values() if box.depth == depth] for depth in depths]
 
 
-def _data_paths(run_dir: Path, manifest: Mapping[str, Any], outdated: Outdated) -> list[Path]:
+def _data_paths(run_dir: Path, manifest: dict[str, Any], outdated: Outdated) -> list[Path]:
     """Where a run's data is now, or else where it was."""
     found = [named.place.resolve() for named, _ in outdated.inputs(run_dir) if named.kind == "data"]
     return list(dict.fromkeys(found)) or [Path(str(entry.get("path"))) for entry in entries(manifest, "data")]
