@@ -75,12 +75,13 @@ def _clean(run: Path, readers: Mapping[Path, str], deletes: bool, sizes: dict[st
             print(message(f"{_shown(run)}: kept: it is unfinished, or its result is missing"))
             return
         checkpoints = sorted(run.glob("checkpoints/*"), key=lambda path: path.name.startswith("best_"))
-        is_extendable = False
+        is_extendable = not all(map(_own_files, run.glob("checkpoints/step_*")))  # such as a link, which stays
+        results = [path.resolve() for name in MODELS for path in (run / name).glob("*") if not is_replaced]
         for folder in [*checkpoints, *models]:
             files = _own_files(folder)
             if not files or (is_extendable and folder.name.startswith("best_")):  # a kept checkpoint may need it
                 continue
-            reader = _reader_of(folder, run, readers)
+            reader = run if {*files} & {*results} else _reader_of(folder, run, readers)  # through a link
             others = {path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()} - {*files}
             if reader or (others and folder.name.startswith("step_")):  # the rest would pass for a checkpoint
                 why = f"{_shown(reader)} has read it" if reader else f"{min(others).name} in it is not from rlhf"
@@ -116,15 +117,20 @@ def _own_files(folder: Path) -> list[Path]:
 
 def _reader_of(folder: Path, run: Path, readers: Mapping[Path, str]) -> Path | None:
     """Another run that names these weights, or has recorded their digests, which survive a move."""
-    stamps = read_manifest(run).get("output_files") or {} if folder == run / "model" else {}
+    is_result = folder.name in ("model", "critic")  # a branch reads both, and records only the digests of model/
+    stamps = read_manifest(run).get("output_files") or {} if is_result else {}
     digests = read_object(folder / "digests.json") | {name: stamp.get("digest") for name, stamp in stamps.items()}
     marks = [str(digest) for name, digest in digests.items() if name.endswith(".safetensors")]
-    if not stamps:  # that path now leads to the model of the new run
-        name = run.name.rpartition(".")[0] if run.parent.name == REPLACED else run.name
+    name = run.name.rpartition(".")[0] if run.parent.name == REPLACED else run.name
+    if not stamps or folder.name != "model":  # that path now leads to the model of the new run
         marks.append(str(name / folder.relative_to(run)))
     marks.append(str(folder.relative_to(run.parent)))
+    patterns = [*map(re.escape, marks)]
+    if is_result and not stamps:  # early releases recorded no digests, so the name of the run must do
+        patterns += [rf"(/|(path|ref|from): ){re.escape(each)}/?[\"'\n]" for each in (name, run.name)]
+    pattern = re.compile("|".join(patterns))
     others = (other for other in sorted(readers) if other != run and other.parent.name != REPLACED)
-    return next((other for other in others if any(mark in readers[other] for mark in marks)), None)
+    return next((other for other in others if pattern.search(readers[other])), None)
 
 
 def _delete(folder: Path, files: list[Path]) -> None:

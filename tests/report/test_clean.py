@@ -105,3 +105,37 @@ def test_links_are_not_followed(tmp_path):
     names = [STATE, "loop_state.json", "../../config.yaml", str(runs / "a/config.yaml")]
     write_json(runs / "b" / STEP / "digests.json", dict.fromkeys(names, "a digest"))
     assert not any(name.endswith("config.yaml") for name in deleted(tmp_path, runs))
+
+
+def test_the_critic_that_a_branch_has_read_is_kept(tmp_path):
+    model, _ = write_run(tmp_path / ".replaced/a.1")
+    write_text(tmp_path / ".replaced/a.1/critic/model.safetensors", "{}")
+    write_run(tmp_path / "branch", "interrupted", inputs={"runs/a": model})
+    assert all("/checkpoints/" in name for name in deleted(tmp_path))
+
+
+@pytest.mark.parametrize("named", ["runs/a", "runs/a/", "runs/.replaced/a.1"])
+def test_a_model_without_recorded_digests_is_kept_if_its_run_is_named(tmp_path, named):
+    """Early releases recorded none."""
+    write_run(tmp_path / ".replaced/a.1", output_files=None)
+    write_run(tmp_path / "child", "interrupted")
+    write_text(tmp_path / "child/config.yaml", f"stage: sft\nmodel:\n  path: {named}\n")
+    assert ".replaced/a.1/model/model.safetensors" not in deleted(tmp_path)
+    write_text(tmp_path / "child/config.yaml", "stage: sft\nmodel:\n  path: runs/another\n")
+    assert deleted(tmp_path) == {".replaced/a.1/model/model.safetensors"}
+
+
+def test_a_result_that_is_a_link_into_a_checkpoint_is_kept(tmp_path):
+    write_run(tmp_path / "a")
+    step = tmp_path / "a" / STEP
+    (tmp_path / "a/model").rename(step / "model")
+    write_json(step / "manifest.json", {"output_files": {"model.safetensors": {}, "config.json": {}}})
+    (tmp_path / "a/model").symlink_to(step / "model")
+    assert not deleted(tmp_path)
+
+
+def test_a_linked_checkpoint_keeps_its_best_weights(tmp_path):
+    write_run(tmp_path / "runs/a")
+    step = tmp_path / "runs/a" / STEP
+    step.symlink_to(step.rename(tmp_path / "elsewhere"))
+    assert not deleted(tmp_path, tmp_path / "runs")
