@@ -50,19 +50,11 @@ class FilterConfig(Options):
 
 @dataclass
 class SourceConfig(Options):
-    TAKES_ROW_WEIGHTS = False
-
     path: str | list[str] | None = opt(None, "file, directory, glob or Hub dataset, or a list of these")
     split: str = opt("train", "split of a Hub dataset or of a local copy, e.g. train_sft or train[:10%]")
     revision: str | None = opt(None, "branch, tag or commit of the Hub datasets in path; per entry: NAME@REVISION")
     format: DataFormat = opt("auto", "format of the rows; auto = detect it from the column names")
     columns: dict[str, str] = opt({}, "maps standard column names to yours, e.g. {prompt: question, response: answer}")
-    row_weights: bool = opt(
-        True,
-        "a column that `columns` maps to weight multiplies a row's loss in SFT, rm, DPO and KTO, and is rejected"
-        " elsewhere; false = it is an ordinary column",
-        before=False,
-    )
     cell_types: Literal["auto", "typed", "text", "legacy"] = opt(
         "auto",
         "extra columns of CSV and Excel files, for rewards and environments: auto = booleans and numbers where nothing"
@@ -90,13 +82,10 @@ class SourceConfig(Options):
     def check(self) -> Iterator[Problem]:
         if not self.path:
             yield Problem("path", "is required: a file, directory, glob or Hub dataset, or a list of these")
-        if self.has_row_weights and not self.TAKES_ROW_WEIGHTS:
-            advice = "remove it, or pass it on as an ordinary column with row_weights=false"
-            yield Problem("columns.weight", f"weights a row's loss only in the data of SFT, rm, DPO and KTO; {advice}")
 
     @property
     def has_row_weights(self) -> bool:
-        return self.row_weights and WEIGHT in self.columns
+        return False
 
 
 @dataclass
@@ -183,7 +172,13 @@ class TokenSourceConfig(SourceConfig):
 class TrainingSourceConfig(TokenSourceConfig, LearningSourceConfig):
     """The data of a supervised stage."""
 
-    TAKES_ROW_WEIGHTS = True
+    row_weights: bool = opt(
+        True, "a column that `columns` maps to weight multiplies a row's loss; false = it is ignored", before=False
+    )
+
+    @property
+    def has_row_weights(self) -> bool:
+        return self.row_weights and WEIGHT in self.columns
 
 
 @dataclass

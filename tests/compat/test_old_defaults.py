@@ -45,7 +45,6 @@ def test_released_recipes_keep_their_settings():
     assert len(commands) == 53
     for command in commands:
         found = differences(command)
-        found.pop("ppo.ptx.data.row_weights", None)  # it only decides whether a mapped weight is rejected
         if "weight" not in RELEASED[command].get("data", {}).get("columns", {}):
             found.pop("data.row_weights", None)
         if not isinstance(RELEASED[command].get("data", {}).get("path"), list):  # one file is split as it was

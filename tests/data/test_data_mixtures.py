@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli import schema
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
-from rlhf_cli.data.prepare.feedback import prepare_feedback
+from rlhf_cli.data.prepare.feedback import prepare_feedback, report_balance
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
@@ -135,10 +135,19 @@ def test_a_bad_weight_is_a_bad_row(prepare, weight):
         prepare("dpo", [pairs([1])[0] | {"ratio": weight}], columns={"weight": "ratio"})
 
 
-@pytest.mark.parametrize("config", [schema.PromptDataConfig, schema.SourceConfig, schema.data.PtxDataConfig])
-def test_other_stages_reject_a_mapped_weight(config):
-    assert [problem.key for problem in config(path="a", columns={"weight": "w"}).check()] == ["columns.weight"]
-    assert not list(config(path="a", columns={"weight": "w"}, row_weights=False).check())
+def test_other_stages_pass_a_mapped_weight_on_as_a_column(prepare):
+    lines = []
+    assert not list(schema.PromptDataConfig(path="a", columns={"weight": "ratio"}).check())
+    data = prepare("rl", [{"prompt": "[1]", "ratio": -2}], lines=lines, columns={"weight": "ratio"})
+    assert data.train[0].columns["weight"] == -2
+    assert any(line.startswith("warning") and "columns.weight" in line for line in lines)
+
+
+def test_a_label_whose_rows_all_have_weight_0_is_reported(prepare):
+    lines = []
+    rows = [{"prompt": f"[{i}]", "completion": "a", "label": bool(i % 2), "ratio": i % 2} for i in range(4)]
+    report_balance(schema.KtoMethodConfig(), prepare("kto", rows, lines=lines, columns={"weight": "ratio"}), str)
+    assert any("all training responses are desirable" in line for line in lines)
 
 
 def test_a_header_with_one_known_name_is_found_below_comments(prepare, tmp_path):

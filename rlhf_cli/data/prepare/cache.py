@@ -46,7 +46,7 @@ def token_settings(data: SourceConfig) -> dict[str, Any]:
     if settings.get("allow_missing_prompt"):  # as before the option existed, so that those digests stay the same
         del settings["allow_missing_prompt"]
     if not data.has_row_weights:  # likewise
-        del settings["row_weights"]
+        settings.pop("row_weights", None)
     if isinstance(data, LearningSourceConfig) and not (data.splits_each_path and data.splits_rows):  # likewise
         del settings["hold_out_per_path"]
     if isinstance(data, ComparisonDataConfig):

@@ -28,7 +28,7 @@ from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import SourceConfig
-from rlhf_cli.schema.data import WEIGHT, LearningSourceConfig
+from rlhf_cli.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
 
 READERS: dict[str, Callable[[Path, ReadOptions], Rows]] = {
     ".json": read_json,
@@ -454,6 +454,8 @@ def _mapped(rows: Rows, source: Source, name: str, columns: Mapping[str, str]) -
         values = _with_inner_fields(row.values, columns)
         found = {ours: own for ours, theirs in columns.items() if (own := _spelling(theirs, values)) in values}
         if missing is None:
+            if WEIGHT in found and not isinstance(source.data, TrainingSourceConfig):
+                source.warn("data.columns.weight: weights the loss only in SFT, rm, DPO and KTO; here it is a column")
             missing = {ours: theirs for ours, theirs in columns.items() if ours not in found}
             for ours, theirs in missing.items():
                 if (other := _file_with(source, theirs)) is None:
