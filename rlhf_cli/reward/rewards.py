@@ -16,7 +16,7 @@ from torch import Tensor
 
 from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.parse.messages import parse_prompt
-from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.prepare.prompts import REFERENCE, Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.errors import DataError
@@ -210,6 +210,8 @@ class Rewards:
 
 def _takes_column(source: FunctionSource, name: str) -> bool:
     """verl's and OpenRLHF's functions get only a few columns, and a reference as text from any file."""
+    if name == source.config.reference != REFERENCE:
+        return True
     if source.convention in ("verl", "openrlhf"):
         return name in (
             ("label", "labels") if source.convention == "openrlhf" else ("data_source", "extra_info", VERL_REFERENCE)

@@ -6,6 +6,7 @@ import openpyxl
 import pytest
 import torch
 
+from rlhf_cli import notices
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES
@@ -24,6 +25,9 @@ def typed(prompts, responses, refuse, limit):
 
 def textual(prompts, responses, refuse):
     return [float(cell == "True") for cell in refuse]
+
+def verl(data_source, solution_str, ground_truth, extra_info=None):
+    return float(ground_truth == "True")
 """
 TABLE = [
     ["prompt", "response", "refuse", "limit", "id"],
@@ -47,10 +51,11 @@ def write_table(path, table):
     return str(path)
 
 
-def score(path, function, **options):
+def score(path, function, reference="reference", **options):
     """The rewards of TABLE in this file, and the warnings."""
     (path.parent / "cell_rewards.py").write_text(CODE)
     source = {"type": "function", "path": str(path.parent / "cell_rewards.py"), "function": function}
+    source["reference"] = reference
     rewards = open_rewards(build(RewardConfig, {"sources": [source]}), torch.device("cpu"))
     lines = record_notices()
     data = SourceConfig(path=write_table(path, TABLE), **options)
@@ -108,3 +113,30 @@ def test_a_spreadsheet_error_is_not_a_reference_answer(tmp_path):
     lines = record_notices()
     assert len(prompts(tmp_path, cells, "gold").train) == 3
     assert ["p.csv:3" in line and "'gold'" in line for line in lines] == [True]
+
+
+@pytest.mark.parametrize(("function", "reference"), [("textual", "reference"), ("verl", "refuse")])
+def test_a_converted_column_is_named_in_the_closing_lines(tmp_path, function, reference):
+    score(tmp_path / "a.csv", function, reference)
+    (notice,) = notices.affecting_result(notices.handler.notices)
+    assert "'refuse'" in notice.message
+    assert not notices.lasting([notice]), "a resumed run checks its data again"
+
+
+def test_files_of_one_folder_that_differ_in_a_type_are_reported(tmp_path):
+    (tmp_path / "rows").mkdir()
+    for name, cell in (("a", "1.5"), ("b", "1.50")):
+        write_table(tmp_path / "rows" / f"{name}.csv", [["prompt", "x"], [name, cell]])
+    data = PromptDataConfig(path=str(tmp_path / "rows"), cache_dir=str(tmp_path / "cache"))
+    found = prepare_prompts(data, TOKENIZER, TEMPLATES["none"], [].append)
+    assert [prompt.columns["x"] for prompt in found.train] == [1.5, "1.50"]
+    assert "differ" in found.info[0]["cell_types"]["x"]
+
+
+@pytest.mark.parametrize("mode", ["auto", "typed"])
+def test_a_column_that_the_parser_has_read_is_left_alone(tmp_path, mode):
+    table = [["prompt", "chat_template_kwargs", "enable_thinking"], ["a", '{"style": 1}', "False"]]
+    data = PromptDataConfig(path=write_table(tmp_path / "p.csv", table), cache_dir=str(tmp_path), cell_types=mode)
+    found = prepare_prompts(data, TOKENIZER, TEMPLATES["none"], [].append)
+    assert found.train[0].columns["chat_template_kwargs"] == {"style": 1, "enable_thinking": False}
+    assert "chat_template_kwargs" not in found.info[0].get("cell_types", {})

@@ -25,6 +25,7 @@ OTHER = "other"  # neither words nor a value: 007, 1,5 and NA
 TEXT = "text"
 TEXT_BOOLEANS = "text, in which 'False' is truthy"
 DOUBTFUL = "text, not as numbers or lists"
+MIXED = "types that differ between its files"
 
 
 def read_cell(cell: str) -> tuple[str | None, Any]:
@@ -70,10 +71,11 @@ def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: d
     is_labelled = isinstance(row, rows.LabelledRow)
     label_or_answer = find_column(original, "label" if is_labelled else "response") or ""
     for name in dict.fromkeys((*columns, label_or_answer)):
-        if type(original.get(name)) is str and (kind := types.get(_key(name))):
+        cell = columns.get(name, original.get(name))  # the parser has already read some, such as `tools`
+        if isinstance(cell, str) and type(original.get(name)) is str and (kind := types.get(_key(name))):
             is_converted = kind in (BOOLEANS, NUMBERS, JSON)
             if not (is_converted and mode == "typed"):
-                seen[name] = kind
+                seen[name] = kind if seen.get(name, kind) == kind else MIXED
             if is_converted:
                 original[name] = read_cell(original[name])[1]
                 if name in columns:
@@ -96,9 +98,10 @@ def spreadsheet_errors(row: rows.ParsedRow, mode: str) -> Iterator[tuple[str, st
 def report_types(infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[str], bool] = bool) -> None:
     """Warn of the columns that user code `takes` from tables, since the types that it expects cannot be known."""
     for info in infos:
-        if columns := [f"{name!r} as {kind}" for name, kind in info.get("cell_types", {}).items() if takes(name)]:
+        if kinds := {name: kind for name, kind in info.get("cell_types", {}).items() if takes(name)}:
+            columns = [f"{name!r} as {kind}" for name, kind in kinds.items()]
             notify(
-                "reward_input",
+                "suspect_data" if set(kinds.values()) == {DOUBTFUL} else "cell_types",
                 f"{info['path']}: a table's cells have no types, and {who} gets {'; '.join(columns)}. If the code"
                 ' expects text, as in x == "True", set data.cell_types=text. If it expects typed values, set'
                 " data.cell_types=typed, and give each column one kind of value",
