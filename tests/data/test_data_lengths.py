@@ -11,7 +11,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import pack_length
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
-from rlhf_cli.errors import ConfigError
+from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.run.lengths import resolve_lengths, resolve_run_lengths
 from rlhf_cli.schema import DataConfig
 from rlhf_cli.schema.options import AutoLength
@@ -116,3 +116,14 @@ def test_losing_a_large_fraction_is_a_warning(tmp_path, short_rows, prefix):
         assert lines[-1].startswith(prefix)
         for part in (f"2 of {short_rows + 2} rows", "data.max_length=20", "1 dropped and 1 truncated", "52 tokens"):
             assert part in lines[-1]
+
+
+def test_a_length_beyond_the_context_is_rejected_before_the_data_is_read(tmp_path, monkeypatch):
+    path = f"model.path={model(tmp_path, 128)}"
+    assert resolved("sft", path, "data.max_length=128").data.max_length == 128
+    config = compose_stage("sft", [path, "data.path=absent.jsonl", "data.max_length=129"]).config
+    with pytest.raises(ModelError, match=r"data\.max_length: 129 .* 128"):
+        resolve_lengths(config, str)
+    monkeypatch.setattr("rlhf_cli.run.lengths.from_main", lambda call: call())
+    with pytest.raises(ModelError, match=r"data\.max_length: 129 .* 128"):
+        resolve_run_lengths(config, tmp_path, str)

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
+import errno
+import shutil
+from pathlib import Path
+
 import datasets
+import filelock
 import pytest
 
 from rlhf_cli.data.read.sources import (
@@ -133,3 +138,24 @@ def test_a_revision_is_requested_verified_and_recorded(tmp_path, monkeypatch):
     assert (resumed.path, resumed.eval_path) == ([f"o/n:c@{COMMIT}"] * 2, [f"o/other@{COMMIT}"])
     with pytest.raises(DataError, match=f"abcdef0.*{COMMIT}"):  # the library fell back to its cache
         texts(open_source(SourceConfig(), "o/n@abcdef0"))
+
+
+def test_a_dataset_in_a_read_only_cache_is_read(tmp_path, monkeypatch):
+    (tmp_path / "toy").mkdir()
+    write_rows(tmp_path / "toy" / "train.jsonl", [{"text": "x"}])
+    built = datasets.load_dataset(str(tmp_path / "toy"), split="train", cache_dir=str(tmp_path / "built"))
+    shared = tmp_path / "shared"
+    shutil.copytree(Path(built.cache_files[0]["filename"]).parent, shared / "acme___toy/default/0.0.0" / COMMIT)
+    files = sorted(shared.rglob("*"))
+    acquire = filelock.BaseFileLock.acquire
+
+    def acquire_outside_shared(lock, *args, **kwargs):  # root ignores file modes
+        if Path(lock.lock_file).resolve().is_relative_to(shared):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return acquire(lock, *args, **kwargs)
+
+    monkeypatch.setattr(filelock.BaseFileLock, "acquire", acquire_outside_shared)
+    monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", shared)
+    monkeypatch.setattr(datasets.config, "HF_HUB_OFFLINE", True)
+    assert texts(open_source(DataConfig(cache_dir=str(tmp_path / "own")), "acme/toy")) == ["x"]
+    assert sorted(shared.rglob("*")) == files
