@@ -141,6 +141,8 @@ def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.Monkey
         for run in split(words) if "--multirun" in flags else [words]:
             composed = compose_stage(stage, run)
             missing = {"model.path", "data.path", "model.tokenizer"}  # values that a page may leave to the reader
+            if "ppo.continue_from=" in command or re.fullmatch(r"rlhf ppo run_dir=\S+ ppo.num_iterations=\d+", command):
+                missing.add("reward.sources")  # they are those of a stored run
             problems = composed.problems + [p for p in composed.unmet if p.key not in missing]
             wrong += [f"{where}: {command}: {problem}" for problem in problems]
     assert not wrong
