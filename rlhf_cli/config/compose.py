@@ -140,13 +140,14 @@ def compose_stage(
         unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
         if _names_a_run(config):
             config, _, unmet = collect(stage.config, with_reward_of_run(to_dict(config), origin.given))
-        chosen, line = choose_protections(config, partial(is_set_by_user, sources=merged.sources, origin=origin))
-        if parent:  # it has chosen its protections already
+        is_set = partial(is_set_by_user, sources=merged.sources, origin=origin)
+        chosen, line = choose_protections(config, is_set)
+        if parent:
+            requested = config
             values, kept = restore(to_dict(config) | {"resume": "auto"}, origin, parent, spelling.shown)
             config, _, unmet = collect(stage.config, values | {"resume": config.resume})
             notes += [] if resumed else kept
-            chosen = {}
-            line = ""
+            chosen, line = _branch_protections(config, requested, parent, is_set)
         if resumed:
             values, kept = restore(to_dict(config), origin, resumed, spelling.shown)
             if config.resume == "redo" and not values["defaults_of"]:  # a changed command may choose otherwise
@@ -156,7 +157,7 @@ def compose_stage(
             line = ""
             config, stored_unfit, unmet = collect(stage.config, values)
             unfit += [Problem(key, f"{message} (in {resumed / 'config.yaml'})") for key, message in stored_unfit]
-        elif not parent:
+        elif chosen or not parent:
             unprotected = {key: attrgetter(key)(config) for key in chosen}
             if chosen:
                 config, _, unmet = collect(stage.config, with_options(to_dict(config), chosen))
@@ -302,6 +303,17 @@ def _continued_run(config: Any) -> Path | None:
     """The run that this config branches from, if it is there. Its settings stand in for those that are not set."""
     named = config.models.continued_run if isinstance(config, RlConfig) else None
     return Path(named).expanduser() if named and has_progress(Path(named).expanduser()) else None
+
+
+def _branch_protections(
+    config: Any, requested: Any, parent: Path, is_set: Callable[[str], bool]
+) -> tuple[dict[str, Any], str]:
+    """Protect a branch from a learned reward, unless its parent had one too and has thus chosen already."""
+    stored = read_stored(parent)
+    earlier: Any = collect(type(config), stored)[0] if stored["stage"] == config.stage else None
+    if earlier is None or any(source.is_model and source.weight for source in earlier.reward.sources):
+        return {}, ""
+    return choose_protections(config, lambda key: is_set(key) or attrgetter(key)(config) != attrgetter(key)(requested))
 
 
 def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:

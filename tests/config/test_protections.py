@@ -100,3 +100,25 @@ def test_a_stored_run_keeps_its_choice(tmp_path, words):
         assert (resumed.values, resumed.protections) == (started.values, "")
         assert run_status(tmp_path, resumed.values, "auto").state == "unfinished"
     assert protections(api.compose("grpo", [f"conf={tmp_path}"])) == protections(started.config)
+
+
+@pytest.mark.parametrize(
+    ("before", "expected"),
+    [
+        (["reward.sources=[{type:math}]"], (64, "initial", 0.04)),
+        (["reward.sources=[{type:math}]", "ppo.kl_coef=0.1"], (64, None, 0.1)),
+        ([MODEL, "ppo.kl_coef=0"], (64, None, 0)),
+    ],
+)
+def test_a_branch_is_protected_from_a_learned_reward_that_its_parent_lacked(tmp_path, before, expected):
+    parent = tmp_path / "parent"
+    started = compose_stage("grpo", [*INPUTS, *before, f"run_dir={parent}"])
+    acquire(parent, "new", started.values, started.origin).close()
+    (parent / "checkpoints/step_00000001").mkdir(parents=True)
+    words = [f"ppo.continue_from={parent}", MODEL, f"run_dir={tmp_path}/branch"]
+    branch = compose_stage("grpo", words)
+    assert protections(branch.config) == expected
+    acquire(tmp_path / "branch", "new", branch.values, branch.origin).close()
+    (tmp_path / "branch/checkpoints/step_00000001").mkdir(parents=True)
+    for resume in ("auto", "redo"):
+        assert protections(compose_stage("grpo", [*words, f"resume={resume}"]).config) == expected
