@@ -17,8 +17,7 @@ MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody
 HYDRA_PLUGIN = re.compile(r"hydra[./](launcher|sweeper)\b")
 NO_PLUGINS = (
     "Hydra's launchers and sweepers are not used. -m sweeps over a grid, sweep.parallel=N runs N at a time, and"
-    " launch=slurm starts the ranks inside a Slurm job (docs/topics/clusters.md). A search, such as Optuna's, can call"
-    " rlhf_cli.api"
+    " launch=slurm starts the ranks inside a Slurm job. A search, such as Optuna's, can call rlhf_cli.api"
 )
 
 
