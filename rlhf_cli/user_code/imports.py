@@ -36,10 +36,11 @@ class Imports:
         self.files: dict[str, Path] = {}
         self.unresolved: list[str] = []
         self.file = start.resolve() if isinstance(start, Path) else None
-        # A rank's sys.path, in order. ./src is on it if the project is installed as editable.
+        # A rank's sys.path, in order. This process's own may have more, such as the folder of its script.
         self._first = [Path(entry) for entry in ["", *os.environ.get("PYTHONPATH", "").split(os.pathsep)]]
-        installed = [path for path in map(Path, sys.path) if _is_library(path) or path == Path.cwd() / "src"]
-        self._folders = [*self._first, *installed]
+        libraries = [path for path in map(Path, sys.path) if _is_library(path)]
+        editable = [folder for folder in _editable_folders(libraries) if folder.is_relative_to(Path.cwd())]
+        self._folders = [*self._first, *libraries, *editable]
         self._inserted: list[Path] = []  # each may come first in sys.path
         if self.file is not None:
             self._folders.append(self.file.parent)
@@ -143,6 +144,16 @@ def _find(name: str, folders: Sequence[Path]) -> tuple[Path | None, list[Path]]:
         if os.path.isfile(folder / f"{name}.py"):
             return folder / f"{name}.py", []
     return None, [folder / name for folder in folders if os.path.isdir(folder / name)]
+
+
+def _editable_folders(libraries: Sequence[Path]) -> Iterator[Path]:
+    """The folders that .pth files add to sys.path, and those that setuptools serves with a finder instead."""
+    for file in (file for library in libraries for file in sorted(library.glob("*.pth"))):
+        with suppress(OSError, ValueError):
+            lines = [line.rstrip() for line in file.read_text(encoding="utf-8").splitlines()]
+            yield from ((file.parent / line).resolve() for line in lines if line and os.path.isdir(file.parent / line))
+    for name in sorted(name for name in list(sys.modules) if name.startswith("__editable___")):
+        yield from (Path(place).resolve().parent for place in getattr(sys.modules[name], "MAPPING", {}).values())
 
 
 def _added_folders(call: ast.Call, file: Path) -> Iterator[Path]:

@@ -6,6 +6,7 @@ import json
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -99,6 +100,23 @@ def test_a_folder_in_front_of_the_path_hides_other_modules(folder, module):
     Path("main.py").write_text(f"import sys\n{edit}\nimport {module}\ndef f(): pass")
     assert loaded("main.py", "f") == {f"{folder}/{module}.py"}
     assert f"{folder}/{module}.py" in found(Imports(Path("main.py")))
+
+
+def test_editable_installs_below_the_working_directory_are_part_of_the_project(tmp_path_factory, monkeypatch):
+    outside = tmp_path_factory.mktemp("outside")
+    (outside / "foreign.py").touch()
+    library = Path("venv/site-packages").absolute()
+    (library / "editable.pth").write_text(f"# a comment\nimport os\n\n../../lib\n{outside}\n")
+    (library / "sitecustomize.py").write_text(f"import site; site.addsitedir({str(library)!r})")
+    Path("main.py").write_text("import far, foreign\ndef f(): import part")
+    monkeypatch.setattr(sys, "path", [*sys.path, str(library), str(Path("space").absolute())])  # only in this process
+    assert found(Imports(Path("main.py"))) == {"lib/far.py"}
+    Path("main.py").write_text("import far, foreign\ndef f(): pass")
+    assert loaded("main.py", "f") == {"lib/far.py"}
+
+    finder = SimpleNamespace(MAPPING={"sub": str(Path("pkg/sub").absolute())})  # setuptools, for a flat layout
+    monkeypatch.setitem(sys.modules, "__editable___sub_1_0_finder", finder)
+    assert Imports("sub.twig").file == Path("pkg/sub/twig.py").absolute()
 
 
 def test_a_dotted_name_includes_its_packages():
