@@ -33,7 +33,7 @@ from rlhf_cli.models.tokenizer import (
 )
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
-from rlhf_cli.run.data.leakage import eval_rows_seen, prompt_digests, save_row_digests
+from rlhf_cli.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.session import Run
@@ -159,7 +159,7 @@ def load_prompts(
     run.announce("reading and tokenizing the prompts")
     prompts = prompts_from_main(lambda: load_on_main_rank(run, "data", data, prepare), run.ranks, run.run_dir)
     if run.ranks.is_main:
-        save_row_digests(run.run_dir, prompt_digests(prompts.train))
+        record_prompts(run.run_dir, prompts.train, prompts.eval)
     return prompts
 
 

@@ -74,6 +74,15 @@ def prompt_digests(prompts: Sequence[Prompt]) -> np.ndarray:
     return np.asarray(prompts.table.index["digest"][prompts.row_numbers])
 
 
+def record_prompts(run_dir: Path, train: Sequence[Prompt], held_out: Sequence[Prompt] | None) -> None:
+    """Store the digests of a run's training prompts, and warn of the earlier RL runs that had its held-out ones."""
+    save_row_digests(run_dir, prompt_digests(train))
+    if held_out:
+        for leak in find_leaked(run_dir, prompt_digests(held_out), np.arange(len(held_out)), NOT_ANCESTORS):
+            if leak.rows and leak.run_dir != str(run_dir):  # `report_leakage` has reported its own
+                _warn_of_leak(leak, len(held_out), is_own=False)
+
+
 def warn_of_trained_prompts(policy: Path, prompts: Sequence[Prompt]) -> None:
     """Warn of evaluation prompts in the training data of a policy's run, or of the policies that it started from.
 
