@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.config.recipes import find_recipe, group_config, options
+from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.schema import STAGES, StageInfo, flatten, known_keys
 
@@ -77,27 +78,34 @@ def _read_choices(run_dir: Path) -> dict[str, Any] | None:
     return recorded if is_valid else None
 
 
-def newly_chosen(origin: Origin, run_dir: Path, stored: Mapping[str, Any], is_complete: bool) -> list[str]:
+def newly_chosen(
+    origin: Origin, run_dir: Path, stored: Mapping[str, Any], is_complete: bool, is_branch: bool
+) -> list[str]:
     """The options that the user sets by naming a recipe or group that the run was not started with.
 
     Args:
         is_complete: The command names all that the user wants, so leaving out an earlier choice or option is a change.
+        is_branch: Nothing compares the result with the run, so no option that the user left out may count as set.
     """
     stage = STAGES[origin.command]
     known = list(known_keys(stage.config))
     given_before = []
     if recorded := _read_choices(run_dir):
         same_recipes = [recorded["recipe"]] if is_complete else [recorded["recipe"], None]
-        is_other_recipe = origin.command != recorded["command"] or origin.recipe not in same_recipes
+        is_other_command = origin.command != recorded["command"] and bool(origin.recipe or not is_branch)
+        is_other_recipe = is_other_command or origin.recipe not in same_recipes
         before = recorded["groups"]
         named = {*origin.groups, *before} if is_complete else origin.groups
         groups = [group for group in named if before.get(group) != origin.groups.get(group)]
         # What one of the user's own files has set is unset by the choice of another file.
         left_own_file = any(before[group] not in options(group, stage) for group in groups if group in before)
-        if is_complete or left_own_file:
+        if is_complete or (left_own_file and not is_branch):
             given_before = recorded.get("given", [])
     else:
         is_other_recipe, groups = _evident_changes(stage, origin, stored)
+    if is_other_recipe and is_branch:
+        wrong = f"{run_dir} was not started with the recipe {origin.recipe} of `rlhf {origin.command}`"
+        raise ConfigError(Problem("conf", f"{wrong}. A branch takes that run's settings; set only those that differ"))
     if is_other_recipe:
         return known
     # Including what a group's other choices set, which the new choice leaves at its default.

@@ -144,8 +144,8 @@ def compose_stage(
         chosen, line = choose_protections(config, is_set)
         if parent:
             requested = config
-            values, kept = restore(to_dict(config) | {"resume": "auto"}, origin, parent, spelling.shown)
-            config, _, unmet = collect(stage.config, values | {"resume": config.resume})
+            values, kept = restore(to_dict(config), origin, parent, spelling.shown, is_branch=True)
+            config, _, unmet = collect(stage.config, values)
             notes += [] if resumed else kept
             chosen, line = _branch_protections(config, requested, parent, is_set)
         if resumed:
@@ -255,6 +255,8 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     edited, unfit, unmet = collect(schema, values)
     if not unfit:
         initial = source.values if source else to_dict(schema())
+        if _continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
+            raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
         origin = origin._replace(given=assigned(schema, to_dict(edited), initial, origin.given))
     if not unfit and _names_a_run(edited):
         origin = origin._replace(given=copy.deepcopy(origin.given))

@@ -160,7 +160,7 @@ def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> dict[st
 
 
 def restore(
-    values: dict[str, Any], origin: Origin, run_dir: Path, spelled: Callable[[str], str] = str
+    values: dict[str, Any], origin: Origin, run_dir: Path, spelled: Callable[[str], str], is_branch: bool = False
 ) -> tuple[dict[str, Any], list[str]]:
     """Replace every value that the user did not set by the one stored in `run_dir`.
 
@@ -169,9 +169,10 @@ def restore(
         origin: What the user set.
         run_dir: A run that has made progress.
         spelled: The name of an option in the note.
+        is_branch: The config is that of a new run that continues `run_dir`.
 
     Returns:
-        The config to resume with, and a note for the user if it differs from `values`.
+        The config to run with, and a note for the user if it differs from `values`, or a branch from its parent.
     """
     stored = read_stored(run_dir)
     if stored["stage"] != values["stage"]:
@@ -180,19 +181,21 @@ def restore(
         stored = with_current_paths(run_dir, read_manifest(run_dir), stored, values)
     stage = STAGES[origin.command]
     given = copy.deepcopy(origin.given)
-    is_complete = values["resume"] == "redo"
-    for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete)):
+    is_complete = values["resume"] == "redo" and not is_branch
+    for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete, is_branch)):
         mark_given(given, key)
     restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
     if is_complete and "reward" in stored:
         _keep_old_source_defaults(run_dir, restored, stored, origin.given)
 
-    today = dict(flatten(values))
-    kept = [_describe(spelled(key), value) for key, value in flatten(restored) if today.get(key) != value]
+    other = dict(flatten(stored if is_branch else values))
+    differing = {key: value for key, value in flatten(restored) if other.get(key) != value and key not in PER_START}
+    kept = [_describe(spelled(key), value) for key, value in differing.items()]
     if not kept:
         return restored, []
     more = f" and {len(kept) - MAX_LISTED} more in config.yaml" if len(kept) > MAX_LISTED else ""
-    return restored, [f"{run_dir}: keeps its stored settings: {', '.join(kept[:MAX_LISTED])}{more}"]
+    head = "the branch keeps its algorithm and settings, except" if is_branch else "keeps its stored settings"
+    return restored, [f"{run_dir}: {head}: {', '.join(kept[:MAX_LISTED])}{more}"]
 
 
 def _keep_old_source_defaults(run_dir: Path, values: dict[str, Any], stored: dict[str, Any], given: Any) -> None:

@@ -53,7 +53,8 @@ def branch_state(config: PpoConfig, num_prompts: int, data_digest: str | None) -
     last = logged[-1]["step"]
     delivered = int(manifest["metrics"].get("best_iteration", last))
     fields: dict[str, Any] = {"cursor": round(logged[-1]["epoch"] * num_prompts)}
-    lines = [f"the policy of iteration {delivered} of {parent}, with its reference, after {fields['cursor']} prompts"]
+    lines = [f"the policy of iteration {delivered} of {parent}, after {fields['cursor']} prompts"]
+    lines.append(f"the reference is {ppo.ref or config.model.path}, and ppo.advantage is {ppo.advantage}")
     if ppo.has_critic and delivered != last:
         lines.append(f"the critic is that of iteration {last}, shifted to this policy's mean return")
     lines.append(f"the optimizer is new, and the learning rate has a new schedule of {ppo.num_iterations} iterations")

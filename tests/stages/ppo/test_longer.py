@@ -11,6 +11,7 @@ from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.run.model.branch import branch_state
 from rlhf_cli.run.session import saved_state
 from rlhf_cli.stages.ppo import dry_run
 from tests.support.family_runs import ZERO3
@@ -93,6 +94,7 @@ def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
     assert after["moments"]["count"] == 12
     assert after["unedited"] == before["evaluations"][0], "the reward's gain counts from there"
     assert lines(branch)[0]["objective/kl_coef"] == before["kl_coef"] != 0.05
+    assert "were trained on" not in said(branch)
     assert "continues an earlier run" in (branch / "model/README.md").read_text()
     assert {entry["role"]: entry["run_dir"] for entry in read_manifest(branch)["parents"]}["continued"] == str(parent)
     if kind != "zero3":
@@ -102,7 +104,7 @@ def test_a_branch_begins_where_its_parent_ended(ppo, tmp_path, kind):
 
 def test_a_branch_takes_the_settings_of_its_parent(ppo, tmp_path, capsys):
     parent, branch = tmp_path / "parent", tmp_path / "branch"
-    options = [*SMALL, "ppo.num_iterations=1", "ppo.kl_coef=0", "optim.lr=0.02"]
+    options = [*SMALL, "ppo.num_iterations=1", "ppo.kl_coef=0", "optim.lr=0.02", "data.validation_split_percentage=0"]
     ppo.run(parent, *options)
 
     def composed(*words):
@@ -117,16 +119,19 @@ def test_a_branch_takes_the_settings_of_its_parent(ppo, tmp_path, capsys):
     assert rejected(f"model.path={parent}") == ["model.path"]
     assert rejected("lora.enabled=true") == ["lora.enabled"]
     dry_run(composed().config, 1)
-    assert "after 4 prompts" in capsys.readouterr().out
+    assert "after 4 prompts" in " ".join(capsys.readouterr().out.replace("│", "").split())  # the table wraps
+    assert f"reference is {parent}," in " ".join(branch_state(composed(f"ppo.ref={parent}").config, 8, None)[1])
     resumed = compose_stage("ppo", [f"run_dir={parent}", "reward.sources.0.timeout=7"])
     assert (resumed.problems, resumed.config.reward.sources[0].timeout) == ([], 7)
     with pytest.raises(ConfigError, match="weight"):
         run_status(parent, compose_stage("ppo", [f"run_dir={parent}", "reward.sources.0.weight=2"]).values, "auto")
     assert run_status(parent, resumed.values, "auto").state == "finished"
 
-    ppo.run(branch, *options, f"ppo.continue_from={parent}")
+    split = "data.validation_split_percentage=25"
+    ppo.run(branch, *options, f"ppo.continue_from={parent}", split)
     assert lines(branch)[0]["objective/kl"] != 0, "the reference is not the branch's first policy"
-    assert run_status(branch, composed("resume=redo").values, "redo").state == "finished"
+    assert f"evaluation rows were trained on in {parent}" in said(branch)
+    assert run_status(branch, composed("resume=redo", split).values, "redo").state == "finished"
     shutil.rmtree(parent / "critic")
     assert rejected() == ["ppo.continue_from"]
 
