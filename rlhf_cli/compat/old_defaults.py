@@ -30,6 +30,7 @@ OPTIONS: list[tuple[str, str, Any]] = [
     ("ppo raft distill", "reward.batch_size", 16),
     ("ppo raft distill generate evaluate", "generation.max_new_tokens", 128),
     (EVERY_STAGE, "ppo.missing_eos", "none"),
+    (EVERY_STAGE, "ppo.keep_final_state", False),
     (EVERY_STAGE, "raft.missing_eos", "none"),
     (EVERY_STAGE, "raft.min_reward", None),
     *((EVERY_STAGE, f"ppo.alarms.{name}", value) for name, value in ALARMS.items()),

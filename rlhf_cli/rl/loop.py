@@ -402,13 +402,12 @@ class IterationLoop(Generic[StateT]):
 
     # --- the end
 
-    def finish(self, summary: Sequence[str], advice: str, keeps_state: bool = False) -> dict[str, float]:
+    def finish(self, summary: Sequence[str], advice: str) -> dict[str, float]:
         """Choose the result, save the models, plot the metrics and close the manifest.
 
         Args:
             summary: Metrics of the result's iteration that the manifest also gets.
             advice: What to change if the policy has hardly moved.
-            keeps_state: Keep a checkpoint of the last iteration even with train.save_every=0.
 
         Returns:
             The final metrics.
@@ -439,7 +438,7 @@ class IterationLoop(Generic[StateT]):
                 findings.append(f"The findings cover all {state.iteration} iterations, also those after model/.")
         selection = {"iteration": outcome.iteration, "reason": outcome.reason} if outcome.reason else None
         output = self.models.writers[POLICY].output()
-        keeps_state = keeps_state and not (config.train.save_every or state.halted)
+        keeps_state = config.models.keeps_final_state and not state.halted
         run.close(keeps_best=keeps_state, status="complete", output=output, metrics=metrics, selection=selection)
         if keeps_state:
             self._save_final_state()

@@ -177,7 +177,10 @@ class Estimate:
             rows.append((phase, f"{gib(self.total(phase))} (at rest, {describe_sizes(added) or 'nothing else'})"))
         rows.append(("memory per rank", f"{gib(self.most)} at most"))
         per_node = 0 if self.vllm is None else self.vllm.weights * self.vllm.settings.tensor_parallel
-        return rows + describe_storage(self.host, self.checkpoint, self.config.train, per_node)
+        rows += describe_storage(self.host, self.checkpoint, self.config.train, per_node)
+        if self.config.models.keeps_final_state:
+            rows.append(("final state", f"{gib(self.checkpoint)}, kept if it fits twice (ppo.keep_final_state)"))
+        return rows
 
     def rows_at_once(self, gpu_bytes: int) -> int:
         """generation.batch_size=auto on GPUs of this size; rollout/builtin/sampler.py asks the GPU itself."""

@@ -200,6 +200,7 @@ class PpoMethodConfig(RlMethodConfig):
         True,
         "with train.save_every=0: keep a checkpoint of the last iteration (12 bytes per trained parameter) if the disk"
         " has room for two, so that a higher ppo.num_iterations extends the run; `rlhf clean` deletes it",
+        before=False,
     )
     continue_from: str | None = opt(
         None,
@@ -347,6 +348,7 @@ class PpoConfig(RewardMaximizingConfig):
             critic_lr=ppo.critic_lr,
             ema_decay=ppo.ema,
             continued_run=ppo.continue_from,
+            keeps_final_state=ppo.keep_final_state and not self.train.save_every,
         )
 
     @property

@@ -179,6 +179,7 @@ class ModelPlan(NamedTuple):
         critic_lr: The critic's peak learning rate; None for the policy's.
         ema_decay: Of a moving average of the policy's weights; None without one.
         continued_run: A finished run whose policy and critic replace the initial ones, but not the reference.
+        keeps_final_state: The last iteration gets a checkpoint, although train.save_every asks for none.
     """
 
     reference: str | None
@@ -191,6 +192,7 @@ class ModelPlan(NamedTuple):
     critic_lr: float | None = None
     ema_decay: float | None = None
     continued_run: str | None = None
+    keeps_final_state: bool = False
 
     @property
     def reference_role(self) -> str:

@@ -117,7 +117,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     advice = stronger_run(config, length_in_iterations(config), default_lr(config, models.policy))
     if run.ranks.is_main:
         store_statistics(run.run_dir, state)
-    return loop.finish(SUMMARY, advice, config.ppo.keep_final_state)
+    return loop.finish(SUMMARY, advice)
 
 
 run = as_rank(train)

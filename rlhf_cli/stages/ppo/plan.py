@@ -25,12 +25,10 @@ def describe(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
     size = ppo.rollout_batch_size
     responses = f"{size} responses ({size // ppo.group_size} prompts x {ppo.group_size})"
     warm_up = warmup_steps(config.optim, ppo.total_steps)
-    keeps_final_state = ppo.keep_final_state and not config.train.save_every
     return [
         ("rollouts", f"{ppo.num_iterations} of {responses}, at most {config.generation.max_new_tokens} tokens each"),
         *_describe_lag(ppo),
         *(("continues", line) for line in branch_state(config, len(prompts.train), None)[1]),
-        *[("final state", "one checkpoint is kept if the disk has room for two")] * keeps_final_state,
         ("steps", f"{config.iterations.num_steps} per iteration, {ppo.total_steps} in all, {warm_up} of them warm-up"),
     ]
 
