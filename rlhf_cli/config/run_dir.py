@@ -40,7 +40,7 @@ from rlhf_cli.files import write_text
 from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten, public, written
-from rlhf_cli.schema.stages.info import CONTINUED, applying
+from rlhf_cli.schema.stages.info import applying
 from rlhf_cli.schema.stages.ppo import LAG_CAP
 
 # Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
@@ -142,8 +142,7 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
         return RunStatus("finished", [])
     elif complete and not (checkpoints or _keeps_parts(run_dir)):
         keys = ", ".join(changes)
-        start = next((model.option for model in stage.inputs if model.role == CONTINUED), "model.path")
-        tip = f"start from its model in another run_dir: {spelled(start)}={run_dir}"
+        tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
         finished = f"{run_dir} is finished and kept no checkpoint (train.save_every=0, or `rlhf clean`)"
         raise ConfigError(Problem(keys, f"cannot be increased: {finished}; {tip}"))
     return RunStatus("unfinished", [*changes.values(), *damage])

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.notices import notify
-from rlhf_cli.schema import RlConfig, TrainConfig, TrainingStageConfig
+from rlhf_cli.schema import STAGES, RlConfig, TrainConfig, TrainingStageConfig
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40
@@ -22,17 +22,23 @@ class RunLength(NamedTuple):
     Attributes:
         num_steps: Optimizer steps.
         longer: Overrides that give at least twice as many, and at least `ADVISED_STEPS`.
+        where: The words before `longer` in the advice for a finished run.
     """
 
     num_steps: int
     longer: str
+    where: str = "in a new run_dir:"
 
 
 def length_in_iterations(config: RlConfig) -> RunLength:
     iterations = config.iterations
     steps = iterations.num_iterations * iterations.num_steps
     wanted = max(ADVISED_STEPS, 2 * steps)
-    return RunLength(steps, f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}")
+    length = RunLength(steps, f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}")
+    if config.train.save_every or config.models.keeps_final_state:
+        return length._replace(where="in the same run_dir:")
+    option = STAGES[config.stage].branch_option
+    return length._replace(where=f"{length.where} {option}={config.run_dir}") if option else length
 
 
 def length_in_epochs(train: TrainConfig, num_rows: int, world_size: int) -> RunLength:
@@ -77,15 +83,14 @@ def stronger_run(config: TrainingStageConfig, length: RunLength, default_lr: flo
         default_lr: The rate that the run would have had without `optim.lr`.
     """
     lr = config.optim.lr
-    longer = length.longer
+    longer = f"for longer {length.where} {length.longer}"
     higher = f"optim.lr={_short(max(RATE_FACTOR * lr, default_lr))}"
     higher += "".join(f" {key}={value:g}" for key, value in config.options_following_rate.items() if value)
-    if RATE_FACTOR * lr > HIGHEST_RATE * default_lr:
-        return f"Run it again in a new run_dir with: {longer}"
-    if length.num_steps < FEW_STEPS:
-        options = f"{higher} {longer}" if is_low_rate(lr, default_lr) else longer
-        return f"Run it again in a new run_dir with: {options}"
-    return f"Run it again in a new run_dir with a higher learning rate ({higher}), or for longer ({longer})"
+    if length.num_steps < FEW_STEPS and is_low_rate(lr, default_lr):
+        return f"Run it again in a new run_dir with: {higher} {length.longer}"
+    if length.num_steps < FEW_STEPS or RATE_FACTOR * lr > HIGHEST_RATE * default_lr:
+        return f"Train {longer}"
+    return f"Run it again in a new run_dir with a higher learning rate ({higher}), or train {longer}"
 
 
 def is_low_rate(lr: float, default_lr: float) -> bool:

@@ -86,6 +86,24 @@ def test_a_higher_rate_is_advised_only_where_it_is_the_likely_remedy(lr, steps, 
     assert options_in(stronger_run(config, length(config), default_lr=1e-4)) == expected
 
 
+@pytest.mark.parametrize(
+    ("stage", "words", "is_extended", "more"),
+    [
+        ("grpo", [], True, []),
+        ("grpo", ["ppo.keep_final_state=false", "train.save_every=5"], True, []),
+        ("grpo", ["defaults_of=0.5.0"], False, ["ppo.continue_from=runs/a"]),
+        ("raft", [], True, []),
+        ("raft", ["train.save_every=0"], False, []),
+    ],
+)
+def test_a_short_rl_run_is_continued_where_that_works(stage, words, is_extended, more):
+    short = f"{STAGES[stage].stage}.num_iterations=1"
+    config = composed(stage, [REWARD, short, "optim.lr=1e-2", "run_dir=runs/a", *words])
+    advice = stronger_run(config, length(config), default_lr=1e-4)
+    assert ("same run_dir" in advice) == is_extended
+    assert options_in(advice) == [*more, length(config).longer]
+
+
 def test_a_higher_dpo_rate_keeps_the_sft_loss():
     config = composed("dpo", [*EXPLICIT, "dpo.sft_coef=0.5", "train.max_steps=100"])
     assert options_in(stronger_run(config, length(config), 2e-5))[:2] == ["optim.lr=6e-5", "dpo.sft_coef=0.5"]

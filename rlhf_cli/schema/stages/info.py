@@ -192,6 +192,11 @@ class StageInfo:
         return any(model.role == "teacher" for model in self.model_inputs)
 
     @property
+    def branch_option(self) -> str | None:
+        """The option that names a finished run to continue in another run directory."""
+        return next((model.option for model in self.inputs if model.role == CONTINUED), None)
+
+    @property
     def options(self) -> dict[str, Field[Any]]:
         """All options by full key. The result must not be changed."""
         return _cached_keys(self.config)
