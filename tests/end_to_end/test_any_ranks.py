@@ -114,10 +114,14 @@ def differences(found, expected):
 def test_several_ranks_give_the_result_of_one(number, root, urls, run_on_ranks, run_checked, tmp_path):
     stage, num_ranks = stage_and_ranks(number)
     draw = Draw(stage, num_ranks, f"{SEED}/{number}", root, tmp_path, urls)
-    print(f"rlhf {stage} {shlex.join(draw.options)}\nand with: {shlex.join(draw.layout)}")
     one = tmp_path / "one"
     several = tmp_path / "several"
     function = f"{__name__}:run_recording"
+    if stage in ("ppo", "grpo") and number % 3 == 0:  # both runs are branches of a third
+        parent = str(tmp_path / "parent")
+        run_on_ranks(1, function, stage=stage, run_dir=parent, options=[*draw.options, "ppo.num_iterations=1"])
+        draw.options.append(f"ppo.continue_from={parent}")
+    print(f"rlhf {stage} {shlex.join(draw.options)}\nand with: {shlex.join(draw.layout)}")
     on_one = run_on_ranks(1, function, stage=stage, run_dir=str(one), options=draw.options)
     options = draw.options + draw.layout
     on_several = run_checked(num_ranks, function, timeout=540, stage=stage, run_dir=str(several), options=options)

@@ -283,6 +283,11 @@ def has_peak(case):
     return case["stage"] in ("ppo", "grpo") and case["evaluation"] == "eval" and case["signal"] == "kill"
 
 
+def is_branch(case):
+    """Whether the run continues another. The cases with a lag meet every other choice; a factor would add cases."""
+    return case["lag"] == "lag" or (case["stage"] in ("ppo", "grpo") and case["loss"] == "simpo_jsd")
+
+
 def has_gain_limit(case):
     """Whether the peak is where a reward model exceeds its limit, as it does with the first change of its score."""
     return has_peak(case) and case["stage"] == "ppo" and case["reward"] == "model_judge"
@@ -340,6 +345,12 @@ def test_a_resumed_run_equals_the_uninterrupted_one(case, root, judge, run_on_ra
     run_dir = tmp_path / "run"
     whole = tmp_path / "whole"
     cache = tmp_path / "cache"
+
+    if is_branch(case):
+        parent = {"stage": case["stage"], "run_dir": str(tmp_path / "parent"), "now": FIRST_DAY}
+        short = [*options, "ppo.num_iterations=1", "train.sequence_parallel=1"]
+        run_on_ranks(1, "tests.support.cut_runs:start", **parent, options=short)
+        options.append(f"ppo.continue_from={parent['run_dir']}")
 
     def start(now=FIRST_DAY, **cut):
         if case["settings"] == "derived" and not run_dir.exists():  # its first memory plan has failed
@@ -416,7 +427,8 @@ def assert_features_were_used(case, run_dir, policy):
     assert bool(read_manifest(run_dir)["memory_plan"]["out_of_memory"]) == (case["settings"] == "derived")
     is_derived = case["settings"] == "derived" and case["stage"] in SUPERVISED
     assert ("optim.lr" in read_manifest(run_dir)["derived"]) == is_derived
-    assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
+    if not (is_branch(case) and has_gain_limit(case)):  # whose parent may have used up the limit
+        assert (read_manifest(run_dir)["metrics"].get("best_iteration") == 1) == has_peak(case)
     if has_gain_limit(case):
         assert "reward_gain" in [alarm["name"] for alarm in read_manifest(run_dir)["alarms"]]
     assert read_manifest(run_dir)["compiled"] == (case["kernels"] == "compiled")
