@@ -91,6 +91,7 @@ def test_a_function_that_expects_text_is_told_the_column_and_the_option(tmp_path
         ("x", ["TRUE", "false", ""], [True, False, None], [True, False, None]),
         ("x", ["0", "-1.5"], [0, -1.5], [0, -1.5]),
         ("x", ["007", "8"], None, None),
+        ("x", ["2.5", "\u22121.5", "(3)", "4-", "1\xa0250,5"], None, None),
         ("x", ["1.10", "1.2"], None, [1.1, 1.2]),
         ("x", ["False", "maybe"], None, None),
         ("x", ['["a"]', "[]"], None, [["a"], []]),

@@ -16,7 +16,7 @@ from rlhf_cli.notices import notify
 
 REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}
 NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]+)?([eE][+-]?[0-9]{1,2})?")
-RESEMBLES_VALUE = re.compile(r"[+-]?[0-9.,]*[0-9]%?|nan?|n/a|null|none", re.IGNORECASE)
+RESEMBLES_VALUE = re.compile(r"[-+\u2212(]?[0-9.,\s]*[0-9][-%)]?|nan?|n/a|null|none", re.IGNORECASE)
 BOOLEANS = "booleans"
 NUMBERS = "numbers"
 DECIMALS = "decimals"  # numbers that would be printed differently, such as 1.10
