@@ -92,8 +92,9 @@ def newly_chosen(
     given_before = []
     if recorded := _read_choices(run_dir):
         same_recipes = [recorded["recipe"]] if is_complete else [recorded["recipe"], None]
-        is_other_command = origin.command != recorded["command"] and bool(origin.recipe or not is_branch)
-        is_other_recipe = is_other_command or origin.recipe not in same_recipes
+        # `rlhf ppo` and `rlhf grpo` choose an algorithm only in a command that could start a run on its own.
+        stands_alone = bool(origin.recipe) or ("model.path" in _given_options(origin) and not is_branch)
+        is_other_recipe = (stands_alone and origin.command != recorded["command"]) or origin.recipe not in same_recipes
         before = recorded["groups"]
         named = {*origin.groups, *before} if is_complete else origin.groups
         groups = [group for group in named if before.get(group) != origin.groups.get(group)]

@@ -59,6 +59,12 @@ def test_only_what_the_user_sets_differs(tmp_path, before, after, changed):
         assert differences(branch, compose_stage(stage, [*BRANCH, *words, f"resume={resume}"])) <= {"resume"}
 
 
+def test_a_run_is_extended_by_its_directory_under_either_command(tmp_path):
+    parent = start("grpo", [*INPUTS, "run_dir=parent"], tmp_path)
+    extended = compose_stage("ppo", ["run_dir=parent", "ppo.num_iterations=999"])
+    assert differences(parent, extended) == {"ppo.num_iterations"}
+
+
 @pytest.mark.parametrize("before", ["grpo", "ppo conf=qwen3_8b"])
 def test_another_recipe_is_rejected(tmp_path, before):
     stage, *words = before.split()

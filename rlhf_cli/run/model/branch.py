@@ -57,7 +57,7 @@ def branch_state(config: PpoConfig, num_prompts: int, data_digest: str | None) -
     lines.append(f"the reference is {ppo.ref or config.model.path}, and ppo.advantage is {ppo.advantage}")
     if ppo.has_critic and delivered != last:
         lines.append(f"the critic is that of iteration {last}, shifted to this policy's mean return")
-    lines.append(f"the optimizer is new, and the learning rate has a new schedule of {ppo.num_iterations} iterations")
+    lines.append(f"the optimizer is new, and the learning rate's schedule ends with iteration {ppo.num_iterations}")
     if ppo.kl_controller == "adaptive" and ppo.kl_coef == stored["ppo"]["kl_coef"]:
         line = next((line for line in logged if line["step"] > delivered), logged[-1])
         size = stored["ppo"]["rollout_batch_size"] if delivered == last else 0  # otherwise it is the logged one
