@@ -308,7 +308,7 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
         custom = stage.info.custom_functions(settings)  # their values hold paths
         chosen = [_code(f"{name}={settings[name]}") for name in names if _is_set(name, settings) and name not in custom]
         if is_branch:
-            chosen.append("continues an earlier run with its reference, and a new optimizer")
+            chosen.append("continues an earlier run with a new optimizer")
         elif settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")
         if plan := describe_memory_plan(stage.manifest):
