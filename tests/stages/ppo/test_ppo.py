@@ -262,7 +262,7 @@ def test_ends_and_rules(ppo: Runs, tmp_path: Path) -> None:
         assert row["score"] == pytest.approx(-6.1 if row["rules"] else -6.0 if row["ending"] == "length" else -1.0)
     assert (len(found), line["rules/no_k"]) == (16, 0)
     assert line["rules/no_k_redrawn"] > 0
-    told = ppo.run(tmp_path, "reward.rules=[{name: short, min_tokens: 1000, action: discard}]", refused=True)
+    told = ppo.run(tmp_path / "all", "reward.rules=[{name: short, min_tokens: 1000, action: discard}]", refused=True)
     assert told.startswith(
         "after 8 attempts 16 of 16 responses still hit a rule with action: discard (short 128 times)"
     )
