@@ -22,7 +22,7 @@ FLUENT_LOSS = 4.0  # nats per token, about that of the real sentences
 EMPTY_LOSS = 10.0
 BATCH_SIZE = 32
 # On a CPU without bf16 instructions, fp32 is much faster. The scores differ only by rounding.
-DTYPE = torch.bfloat16 if torch.ops.mkldnn._is_mkldnn_bf16_supported() else torch.float32
+DTYPE = torch.bfloat16 if torch.cpu._is_avx512_bf16_supported() else torch.float32
 
 
 @cache
