@@ -44,6 +44,7 @@ MANIFEST_TYPES = {
     "memory_plan": dict,
     "made_from": dict,
     "output_files": dict,
+    "last_model": dict,
     "code_changes": list,
 }
 PARTS_VERSION = 1
@@ -53,6 +54,7 @@ PARTS_VERSION_FILE = "version.json"  # in PARTS
 JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the same
 EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
 OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see run/out_of_memory.py
+LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest
 REPLACED = ".replaced"  # beside a run: the runs that resume=redo has set aside
 COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
 # Options of a reward source or a judge that affect how it is called, but not its results.
@@ -380,6 +382,8 @@ def find(path: str | Path, *kinds: str) -> Artifact:
         folder = run_dir / output["path"]
         if not folder.exists():
             raise ModelError(f"{run_dir} is finished, but {folder} is missing; run its command again")
+    elif local.resolve().name == LAST_MODEL and LAST_MODEL in (of_run := read_manifest(local.resolve().parent)):
+        manifest = of_run | of_run[LAST_MODEL]
     is_adapter = (folder / ADAPTER).is_file() and not any(folder.glob("model*.safetensors"))
     settings = folder / (ADAPTER if is_adapter else CONFIG)
     found = Artifact(str(path), str(folder), manifest, _read_json(settings) if settings.is_file() else {})

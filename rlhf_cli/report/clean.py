@@ -26,7 +26,7 @@ LOST = {
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
 # The files of a checkpoint that has no digests yet, because its run was killed while saving.
 PARTIAL = re.compile(r"\w+/(state-\d{5}-\d{3}\.safetensors|index\.json)|rng-\d{5}\.json|loop_state\.json")
-MODELS = ("model", "critic", "last_policy", "best_policy", "last_sound_policy", "averaged_policy")
+MODELS = ("model", "last_model", "critic", "last_policy", "best_policy", "last_sound_policy", "averaged_policy")
 
 
 def main(words: list[str]) -> int:

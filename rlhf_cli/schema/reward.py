@@ -1,14 +1,15 @@
 """What scores a response."""
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from rlhf_cli.errors import Problem, masked
 from rlhf_cli.schema.data import TemplateName, template_problems
-from rlhf_cli.schema.options import IntOrAuto, Options, Unread, UnsetInt, distinct, opt, unread
+from rlhf_cli.schema.options import IntOrAuto, Options, Unread, UnsetInt, distinct, opt, public, unread
 
 OWN_MOMENTS = ("initial", "running")
 MOMENTS_HELP = (
@@ -250,6 +251,13 @@ class RewardSourceConfig(Options):
             yield Problem("prompt", f"lacks {' and '.join(missing)}; the judge sees only what is inserted there")
         if "{reference}" in prompt and not self.use_reference:
             yield Problem("prompt", "has {reference}, which requires use_reference: true")
+
+
+def file_names(paths: Iterable[str]) -> dict[str, str]:
+    """The name in metrics of each distinct entry of `data.path`."""
+    distinct = list(dict.fromkeys(paths))
+    names = unique_names([None] * len(distinct), [Path(public(path)).name or "." for path in distinct])
+    return dict(zip(distinct, names, strict=True))
 
 
 def unique_names(given: Sequence[str | None], defaults: Sequence[str]) -> list[str]:

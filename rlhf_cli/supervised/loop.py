@@ -135,6 +135,10 @@ class Objective(Protocol):
         """
         return {}
 
+    def last_reward(self, step: int) -> dict[str, Any] | None:
+        """Return on rank 0 the manifest's `reward` for the last step, if that model is saved beside an earlier one."""
+        return None
+
     def probe(self, engine: Engine) -> list[float]:
         """Return the model's outputs on a few fixed training rows, the same on every rank. See run/movement.py."""
 

@@ -5,20 +5,23 @@ A stage calls `prepare_run`, and then `train_model` with its `Objective`.
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
+from rlhf_cli.artifacts import LAST_MODEL
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, plain_model
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
+from rlhf_cli.notices import notify
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.plan.supervised import RowSizes, plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
@@ -217,19 +220,41 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
     metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
     run.announce("saving the model")
     weights = gathered_state_dict(engine, only_trainable=config.lora.enabled)
+    last: dict[str, Any] = {}
     with run.checkpoint_on_failure(state, parts, Exception):  # only rank 0 works here, so any error must be shared
         if run.ranks.is_main:
-            for name, value in (run.load_best(best_step) if best_step is not None else {}).items():
-                weights[name].copy_(value)  # in place: names that share a tensor (tied embeddings) change together
-            writer.write(run.run_dir / MODEL, weights, engine.module, reward)
+            best = {} if best_step is None else run.load_best(best_step)
+            by_tensor = {id(weights[name]): value for name, value in best.items()}  # tied embeddings have two names
+            kept = {name: by_tensor.get(id(value), value) for name, value in weights.items()}
+            writer.write(run.run_dir / MODEL, kept, engine.module, reward)
+            last = _write_last_model(loop, writer, weights, kept_step)
             run.show_results(metrics, SUMMARY, evaluation)
-    run.close(status="complete", output=writer.output(), reward=reward, metrics=metrics)
+    run.close(status="complete", output=writer.output(), reward=reward, metrics=metrics, **last)
     samples = loop.objective.samples
     lines = list(samples.comparison(kept_step)) if samples and run.ranks.is_main else []
+    if last:
+        lines.append(f"\nmodel/ is from step {kept_step}, and {LAST_MODEL}/ from step {state.step}.")
     if verdict := (reward or {}).get("verdict"):
         lines.append(f"\nverdict: {verdict['text']}")
     run.show_closing_lines(lines)
     return metrics
+
+
+def _write_last_model(loop: Loop, writer: ModelWriter, weights: dict[str, Tensor], kept_step: int) -> dict[str, Any]:
+    """Try to save the last reward model beside an earlier result, and return the manifest's entry. Rank 0 only."""
+    directory = loop.run.run_dir / LAST_MODEL
+    step = loop.state.step
+    if writer.is_reward_model and directory.is_dir():  # the run was extended
+        shutil.rmtree(directory)
+    if step == kept_step or not (reward := loop.objective.last_reward(step)):
+        return {}
+    try:
+        writer.write(directory, weights, loop.engine.module, reward)
+    except WRITE_FAILURES as error:
+        notify("write_failed", f"{error}; model/ is saved, but {LAST_MODEL}/ is not", subject=LAST_MODEL)
+        return {}
+    metrics = loop.state.last_eval | {"steps": float(step)}
+    return {LAST_MODEL: {"reward": reward, "metrics": metrics, "output": writer.output() | {"path": LAST_MODEL}}}
 
 
 def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) -> Parts:

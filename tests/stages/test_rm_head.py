@@ -10,10 +10,11 @@ from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy, softplus
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.artifacts import find, read_manifest
+from rlhf_cli.reward import open_reward
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.stages.rm.linear import RowLosses, fit_head, sample_rows
-from tests.support.stage_cases import rankings, rm_words, words_from, write_rows
+from rlhf_cli.stages.rm.linear import RowLosses, fit_factor, fit_head, sample_rows
+from tests.support.stage_cases import rankings, rm_words, words_from, write_pairs, write_rows
 from tests.support.tiny_models import comparison_rows
 
 RUN = "tests.support.stage_cases:run_rm"
@@ -129,6 +130,26 @@ def test_the_sample_keeps_to_its_budget_and_to_rows_that_are_trained_on():
     assert 30 < (rows < 500).sum() < 70
 
 
+def factor_of(scores):
+    source = comparison_rows([[[1], [2]]] * len(scores))
+    return fit_factor(scores.reshape(-1, 1).double(), RowLosses(source, np.arange(len(scores)), 0))
+
+
+@pytest.mark.parametrize("scale", [0.1, 1, 30])
+def test_the_factor_restores_the_scale_of_true_scores(scale):
+    draw = np.random.default_rng(0)
+    scores = torch.from_numpy(draw.normal(size=(5000, 2)))
+    order = (scores + torch.from_numpy(draw.gumbel(size=scores.shape))).argsort(1, descending=True)
+    assert factor_of(scale * scores.gather(1, order)) == pytest.approx(1 / scale, rel=0.07)
+
+
+def test_the_factor_is_moderate_for_perfect_scores_and_never_reverses_wrong_ones():
+    scores = torch.tensor([[1.0, 0.0]] * 50)
+    assert 3 < factor_of(scores) < 7
+    assert 0.01 < factor_of(-scores) < 0.2
+    assert factor_of(0 * scores) == pytest.approx(1)
+
+
 def held_out_scores(run_dir, step):
     lines = (run_dir / f"evaluation/scores_{step:08d}.jsonl").read_text().splitlines()
     return [json.loads(line) for line in lines]
@@ -152,8 +173,51 @@ def test_the_fitted_head_is_kept_if_training_only_harms_it(train, policy, pairs)
     assert score == pytest.approx(stored["chosen_score"], abs=1e-3)
 
     last = train("last", words_from(policy, rm_words(pairs, train__max_steps=2, optim__lr=10, rm__result="last")))
-    assert read_manifest(last)["metrics"]["eval_loss"] == read_metrics(run_dir)[-1]["eval_loss"]
+    assert read_manifest(last)["metrics"]["eval_loss"] == read_metrics(run_dir)[-1]["eval_raw_loss"]
     assert not torch.equal(load_file(last / "model/model.safetensors")["model.norm.weight"], start["model.norm.weight"])
+
+
+def margins_of(model, rows):
+    reward = open_reward(str(model))
+    chosen, rejected = (
+        torch.tensor(reward.score([row["prompt"] for row in rows], [row[side] for row in rows]))
+        for side in ("chosen", "rejected")
+    )
+    return chosen - rejected, chosen
+
+
+def test_an_overconfident_step_wins_and_is_saved_with_its_factor(train, policy, tmp_path):
+    data = write_pairs(tmp_path / "train.jsonl", rows=160)
+    noisy = write_pairs(tmp_path / "noisy.jsonl", rows=100, seed=1, flipped=0.4)
+    clean = write_pairs(tmp_path / "clean.jsonl", rows=20, seed=2)
+    options = {"train__max_steps": 40, "train__eval_every": 10, "rm__head": "random", "optim__lr": 0.01}
+    options |= {"data__validation_split_percentage": 0, "data__eval_path": f"[{noisy},{clean}]"}
+    run_dir = train("run", words_from(policy, rm_words(data, **options)))
+    metrics = read_manifest(run_dir)["metrics"]
+    evaluations = [line for line in read_metrics(run_dir) if "eval_loss" in line]
+    assert metrics["eval_loss"] == min(line["eval_loss"] for line in evaluations)
+    assert metrics["eval_raw_loss"] > min(line["eval_raw_loss"] for line in evaluations)
+
+    rows = [json.loads(line) for path in (noisy, clean) for line in path.read_text().splitlines()]
+    margins, _ = margins_of(run_dir, rows)
+    losses = [float(softplus(-factor * margins).mean()) for factor in (1, 0.8, 1.25)]
+    assert metrics["eval_loss"] == pytest.approx(losses[0], abs=1e-4)
+    assert losses[0] == min(losses)
+    assert metrics["eval_by_file/noisy.jsonl/accuracy"] == pytest.approx(float((margins[:100] > 0).double().mean()))
+    assert metrics["eval_by_file/clean.jsonl/accuracy"] == pytest.approx(float((margins[100:] > 0).double().mean()))
+
+
+@pytest.mark.distributed
+def test_the_last_adapter_is_saved_too_with_its_own_statistics(train, policy, pairs):
+    options = {"train__max_steps": 2, "optim__lr": 1, "lora": "r16", "deepspeed": "zero3"}
+    run_dir = train("run", words_from(policy, rm_words(pairs, **options)), 2)
+    assert read_manifest(run_dir)["metrics"]["best_step"] == 0
+    lines = pairs.read_text().splitlines()
+    for name, step in (("model", 0), ("last_model", 2)):
+        stored = held_out_scores(run_dir, step)
+        _, chosen = margins_of(run_dir / name, [json.loads(lines[row["line"] - 1]) for row in stored])
+        np.testing.assert_allclose(chosen, [row["chosen_score"] for row in stored], atol=2e-3)
+        assert find(run_dir / name).moments["mean"] == pytest.approx(float(chosen.mean()), abs=2e-3)
 
 
 def test_the_first_step_sees_the_fitted_head_without_the_models_dropout(train, policy, pairs, tmp_path):
@@ -164,7 +228,7 @@ def test_the_first_step_sees_the_fitted_head_without_the_models_dropout(train, p
     options |= {"data__validation_split_percentage": 0, "data__eval_path": pairs}
     run_dir = train("run", words_from(start, rm_words(pairs, **options)))
     before, first = read_metrics(run_dir)
-    assert first["loss"] == pytest.approx(before["eval_loss"], abs=1e-4)
+    assert first["loss"] == pytest.approx(before["eval_raw_loss"], abs=1e-4)
     assert json.loads((run_dir / "model/config.json").read_text())["attention_dropout"] == 0.5
 
 

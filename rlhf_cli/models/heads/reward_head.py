@@ -47,6 +47,7 @@ from rlhf_cli.schema import ReadModelConfig
 from rlhf_cli.stored_heads import VALUE_HEAD_FILE, StoredHead
 
 HEAD = "score"
+HEAD_FACTOR = "head_factor"  # in a stored `reward`: by how much the trained head was multiplied
 PLACEHOLDER = re.compile(r"LABEL_\d+")  # transformers' name of a label without one
 
 
@@ -326,6 +327,13 @@ def new_score_head(replaced: nn.Linear, dtype: torch.dtype, seed: int) -> nn.Lin
     head = nn.Linear(replaced.in_features, replaced.out_features, bias=False, device="meta")
     head.weight = nn.Parameter((weight / (replaced.in_features + 1) ** 0.5).to(replaced.weight.device, dtype))
     return head
+
+
+def with_scaled_head(weights: dict[str, Tensor], model: nn.Module, factor: float) -> dict[str, Tensor]:
+    """Return the weights of a sequence classifier (plain or PEFT-wrapped) with its scores multiplied by `factor`."""
+    heads = {id(weight) for weight in plain_model(model).score.parameters() if weight.requires_grad}
+    (name,) = (name for name, weight in model.named_parameters() if id(weight) in heads)
+    return weights | {name: (factor * weights[name].double()).to(weights[name].dtype)}
 
 
 def zero_score_head(model: nn.Module) -> None:

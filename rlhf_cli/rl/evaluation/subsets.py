@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
-from rlhf_cli.schema import public
-from rlhf_cli.schema.reward import unique_names
+from rlhf_cli.schema.reward import file_names
 from rlhf_cli.schema.stages.rl import EvalConfig
 from rlhf_cli.stats.means import mean_of
 
@@ -21,12 +19,10 @@ Subsets = dict[str, list[str]]  # for "file" and "data_source", the name of each
 def pick_prompts(prompts: PreparedPrompts, settings: EvalConfig) -> tuple[list[Prompt], Subsets]:
     """Choose the prompts of all evaluations, in the order of the data. Subsets are given only if there are several."""
     held_out = prompts.eval or []
-    paths = list(dict.fromkeys(prompts.eval_paths))
-    names = unique_names([None] * len(paths), [Path(public(path)).name or "." for path in paths])
-    file_names = dict(zip(paths, names, strict=True))
+    names = file_names(prompts.eval_paths)
     sources = (prompt.columns.get(DATA_SOURCE) for prompt in held_out)
     subsets = {
-        "file": [file_names[path] for path in prompts.eval_paths],
+        "file": [names[path] for path in prompts.eval_paths],
         DATA_SOURCE: ["none" if source is None else str(source) for source in sources],
     }
     subsets = {kind: labels for kind, labels in subsets.items() if 1 < len(set(labels)) <= MAX_SUBSETS}

@@ -13,6 +13,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.data.render.templates import scored_templates
 from rlhf_cli.files import check_space
 from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, with_scaled_head
 from rlhf_cli.models.lora import save_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.token_rows import with_rows_written
@@ -34,7 +35,10 @@ class ModelWriter:
     def write(
         self, directory: Path, weights: dict[str, Tensor], model: nn.Module, reward: dict[str, Any] | None = None
     ) -> None:
-        """weights: whole ones by name; of an adapter the trained ones. reward: moments and labels of the scores."""
+        """weights: whole ones by name; of an adapter the trained ones. reward: moments and labels of the scores, and
+        the factor for the head that they presume."""
+        if reward and HEAD_FACTOR in reward:
+            weights = with_scaled_head(weights, model, reward[HEAD_FACTOR])
         check_space(directory.parent, sum(t.nbytes for t in weights.values()), f"{directory.name}/")
         tokenizer, stop = self.bundle.tokenizer, self.bundle.template.stop
         tokenizer.chat_template = self._chat_template()

@@ -33,6 +33,12 @@ class ComparisonConfig(Options):
         " is 0; early stopping always keeps the best",
         before="last",
     )
+    calibrate: bool = opt(
+        True,
+        "where the best step is kept: fit one factor for the scores at each evaluation, so that an overconfident step"
+        " can win, and multiply the saved head by it",
+        before=False,
+    )
     center_coef: float = opt(
         0.0,
         "pairs and rankings: weight of the penalty (r_chosen + r_rejected)^2 that centers scores on 0; typically 0.01",

@@ -20,9 +20,10 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.reward.quality.verdict import BAG_OF_WORDS, LENGTH, Baseline, make_verdict
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
+from rlhf_cli.schema.reward import file_names
 from rlhf_cli.stages.rm.baselines import HeldOutUnits, fit_baselines, held_out_units, row_accuracies
 from rlhf_cli.stats.intervals import Estimate
-from rlhf_cli.stats.means import ratio_of
+from rlhf_cli.stats.means import Mean, ratio_of
 
 MOST_SEEN = 0.02  # of the evaluation rows; memorizing that many lowers the held-out loss by about 0.01
 
@@ -41,6 +42,12 @@ def knows_held_out_rows(run_dir: Path, num_rows: int) -> bool:
             if (read_manifest(earlier).get("output") or {}).get("task") == "sequence_classification":
                 num_seen += count
     return num_seen > MOST_SEEN * num_rows
+
+
+def _mean_over_prompts(correct: np.ndarray, units: np.ndarray) -> Mean:
+    """The accuracy of rows (G,), with a standard error that counts their prompts."""
+    prompts = np.unique(units, return_inverse=True)[1]
+    return ratio_of(np.bincount(prompts, correct).tolist(), np.bincount(prompts).tolist(), ddof=0)
 
 
 @dataclass
@@ -80,8 +87,7 @@ class Examiner:
             self._cross_validated(),
             self._caveats(),
         )
-        prompts = np.unique(self.units, return_inverse=True)[1]
-        accuracy = ratio_of(np.bincount(prompts, correct).tolist(), np.bincount(prompts).tolist(), ddof=0)
+        accuracy = _mean_over_prompts(correct, self.units)
         if accuracy.stderr is None:  # several rows of one prompt
             report["figures"].pop("accuracy_stderr", None)
         else:
@@ -90,6 +96,11 @@ class Examiner:
             "length_baseline": float(self._baselines[LENGTH].correct.mean()),
             "bag_of_words": float(self._baselines[BAG_OF_WORDS].correct.mean()),
         }
+        names = file_names(data.eval.paths[source] for source in np.unique(data.eval.sources))
+        for path, name in names.items() if len(names) > 1 else ():
+            is_own = np.array(data.eval.paths)[data.eval.sources] == path
+            own = _mean_over_prompts(correct[is_own], self.units[is_own])
+            report["figures"] |= own.metrics(f"by_file/{name}/accuracy")
 
     @cached_property
     def _held_out(self) -> HeldOutUnits:

@@ -5,6 +5,7 @@ Shapes: G rows, S sequences, H features, C scores per sequence.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -31,6 +32,7 @@ PRIOR_VARIANCES = tuple(10 ** (exponent / 2) for exponent in range(-6, 6))
 # half precision resolves them, and keeps the scores of different prompts comparable.
 CENTER_COEF = 1e-3
 CHUNK = 4096  # sequences
+LOG_FACTOR_RANGE = (-12.0, 12.0)
 
 
 class RowLosses:
@@ -155,6 +157,19 @@ def fit_head(features: Tensor, losses: RowLosses, prompts: np.ndarray) -> Fitted
         times = torch.stack(folds).sum(0).numpy()  # a row counts once, however many partitions validate it
         accuracy = fraction_estimate(hits.numpy()[times > 0] / times[times > 0], prompts[times > 0])
     return FittedHead(problem.weight(solution), best_penalty, best_loss, accuracy)
+
+
+def fit_factor(scores: Tensor, losses: RowLosses) -> float:
+    """Return the positive factor for scores (S, C) that minimizes their loss (temperature scaling).
+
+    Its logarithm has a standard normal prior, which keeps it finite if all rows are correct, and above 0 at chance.
+    """
+    low, high = LOG_FACTOR_RANGE
+    while high - low > 1e-9:
+        middle = torch.tensor((low + high) / 2, dtype=torch.float64, requires_grad=True)
+        (slope,) = torch.autograd.grad(losses(middle.exp() * scores).sum() + middle.square() / 2, middle)
+        low, high = (low, middle.item()) if slope > 0 else (middle.item(), high)
+    return math.exp((low + high) / 2)
 
 
 def _folds(prompts: np.ndarray) -> list[Tensor]:

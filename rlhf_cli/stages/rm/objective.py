@@ -21,7 +21,7 @@ from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import sequence_limit
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.heads.reward_head import continues_head
+from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, continues_head
 from rlhf_cli.ops.losses import (
     ComparisonStats,
 )
@@ -36,7 +36,7 @@ from rlhf_cli.schema import RmConfig
 from rlhf_cli.stages.rm.baselines import prompt_digests
 from rlhf_cli.stages.rm.examiner import Examiner, knows_held_out_rows, rows_seen_before
 from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head
-from rlhf_cli.stages.rm.linear import RowLosses, sample_rows
+from rlhf_cli.stages.rm.linear import RowLosses, fit_factor, sample_rows
 from rlhf_cli.stages.rm.losses import class_weights, classification_loss, kwise_reward_loss, pairwise_reward_loss
 from rlhf_cli.stages.rm.probes import probe_model, with_probes
 from rlhf_cli.supervised.evaluation import (
@@ -75,6 +75,8 @@ class RewardModelObjective(Objective):
         self.class_weights = class_weights(data) if config.rm.class_weights == "balanced" else None
         self.max_length = sequence_limit(config.data)
         self.probes: dict[str, ProbeResult] = {}
+        self.calibrates = config.rm.calibrate and config.keeps_best
+        self.factor = 1.0  # of the scores in the latest evaluation
         model = config.model
         is_pretrained = model.init != "scratch"
         has_head = is_pretrained and continues_head(str(model.path), model.revision, model.trust_remote_code)
@@ -149,7 +151,8 @@ class RewardModelObjective(Objective):
         reader = replace(self.reader, shared_prefixes=None)
 
         def scores(engine: Engine, probed: ComparisonRows, rows: Sequence[int]) -> Tensor:
-            return engine.forward(**reader.model_inputs(reader.collate(probed, rows), "last", "rows"))[: len(rows)]
+            inputs = reader.model_inputs(reader.collate(probed, rows), "last", "rows")
+            return self.factor * engine.forward(**inputs)[: len(rows)]
 
         score = partial(reader.measure, scores, engine, stoppable=False)
         self.probes = probe_model(score, source, prompts, self.bundle, self.max_length)
@@ -171,6 +174,9 @@ class RewardModelObjective(Objective):
             " and accuracy is not measured"
         )
         return with_probes({"reward": evaluation.report["reward"] | {"verdict": dict(UNMEASURED)}}, self.probes)
+
+    def last_reward(self, step: int) -> dict[str, Any] | None:
+        return recorded_report(step, self.run).get("reward")
 
     def probe(self, engine: Engine) -> list[float]:
         rows = probe_rows(self.data.train.repeats)
@@ -237,21 +243,32 @@ class RewardModelObjective(Objective):
 
     def _evaluate(self, engine: Engine, source: ComparisonRows, stoppable: bool = True) -> RewardEvaluation:
         scores = self.reader.measure(self._scores, engine, source, stoppable=stoppable)
-        evaluation = self._summarize(source, scores)
-        if self.examiner is not None:
-            self.examiner.add_verdict(evaluation.report, scores)
+        if self.examiner is None:
+            return self._summarize(source, scores)
+        if self.calibrates:
+            rows = np.arange(len(source))
+            losses = RowLosses(source, rows, len(self.data.labels), self.class_weights, self.settings.center_coef)
+            self.factor = fit_factor(torch.from_numpy(scores), losses)
+        evaluation = self._summarize(source, self.factor * scores)
+        if self.calibrates:
+            evaluation.report["figures"] |= {"raw_loss": self._held_out_loss(source, scores), HEAD_FACTOR: self.factor}
+            evaluation.report["reward"][HEAD_FACTOR] = self.factor
+        self.examiner.add_verdict(evaluation.report, scores)
         return evaluation
+
+    def _held_out_loss(self, source: ComparisonRows, scores: np.ndarray) -> float:
+        logits = torch.from_numpy(scores)
+        if self.data.kind == "labels":
+            return float(classification_loss(logits, torch.tensor(source.labels), self.class_weights)[0])
+        ranks, prompt_ids, margins = map(torch.tensor, (source.ranks, source.owners, source.margins))
+        return float(self._comparison_loss(logits[:, 0], ranks, prompt_ids, margins)[0])
 
     def _summarize(self, source: ComparisonRows, scores: np.ndarray) -> RewardEvaluation:
         settings = self.settings
+        loss = self._held_out_loss(source, scores)
         if self.data.kind == "labels":
-            loss, _ = classification_loss(torch.from_numpy(scores), torch.tensor(source.labels), self.class_weights)
-            return evaluate_labels(self.data.labels, source, scores, float(loss), settings.num_worst)
-        ranks, prompt_ids, margins = map(torch.tensor, (source.ranks, source.owners, source.margins))
-        loss, _ = self._comparison_loss(torch.from_numpy(scores[:, 0]), ranks, prompt_ids, margins)
-        return evaluate_comparisons(
-            self.data.kind, source, scores[:, 0], float(loss), settings.num_worst, settings.reference
-        )
+            return evaluate_labels(self.data.labels, source, scores, loss, settings.num_worst)
+        return evaluate_comparisons(self.data.kind, source, scores[:, 0], loss, settings.num_worst, settings.reference)
 
 
 def train(config: RmConfig, run: Run[RmConfig]) -> dict[str, float]:
