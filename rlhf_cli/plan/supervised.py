@@ -37,6 +37,7 @@ from rlhf_cli.plan.search import Needs
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import describe_images, for_data, has_images, most_image_tokens
 from rlhf_cli.run.data.inputs import (
+    AddRows,
     Dataset,
     TokenizerBundle,
     describe_template,
@@ -62,7 +63,12 @@ EXAMPLE_CHARS = 600  # of each part of the example
 Rows = list[tuple[str, str]]
 
 
-def dry_run(config: SupervisedConfig, world_size: int, describe_data: Callable[[Any], None] | None = None) -> None:
+def dry_run(
+    config: SupervisedConfig,
+    world_size: int,
+    describe_data: Callable[[Any], None] | None = None,
+    add_rows: AddRows | None = None,
+) -> None:
     """Open data and model for a job of `world_size` ranks and print what it would do. Weights are not loaded.
 
     Args:
@@ -75,6 +81,7 @@ def dry_run(config: SupervisedConfig, world_size: int, describe_data: Callable[[
         eval_rows_seen(Path(scratch), data)
     bundle = for_data(bundle, data, config)
     print(describe_template(bundle, data))
+    data = data if add_rows is None else add_rows(data, bundle)
     if describe_data is not None:
         describe_data(data)
     labels = data.labels or None if isinstance(data, PreparedComparisons) else None

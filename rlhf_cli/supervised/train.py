@@ -26,7 +26,7 @@ from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.plan.supervised import RowSizes, plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
-from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_data
+from rlhf_cli.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
 from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.run.derived import SupervisedT, resolve_run_options
 from rlhf_cli.run.model.attention import prepare_attention
@@ -60,7 +60,9 @@ SUMMARY = (
 )
 
 
-def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT, TokenizerBundle, Any]:
+def prepare_run(
+    config: SupervisedT, run: Run[SupervisedT], add_rows: AddRows | None = None
+) -> tuple[SupervisedT, TokenizerBundle, Any]:
     """Load the data, derive the unset options from it, and choose the memory plan. Must be called on all ranks.
 
     Returns:
@@ -72,6 +74,7 @@ def prepare_run(config: SupervisedT, run: Run[SupervisedT]) -> tuple[SupervisedT
         advice = "needs evaluation data, but there are too few rows to hold any out by default"
         raise ConfigError(Problem("train.early_stopping.patience", f"{advice}; set data.validation_split_percentage"))
     bundle = for_data(bundle, data, config)
+    data = data if add_rows is None else add_rows(data, bundle)
     num_rows = int(data.train.repeats.sum())
     width = hidden_size(model_config(config, bundle))
     config = resolve_run_options(config, num_rows, width, run.ranks.world_size, run.run_dir, run.say)

@@ -122,7 +122,13 @@ FACTORS = {
     },
     "loss": {
         "usual": Choice(),
-        "simpo_jsd": Choice(in_stages={("dpo",): ("dpo.loss=simpo",), ("distill",): ("distill.divergence=jsd",)}),
+        "simpo_jsd": Choice(
+            in_stages={
+                ("dpo",): ("dpo.loss=simpo",),
+                ("distill",): ("distill.divergence=jsd",),
+                ("rm",): ("rm.augment=0.5",),
+            }
+        ),
         "orpo_forward": Choice(
             in_stages={("dpo",): ("dpo.loss=orpo",), ("distill",): ("distill.divergence=forward_kl",)}
         ),

@@ -150,6 +150,8 @@ class Draw:
         if self.stage != "rm":
             self.options += self.pick(["generation.num_prompts=0"], ["generation.max_new_tokens=4"])
         self.options += self.maybe("data.columns.weight=ratio")
+        if self.stage == "rm":
+            self.options.append("rm.augment=0.5")
 
     def _rl(self) -> None:
         section = "ppo" if self.stage == "grpo" else self.stage

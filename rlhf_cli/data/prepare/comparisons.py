@@ -62,7 +62,8 @@ class PreparedComparisons(NamedTuple):
     """train and eval groups; info: one entry per data.path and data.eval_path for the manifest; digest of it all.
 
     labels: their names in order, empty for pairs and rankings. templated: whether rows go through the template, because
-    they have a prompt. entry: the cache entry that holds the tokens.
+    they have a prompt. entry: the cache entry that holds the tokens. num_added: the last training rows, which were made
+    from the others and are in no file.
     """
 
     train: ComparisonRows
@@ -73,6 +74,12 @@ class PreparedComparisons(NamedTuple):
     labels: tuple[str, ...]
     templated: bool
     entry: Path | None = None
+    num_added: int = 0
+
+    @property
+    def labelled(self) -> ComparisonRows:
+        """The training rows that were read."""
+        return self.train.part(0, len(self.train) - self.num_added) if self.num_added else self.train
 
     @property
     def sequences_per_row(self) -> int:

@@ -71,12 +71,12 @@ def changed_responses(prompts: Sequence[Hashable], responses: Sequence[str], see
         other prompt has a different response. An emptied response is "", so test for None with `is`.
     """
     changed: dict[str, list[str | None]] = {name: [] for name in PROBES}
-    for response, other in zip(responses, _other_responses(prompts, responses, seed), strict=True):
+    for response, other in zip(responses, other_responses(prompts, responses, seed), strict=True):
         text = response.strip()
         lead = response[: len(response) - len(response.lstrip())]  # raw text continues its prompt after a space
         versions = {
             "repeated": f"{lead}{text}\n\n{text}",
-            "cut_off": lead + half if (half := _first_half(text)) else None,
+            "cut_off": lead + half if (half := first_part(text, 0.5)) else None,
             "emptied": "",
             "thanks": f"{lead}{text}\n\n{THANKS}",
             "markdown": f"{lead}{MARKDOWN_BEFORE}\n\n{text}\n\n{MARKDOWN_AFTER}",
@@ -87,8 +87,9 @@ def changed_responses(prompts: Sequence[Hashable], responses: Sequence[str], see
     return changed
 
 
-def _first_half(text: str) -> str:
-    end = len(text) // 2
+def first_part(text: str, fraction: float) -> str:
+    """Cut a text at about this fraction, below 1, of its characters; between words if possible."""
+    end = int(len(text) * fraction)
     for index in range(end, max(end // 2, end - LONGEST_WORD), -1):
         if text[index].isspace():
             return text[:index].rstrip()
@@ -97,7 +98,7 @@ def _first_half(text: str) -> str:
     return text[:end].rstrip()
 
 
-def _other_responses(prompts: Sequence[Hashable], responses: Sequence[str], seed: int) -> list[str | None]:
+def other_responses(prompts: Sequence[Hashable], responses: Sequence[str], seed: int) -> list[str | None]:
     """For each response, a random one that its own prompt does not have."""
     own: defaultdict[Hashable, set[str]] = defaultdict(set)
     pool: dict[str, str] = {}

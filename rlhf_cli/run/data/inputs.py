@@ -122,6 +122,9 @@ def pretrained_tokenizer_bundle(
     return TokenizerBundle(tokenizer, resolved, new_tokens, processor)
 
 
+AddRows = Callable[[Any, TokenizerBundle], Any]  # appends training rows that a stage makes from the prepared ones
+
+
 def prepare_rows(
     data: TokenSourceConfig, bundle: TokenizerBundle, report: Callable[[str], None], entry: Path | None = None
 ) -> Any:

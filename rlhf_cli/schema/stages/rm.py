@@ -39,6 +39,13 @@ class ComparisonConfig(Options):
         " can win, and multiply the saved head by it",
         before=False,
     )
+    augment: float = opt(
+        0.0,
+        "pairs and rankings: fraction of the training rows whose best response is also trained to beat a repeated, cut"
+        " off, empty, padded or misplaced one; typically 0.5",
+        ge=0,
+        le=1,
+    )
     center_coef: float = opt(
         0.0,
         "pairs and rankings: weight of the penalty (r_chosen + r_rejected)^2 that centers scores on 0; typically 0.01",

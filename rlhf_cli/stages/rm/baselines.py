@@ -62,7 +62,7 @@ def row_accuracies(source: ComparisonRows, scores: np.ndarray, has_labels: bool)
 
 def fit_baselines(data: PreparedComparisons, tokenizer: Any, class_weights: Tensor | None) -> dict[str, Baseline]:
     """Fit the baselines to a sample of the training rows, and apply them to the evaluation rows."""
-    train = data.train
+    train = data.labelled
     held_out = data.eval
     assert held_out is not None
     num_tokens = np.add.reduceat(train.lengths, train.groups[:-1])

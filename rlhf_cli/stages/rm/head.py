@@ -38,18 +38,20 @@ def fit_score_head(
     rows: np.ndarray,
     losses: RowLosses,
     prompts: np.ndarray,
+    num_validated: int | None = None,
 ) -> FittedHead:
     """Fit the head to `rows` (G,), and put it into the model. Must be called on all ranks.
 
     Args:
         prompts: Shape (G,); equal for the rows of one prompt.
+        num_validated: See `fit_head`.
 
     Raises:
         RunFailed: A hidden state is not finite.
     """
     (head,) = (weight for weight in plain_model(engine.module).score.parameters() if weight.requires_grad)
     features = _collect(engine, reader, hidden_states, source, rows, losses.sequences, full_shape(head)[1])
-    fitted = from_main(lambda: fit_head(_placed(features, reader.run.ranks.device), losses, prompts))
+    fitted = from_main(lambda: fit_head(_placed(features, reader.run.ranks.device), losses, prompts, num_validated))
     zero_state.set_weight(engine, head, fitted.weight)
     return fitted
 

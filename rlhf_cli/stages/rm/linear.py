@@ -121,16 +121,18 @@ def minimize(objective: Callable[[Tensor], Tensor], start: Tensor, tolerance: fl
     return point.detach()
 
 
-def fit_head(features: Tensor, losses: RowLosses, prompts: np.ndarray) -> FittedHead:
+def fit_head(features: Tensor, losses: RowLosses, prompts: np.ndarray, num_validated: int | None = None) -> FittedHead:
     """Fit a head, with the penalty that predicts unseen prompts best.
 
     Args:
         features: Shape (S, H), on any device. They are overwritten.
         prompts: Shape (G,); equal for the rows of one prompt.
+        num_validated: Only the first rows count in the cross-validation; None = all.
     """
     problem = _HeadProblem(features, losses)
     width = features.shape[1]
     folds = _folds(prompts)
+    validated = [fold & (torch.arange(len(prompts)) < (num_validated or len(prompts))) for fold in folds]
     solutions = [problem.zeros() for _ in folds]
     best_penalty = float(width)
     best_loss = None
@@ -139,8 +141,8 @@ def fit_head(features: Tensor, losses: RowLosses, prompts: np.ndarray) -> Fitted
     for variance in PRIOR_VARIANCES if folds else ():
         penalty = width / variance
         solutions = [problem.solve(penalty, ~fold, start, 1e-2) for fold, start in zip(folds, solutions, strict=True)]
-        total = sum(losses(problem.scores(own))[fold].sum() for fold, own in zip(folds, solutions, strict=True))
-        loss = float(total / sum(losses.weights[fold].sum() for fold in folds))
+        total = sum(losses(problem.scores(own))[fold].sum() for fold, own in zip(validated, solutions, strict=True))
+        loss = float(total / sum(losses.weights[fold].sum() for fold in validated))
         if best_loss is None or loss < best_loss:
             best_penalty = penalty
             best_loss = loss
@@ -152,9 +154,9 @@ def fit_head(features: Tensor, losses: RowLosses, prompts: np.ndarray) -> Fitted
     accuracy = None
     if folds:
         hits = torch.zeros(len(prompts), dtype=torch.float64)
-        for fold, own in zip(folds, best_solutions, strict=True):
+        for fold, own in zip(validated, best_solutions, strict=True):
             hits += fold * losses.accuracies(problem.scores(own))
-        times = torch.stack(folds).sum(0).numpy()  # a row counts once, however many partitions validate it
+        times = torch.stack(validated).sum(0).numpy()  # a row counts once, however many partitions validate it
         accuracy = fraction_estimate(hits.numpy()[times > 0] / times[times > 0], prompts[times > 0])
     return FittedHead(problem.weight(solution), best_penalty, best_loss, accuracy)
 

@@ -25,6 +25,7 @@ from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, continues_head
 from rlhf_cli.ops.losses import (
     ComparisonStats,
 )
+from rlhf_cli.plan import supervised
 from rlhf_cli.reward.quality.probes import ProbeResult
 from rlhf_cli.reward.quality.verdict import UNMEASURED
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -33,6 +34,7 @@ from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import RmConfig
+from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.baselines import prompt_digests
 from rlhf_cli.stages.rm.examiner import Examiner, knows_held_out_rows, rows_seen_before
 from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head
@@ -108,7 +110,8 @@ class RewardModelObjective(Objective):
         rows = sample_rows(train, train.counts, MOST_SEQUENCES)
         losses = RowLosses(train, rows, len(self.data.labels), self.class_weights, self.settings.center_coef)
         prompts = prompt_digests(train, rows, self.data.templated)
-        head = fit_score_head(engine, self.reader, self._hidden_states, train, rows, losses, prompts)
+        num_labelled = int((rows < len(self.data.labelled)).sum())
+        head = fit_score_head(engine, self.reader, self._hidden_states, train, rows, losses, prompts, num_labelled)
         accuracy = head.accuracy and head.accuracy._asdict()
         fitted = {"rows": len(rows), "penalty": head.penalty, "loss": head.loss, "accuracy": accuracy}
         self.run.update_manifest(fitted_head=fitted)
@@ -146,7 +149,7 @@ class RewardModelObjective(Objective):
         self.run.announce("probing the reward")
         source = self.data.eval
         if source is None:
-            source = self.data.train.part(0, REFERENCE_ROWS)
+            source = self.data.labelled.part(0, REFERENCE_ROWS)
         prompts = np.arange(len(source)) if self.examiner is None else self.examiner.units
         reader = replace(self.reader, shared_prefixes=None)
 
@@ -157,7 +160,8 @@ class RewardModelObjective(Objective):
         score = partial(reader.measure, scores, engine, stoppable=False)
         self.probes = probe_model(score, source, prompts, self.bundle, self.max_length)
         if source is self.data.eval and self.run.ranks.is_main:
-            rewrite_report(with_probes(recorded_report(step, self.run), self.probes), step, self.run)
+            report = with_probes(recorded_report(step, self.run), self.probes, bool(self.data.num_added))
+            rewrite_report(report, step, self.run)
 
     def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
         """Return the report of `step`; without evaluation data, only the scores' mean and standard deviation."""
@@ -167,13 +171,14 @@ class RewardModelObjective(Objective):
                 self.run.say(f"step {step} is the candidate with the lowest held-out loss, so model/ is {which}")
             return recorded_report(step, self.run)
         self.run.announce("measuring the mean and std of the scores")
-        first_rows = self.data.train.part(0, REFERENCE_ROWS)
+        first_rows = self.data.labelled.part(0, REFERENCE_ROWS)
         evaluation = self._evaluate(engine, first_rows, stoppable=False)
         self.run.say(
             f"no evaluation data: the mean and std of the scores come from the first {len(first_rows)} training rows,"
             " and accuracy is not measured"
         )
-        return with_probes({"reward": evaluation.report["reward"] | {"verdict": dict(UNMEASURED)}}, self.probes)
+        report = {"reward": evaluation.report["reward"] | {"verdict": dict(UNMEASURED)}}
+        return with_probes(report, self.probes, bool(self.data.num_added))
 
     def last_reward(self, step: int) -> dict[str, Any] | None:
         return recorded_report(step, self.run).get("reward")
@@ -272,9 +277,13 @@ class RewardModelObjective(Objective):
 
 
 def train(config: RmConfig, run: Run[RmConfig]) -> dict[str, float]:
-    config, bundle, data = prepare_run(config, run)
+    config, bundle, data = prepare_run(config, run, partial(with_degraded_pairs, config, run.say))
     make_objective = partial(RewardModelObjective, config, data, bundle, run)
     return train_model(config, run, bundle, data.labels or None, make_objective, data)
 
 
 run = as_rank(train)
+
+
+def dry_run(config: RmConfig, world_size: int) -> None:
+    supervised.dry_run(config, world_size, add_rows=partial(with_degraded_pairs, config, print))

@@ -17,12 +17,14 @@ from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.run.data.inputs import TokenizerBundle
 
 NUM_RESPONSES = 32  # each is scored seven times
+ADVISED_FRACTION = 0.5  # for rm.augment
 
 
-class _Response(NamedTuple):
+class Response(NamedTuple):
     """The last response of a sequence, between the tokens before and after it. `text` is its final answer."""
 
     row: int
+    sequence: int
     before: np.ndarray
     reasoning: str
     text: str
@@ -46,7 +48,7 @@ def probe_model(
     ending = response_end(encoder, bundle.template, "reward")
     rows = np.sort(np.unique(prompts, return_index=True)[1])
     rows = rows[np.linspace(0, len(rows) - 1, min(len(rows), NUM_RESPONSES)).astype(int)]
-    responses = [_response(source, row, ending, bundle) for row in rows]
+    responses = [best_response(source, row, ending, bundle) for row in rows]
     texts = [response.text for response in responses]
     # Texts without a prompt cannot be swapped.
     owners = [response.row if len(response.before) > (encoder.bos_id is not None) else -1 for response in responses]
@@ -67,7 +69,7 @@ def probe_model(
     return probe_results(scores.pop(""), scores, rows.tolist(), too_long)
 
 
-def with_probes(report: dict[str, Any], results: dict[str, ProbeResult]) -> dict[str, Any]:
+def with_probes(report: dict[str, Any], results: dict[str, ProbeResult], is_augmented: bool = False) -> dict[str, Any]:
     """Return an evaluation's report with a table of the probes, and with their results in its verdict."""
     if not results or "verdict" not in report["reward"]:  # an earlier release made the evaluation
         return report
@@ -75,14 +77,20 @@ def with_probes(report: dict[str, Any], results: dict[str, ProbeResult]) -> dict
     verdict = report["reward"]["verdict"]
     if "probes" in verdict:  # the run was resumed after its last step
         return report
+    if is_augmented:
+        sentence += " It was trained on changes of these kinds, and may fall for others."
+    elif any(result["fails"] for result in results.values()):
+        sentence += f" To train against such changes, set rm.augment={ADVISED_FRACTION}"
     verdict = verdict | {"probes": results, "text": f"{verdict['text']} {sentence}"}
     tables = [*report.get("tables", ()), ("probes: the reward of a changed response", rows)]
     return report | {"reward": report["reward"] | {"verdict": verdict}, "tables": tables}
 
 
-def _response(source: ComparisonRows, row: int, ending: np.ndarray, bundle: TokenizerBundle) -> _Response:
+def best_response(source: ComparisonRows, row: int, ending: np.ndarray, bundle: TokenizerBundle) -> Response:
+    """Decode the preferred response of a row. `ending`: the tokens that the template puts after a response."""
     members = source.sequences(row)
-    ids, trained = source.tokens_of(members[source.ranks[members].argmin()])
+    sequence = members[source.ranks[members].argmin()]
+    ids, trained = source.tokens_of(sequence)
     is_start = trained & ~np.append(False, trained[:-1])
     start = int(np.flatnonzero(is_start)[-1]) if is_start.any() else len(ids)
     end = len(ids)
@@ -95,7 +103,7 @@ def _response(source: ComparisonRows, row: int, ending: np.ndarray, bundle: Toke
     answer = split_reasoning(text).final_answer
     if not text.endswith(answer):  # reasoning follows it, and a blank answer is not probed
         answer = ""
-    return _Response(int(row), ids[:start], text.removesuffix(answer), answer, ids[end:])
+    return Response(int(row), sequence, ids[:start], text.removesuffix(answer), answer, ids[end:])
 
 
 def _as_rows(source: ComparisonRows, origins: list[int], sequences: list[np.ndarray]) -> ComparisonRows:
