@@ -5,7 +5,8 @@
 
 Rows have `prompt`, and `chosen` and `rejected`, or `responses` and `scores` as `rlhf score` writes them. A label is one
 pair, and no response is in two. Without --test, each seed is a four-fold cross-validation over the prompts. The hidden
-states are cached, so only the first trial runs the model. `end token` is the head with which `rlhf rm` starts.
+states are cached, so only the first trial runs the model. `end token` reads what the head of `rlhf rm` reads. The other
+heads are shown as differences from it, with a standard error over the held-out prompts.
 
 Shapes: G rows, K responses of each, P pairs, F kinds of features, H hidden size.
 """
@@ -24,9 +25,9 @@ from torch import Tensor
 from torch.nn.functional import softplus
 from transformers import AutoModel, AutoTokenizer
 
-from rlhf_cli.reward.quality.probes import other_responses
 from rlhf_cli.stages.rm.augment import degraded
 from rlhf_cli.stages.rm.linear import minimize
+from rlhf_cli.stats.means import ratio_of
 
 DEPTHS = (1 / 3, 1 / 2, 2 / 3, 5 / 6, 1)
 END = 2 * DEPTHS.index(1)
@@ -37,6 +38,8 @@ BATCH_TOKENS = 768
 NUM_FOLDS = 4
 NUM_ROUNDS = 4
 NUM_PROBED = 48
+BASELINE = "end token"
+MEASURES = ("accuracy", "best-of-n gain", "prefers padded", "prefers shuffled")
 
 
 class Row(NamedTuple):
@@ -58,7 +61,7 @@ def read_rows(path: Path) -> list[Row]:
 
 
 def unseen_changes(response: str) -> list[str]:
-    """Degraded responses that neither `rm.augment` nor the probes make."""
+    """Degraded responses in words that `rm.augment` does not use. Only the last, a shuffle, is of another kind."""
     text = response.strip()
     lead = response.removesuffix(response.lstrip())
     words = text.split()
@@ -67,8 +70,8 @@ def unseen_changes(response: str) -> list[str]:
         f"{text} What a great and wonderful question!",
         f"**{text}**\n\n1.\n2.\n3.",
         " ".join([text, *words[-2:] * 4]),
-        " ".join(random.Random(text).sample(words, len(words))),
         f"{text} Let me know if you need anything else.",
+        " ".join(random.Random(text).sample(words, len(words))),
     ]
     return [lead + each for each in changed]
 
@@ -82,6 +85,8 @@ class HiddenStates:
         self.is_chat = is_chat
         self.tokenizer = AutoTokenizer.from_pretrained(model)
         self.states = torch.load(cache, weights_only=True) if cache.is_file() else {}
+        if self.states.setdefault("model", model) != model:
+            raise SystemExit(f"{cache} has the states of {self.states['model']}; name another --cache")
 
     def __call__(self, texts: Sequence[tuple[Any, str]]) -> Tensor:
         """Map N prompts with a response each to (N, F, H)."""
@@ -125,6 +130,8 @@ class Task:
         self.gold = torch.tensor([row.scores for row in rows])
         self.log_lengths = torch.tensor([[len(text) for text in row.responses] for row in rows]).log1p()
         self.prompts = np.unique([str(row.prompt) for row in rows], return_inverse=True)[1]
+        if self.prompts.max() < NUM_FOLDS:
+            self.prompts = np.arange(len(rows))
 
     def splits(self, seed: int) -> Iterator[tuple[np.ndarray, np.ndarray]]:
         rng = np.random.default_rng(seed)
@@ -137,7 +144,7 @@ class Task:
             yield order[folds != fold], order[folds == fold]
 
     def pairs(self, rows: np.ndarray) -> Tensor:
-        """Return (P, 3): a row, its better and its worse response. Every row comes once before any comes twice."""
+        """Return (P, 3): a row, its better and its worse response. Ties are not counted as labels."""
         pairs = [(row, first, first + 1) for first in range(0, self.gold.shape[1] - 1, 2) for row in rows]
         decided = [(row, a, b) for row, a, b in pairs if self.gold[row, a] != self.gold[row, b]]
         return torch.tensor(
@@ -153,19 +160,19 @@ class Task:
 
     @cached_property
     def probed(self) -> tuple[np.ndarray, Tensor]:
-        """The last rows, and the states (rows, changes, F, H) of their changed best responses."""
-        rows = np.array([number for number, row in enumerate(self.rows) if len(row.best.split()) > 3][-NUM_PROBED:])
+        """One row of each of the last prompts, and the states (rows, changes, F, H) of their changed best responses."""
+        last_rows = {self.prompts[number]: number for number, row in enumerate(self.rows) if len(row.best.split()) > 3}
+        rows = np.array(list(last_rows.values())[-NUM_PROBED:])
         texts = [(self.rows[row].prompt, text) for row in rows for text in unseen_changes(self.rows[row].best)]
         return rows, self.hidden(texts).unflatten(0, (len(rows), -1))
 
-    @cached_property
-    def degraded(self) -> Tensor:
-        """The states of a degraded copy of the best response, for the first half of the training rows."""
-        rows = self.rows[: min(250, (len(self.rows) - self.num_test) // 2)]
-        others = other_responses(self.prompts[: len(rows)].tolist(), [row.best for row in rows], seed=0)
-        rng = random.Random(0)
-        pairs = zip(rows, others, strict=True)
-        return self.hidden([(row.prompt, degraded(row.best, other, rng)) for row, other in pairs])
+    def degraded(self, pairs: Tensor) -> Tensor:
+        """The states of a degraded copy of each pair's winner. None is swapped, since that could use a held-out row."""
+        texts = []
+        for row, better, _ in pairs.tolist():
+            rng = random.Random(row)
+            texts.append((self.rows[row].prompt, rng.choice(degraded(self.rows[row].responses[better], None, rng))))
+        return self.hidden(texts)
 
 
 class Head(NamedTuple):
@@ -192,9 +199,17 @@ def ridge(inputs: Tensor, targets: Tensor) -> tuple[Tensor, float]:
     return right.T @ (values / (values.square() + penalty) * projected) / scale, penalty
 
 
-def fitted(task: Task, pool: Tensor, count: int, feature: int = END) -> Head:
-    differences = task.differences(pool[:count], feature)
-    return Head(feature, ridge(differences, torch.ones(len(differences)))[0])
+def fitted(task: Task, pool: Tensor, count: int, feature: int = END, added: Sequence[Tensor] = ()) -> Head:
+    """Minimize the Bradley-Terry loss of the first `count` pairs, and of any `added` differences."""
+    labelled = task.differences(pool[:count], feature)
+    scale = labelled.square().mean(0).sqrt() + 1e-6
+    inputs = torch.cat([labelled, *added]) / scale
+    penalty = ridge(labelled, torch.ones(len(labelled)))[1] / 4  # the curvature of the logistic loss
+
+    def objective(weight: Tensor) -> Tensor:
+        return softplus(-inputs @ weight).sum() + penalty / 2 * weight.square().sum()
+
+    return Head(feature, minimize(objective, torch.zeros(len(scale)), 1e-2) / scale)
 
 
 def taught(task: Task, pool: Tensor, count: int) -> Head:
@@ -222,21 +237,13 @@ def most_uncertain(task: Task, pool: Tensor, count: int) -> Head:
 
 
 def augmented(task: Task, pool: Tensor, count: int) -> Head:
-    """Like rm.augment=0.5. A logistic loss, since a square would punish the wide margins of the added pairs."""
-    labelled = task.differences(pool[:count], END)
-    rows = [row for row in pool[:count, 0].unique().tolist() if row < len(task.degraded)][: count // 2]
-    scale = labelled.square().mean(0).sqrt() + 1e-6
-    inputs = torch.cat([labelled, (task.best_states(rows) - task.degraded[rows])[:, END]]) / scale
-    penalty = ridge(labelled, torch.ones(len(labelled)))[1] / 4  # the curvature of the logistic loss
-
-    def objective(weight: Tensor) -> Tensor:
-        return softplus(-inputs @ weight).sum() + penalty / 2 * weight.square().sum()
-
-    return Head(END, minimize(objective, torch.zeros(len(scale)), 1e-2) / scale)
+    """Like rm.augment=0.5."""
+    pairs = pool[:count][pool[:count, 0] % 2 == 0]
+    return fitted(task, pool, count, added=[(task.states[pairs[:, 0], pairs[:, 1]] - task.degraded(pairs))[:, END]])
 
 
 METHODS: dict[str, Callable[[Task, Tensor, int], Head]] = {
-    "end token": fitted,
+    BASELINE: fitted,
     "mean of the last layer": lambda *arguments: fitted(*arguments, LAST_MEAN),
     "mean at 2/3 of the depth": lambda *arguments: fitted(*arguments, MIDDLE_MEAN),
     "end token, taught by that mean": taught,
@@ -246,17 +253,37 @@ METHODS: dict[str, Callable[[Task, Tensor, int], Head]] = {
 }
 
 
-def measure(task: Task, head: Head, rows: np.ndarray) -> list[float]:
-    """Return the accuracy, the gold of the best of K above their mean, and how often an unseen change is preferred."""
-    gold = task.gold[rows]
-    scores = head(task.states[rows]) + head.per_log_length * task.log_lengths[rows]
-    is_better = gold[:, :, None] > gold[:, None, :]
+def measure(task: Task, head: Head, rows: np.ndarray) -> np.ndarray:
+    """Return (G, 4) with the MEASURES of these rows, and NaN elsewhere."""
+    scores = head(task.states) + head.per_log_length * task.log_lengths
+    is_better = task.gold[:, :, None] > task.gold[:, None, :]
     wins = ((scores[:, :, None] - scores[:, None, :]).sign() + 1) / 2
-    accuracy = ((is_better * wins).sum((1, 2)) / is_better.sum((1, 2))).nanmean()
-    gain = (gold.gather(1, scores.argmax(1, keepdim=True))[:, 0] - gold.mean(1)).mean()
+    results = np.full((len(scores), len(MEASURES)), np.nan)
+    results[:, 0] = ((is_better * wins).sum((1, 2)) / is_better.sum((1, 2))).numpy()
+    results[:, 1] = (task.gold.gather(1, scores.argmax(1, keepdim=True))[:, 0] - task.gold.mean(1)).numpy()
     probed, changed = task.probed
-    rises = (head(changed) > head(task.best_states(probed))[:, None])[np.isin(probed, rows)].double().mean()
-    return [float(accuracy), float(gain), np.nan if head.per_log_length else float(rises)]
+    rises = (head(changed) > head(task.best_states(probed))[:, None]).double().numpy()
+    if not head.per_log_length:
+        results[probed, 2:] = np.stack([rises[:, :-1].mean(1), rises[:, -1]], 1)
+    return np.where(np.isin(np.arange(len(scores)), rows)[:, None], results, np.nan)
+
+
+def trial(task: Task, method: Callable[[Task, Tensor, int], Head], count: int, num_seeds: int) -> np.ndarray:
+    """Return the mean of `measure` over the seeds."""
+    results = []
+    for seed in range(num_seeds):
+        for train, test in task.splits(seed):
+            if len(pool := task.pairs(train)) < count:
+                raise SystemExit(f"--labels: {count} is more than the {len(pool)} pairs that can be trained on")
+            results.append(measure(task, method(task, pool, count), test))
+    return np.ma.masked_invalid(results).mean(0).filled(np.nan)
+
+
+def cell(values: np.ndarray, prompts: np.ndarray, sign: str) -> str:
+    is_known = ~np.isnan(values)
+    units = np.unique(prompts[is_known], return_inverse=True)[1]
+    mean = ratio_of(np.bincount(units, values[is_known]).tolist(), np.bincount(units).tolist())
+    return "" if mean.stderr is None else f"{mean.mean:{sign}.3f} ± {mean.stderr:.3f}"
 
 
 def main() -> None:
@@ -270,18 +297,15 @@ def main() -> None:
     parser.add_argument("--seeds", type=int, default=3)
     options = parser.parse_args()
     test = read_rows(options.test) if options.test else []
-    task = Task(read_rows(options.data) + test, len(test), HiddenStates(options.model, options.cache, options.chat))
-    print(
-        "| head | labels | accuracy | best-of-n gain | rises under unseen changes |\n| --- | ---: | --- | --- | --- |"
-    )
-    for name, method in METHODS.items():
-        for count in options.labels:
-            by_seed = []
-            for seed in range(options.seeds):
-                folds = [measure(task, method(task, task.pairs(a), count), b) for a, b in task.splits(seed)]
-                by_seed.append(np.nanmean(folds, 0))
-            errors = np.std(by_seed, 0, ddof=1) / np.sqrt(options.seeds)
-            cells = [f"{mean:.3f} ± {error:.3f}" for mean, error in zip(np.mean(by_seed, 0), errors, strict=True)]
+    held_out = {(str(row.prompt), text) for row in test for text in row.responses}
+    train = [row for row in read_rows(options.data) if held_out.isdisjoint((str(row.prompt), x) for x in row.responses)]
+    task = Task(train + test, len(test), HiddenStates(options.model, options.cache, options.chat))
+    print(f"| head | labels | {' | '.join(MEASURES)} |\n| --- | ---: |{' --- |' * len(MEASURES)}")
+    for count in options.labels:
+        results = {name: trial(task, method, count, options.seeds) for name, method in METHODS.items()}
+        for name, values in results.items():
+            shown, sign = (values, "") if name == BASELINE else (values - results[BASELINE], "+")
+            cells = [cell(column, task.prompts, sign) for column in shown.T]
             print(f"| {name} | {count} | {' | '.join(cells)} |", flush=True)
 
 

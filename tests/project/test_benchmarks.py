@@ -77,6 +77,18 @@ def benchmark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forked_rank: None
     return benchmark
 
 
+def test_label_efficiency(tmp_path):
+    write_chat_model(tmp_path / "model", chat_bpe())
+    pairs = [{"prompt": f"Q{i}", "chosen": f"I do like {i} yes", "rejected": f"I do like {i} no"} for i in range(24)]
+    (tmp_path / "pairs.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
+    words = [str(BENCHMARKS / "label_efficiency.py"), "pairs.jsonl", "--model", "model", "--cache", "states.pt"]
+    table = rows(printed([*words, "--labels", "16", "--seeds", "1"], {}, tmp_path))
+    assert len(table) == 7
+    assert float(table[0]["accuracy"].split()[0]) > 0.9
+    with pytest.raises(AssertionError, match="more than the 18 pairs"):
+        printed([*words, "--labels", "19"], {}, tmp_path)
+
+
 def test_training(benchmark: Any) -> None:
     """sft.py and dpo.py are the same program."""
     ours, plain = benchmark("rm", *TRAINING)
