@@ -11,6 +11,7 @@ data:
 rm:
   head: random
   result: last # unless early stopping is on
+  calibrate: false
 optim:
   lr: 1.0e-4
   weight_decay: 0.01

@@ -16,6 +16,7 @@ data:
 rm:
   head: random
   result: last
+  calibrate: false
 optim:
   lr: 3.0e-5
 train:

@@ -15,6 +15,7 @@ model:
 rm:
   head: random
   result: last
+  calibrate: false
 optim:
   lr: 9.0e-6
   schedule: cosine

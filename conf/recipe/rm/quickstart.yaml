@@ -15,6 +15,7 @@ data:
 rm:
   head: random
   result: last
+  calibrate: false
 optim:
   lr: 2.0e-3
   weight_decay: 0.1

@@ -10,6 +10,7 @@ data:
 rm:
   head: random
   result: last # unless early stopping is on
+  calibrate: false
   class_weights: balanced
 optim:
   lr: 3.0e-4
