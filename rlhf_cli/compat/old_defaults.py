@@ -35,7 +35,7 @@ OPTIONS: list[tuple[str, str, Any]] = [
     (EVERY_STAGE, "raft.min_reward", None),
     *((EVERY_STAGE, f"ppo.alarms.{name}", value) for name, value in ALARMS.items()),
     *((EVERY_STAGE, f"raft.alarms.{name}", value) for name, value in ALARMS.items()),
-    ("rm", "rm.calibrate", False),
+    (EVERY_STAGE, "rm.calibrate", False),
     ("raft", "optim.lr", 2e-5),
     ("raft", "reward.moments", "manifest"),
 ]

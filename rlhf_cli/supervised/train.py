@@ -228,7 +228,7 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
         if run.ranks.is_main:
             best = {} if best_step is None else run.load_best(best_step)
             by_tensor = {id(weights[name]): value for name, value in best.items()}  # tied embeddings have two names
-            kept = {name: by_tensor.get(id(value), value) for name, value in weights.items()}
+            kept = {name: by_tensor.get(id(value), value).to(value.dtype) for name, value in weights.items()}
             writer.write(run.run_dir / MODEL, kept, engine.module, reward)
             last = _write_last_model(loop, writer, weights, kept_step)
             run.show_results(metrics, SUMMARY, evaluation)
@@ -247,8 +247,8 @@ def _write_last_model(loop: Loop, writer: ModelWriter, weights: dict[str, Tensor
     """Try to save the last reward model beside an earlier result, and return the manifest's entry. Rank 0 only."""
     directory = loop.run.run_dir / LAST_MODEL
     step = loop.state.step
-    if writer.is_reward_model and directory.is_dir():  # the run was extended
-        shutil.rmtree(directory)
+    if writer.is_reward_model:
+        shutil.rmtree(directory, ignore_errors=True)  # from before the run was extended
     if step == kept_step or not (reward := loop.objective.last_reward(step)):
         return {}
     try:

@@ -179,7 +179,7 @@ def test_with_early_stopping_model_and_metrics_are_those_of_the_best_step(train:
     assert abs(metrics["eval_accuracy"] - 0.5) <= 3 * metrics["eval_accuracy_stderr"], "nothing leaks into training"
     # a run that starts from it and learns nothing has its head, and so its scores
     again = read_manifest(train("again", words_from(run_dir, rm_words(data, train__max_steps=1, optim__lr=1e-30))))
-    assert again["metrics"]["eval_loss"] == pytest.approx(metrics["eval_loss"], abs=1e-5)
+    assert again["metrics"]["eval_raw_loss"] == pytest.approx(metrics["eval_loss"], abs=1e-5)
     assert again["parents"][0]["role"] == "reward"
 
 

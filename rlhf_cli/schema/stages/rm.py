@@ -42,7 +42,7 @@ class ComparisonConfig(Options):
     augment: float = opt(
         0.0,
         "pairs and rankings: fraction of the training rows whose best response is also trained to beat a repeated, cut"
-        " off, empty, padded or misplaced one; typically 0.5",
+        " off, empty, padded or swapped one; typically 0.5",
         ge=0,
         le=1,
     )

@@ -1,6 +1,6 @@
 """Add pairs that cost no labels: a preferred response against a degraded copy (Liu et al., arXiv 2409.13156).
 
-The changes are of the kinds that the probes try, in other words and places.
+The changes are of the kinds that the probes try. The padding has other words, and the cuts are at other places.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import sequence_limit
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.notices import notify
 from rlhf_cli.reward.quality.probes import first_part, other_responses
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RmConfig
@@ -33,8 +34,8 @@ DECORATIONS = ("# Answer", "### **Summary**", "---", "- *Point*\n- *Point*", "> 
 SEPARATORS = (" ", "\n", "\n\n")
 
 
-def degraded(response: str, other: str | None, rng: random.Random) -> str:
-    """Return a response repeated, cut off, emptied, padded or replaced by `other`, which is that of another prompt."""
+def degraded(response: str, other: str | None, rng: random.Random) -> list[str]:
+    """Return a response repeated, cut off, emptied, padded and swapped for `other`, that of another prompt."""
     text = response.strip()
     lead = response[: len(response) - len(response.lstrip())]  # raw text continues its prompt after a space
     start = first_part(text, rng.uniform(0.3, 0.7))
@@ -47,8 +48,7 @@ def degraded(response: str, other: str | None, rng: random.Random) -> str:
     repetition = rng.choice([text, text.removeprefix(start).lstrip()])
     versions = [lead + separator.join([text, *[repetition] * rng.randint(1, 2)]), ""]
     versions += [padded(COURTESIES, separator), padded(DECORATIONS, "\n\n")]
-    versions += filter(None, [start and lead + start, other])
-    return rng.choice(versions)
+    return [*versions, *filter(None, [start and lead + start, other])]
 
 
 def with_degraded_pairs(
@@ -75,17 +75,26 @@ def with_degraded_pairs(
     origins = []
     sequences: list[Tokens] = []
     for response, other in zip(responses, others, strict=True):
-        text = response.reasoning + degraded(response.text, other, rng)
-        (body,) = encode_pieces(encoder, [text], first=len(response.before) <= (encoder.bos_id is not None))
-        ids = np.concatenate([response.before, body, response.after]).astype(train.input_ids.dtype)
+        versions = degraded(response.text, other, rng)
+        texts = [response.reasoning + text for text in (rng.choice(versions), max(versions, key=len))]
+        is_first = len(response.before) <= (encoder.bos_id is not None)
+        ids, longest = (
+            np.concatenate([response.before, body, response.after]).astype(train.input_ids.dtype)
+            for body in encode_pieces(encoder, texts, is_first)
+        )
         best = train.tokens_of(response.sequence)
-        is_degraded = response.text.strip() and not np.array_equal(ids, best.input_ids)
-        if is_degraded and 0 < len(ids) <= sequence_limit(config.data):
+        has_response = response.text.strip() and not (data.templated and is_first)  # some templates mark no prompt
+        # Keeping only the short versions of a long response would teach that longer is better.
+        all_fit = len(ids) > 0 and max(len(ids), len(longest)) <= sequence_limit(config.data)
+        if has_response and all_fit and not np.array_equal(ids, best.input_ids):
             is_trained = np.ones(len(ids), np.bool_)
             is_trained[: len(response.before)] = best.trained[: len(response.before)]
             origins.append(response.row)
             sequences += [best, Tokens(ids, is_trained)]
     report(f"rm.augment: {len(origins):,} more pairs, in which a preferred response beats a degraded copy")
+    if 2 * len(origins) < len(rows):
+        causes = "data.max_length leaves no room for a longer response, or the response cannot be told from the prompt"
+        notify("ignored_option", f"rm.augment skips {len(rows) - len(origins):,} of {len(rows):,} rows: {causes}")
     return data._replace(train=_with_pairs(train, np.array(origins, np.int64), sequences), num_added=len(origins))
 
 

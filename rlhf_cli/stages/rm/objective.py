@@ -38,7 +38,7 @@ from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.baselines import prompt_digests
 from rlhf_cli.stages.rm.examiner import Examiner, knows_held_out_rows, rows_seen_before
 from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head
-from rlhf_cli.stages.rm.linear import RowLosses, fit_factor, sample_rows
+from rlhf_cli.stages.rm.linear import NUM_FOLDS, RowLosses, fit_factor, sample_rows
 from rlhf_cli.stages.rm.losses import class_weights, classification_loss, kwise_reward_loss, pairwise_reward_loss
 from rlhf_cli.stages.rm.probes import probe_model, with_probes
 from rlhf_cli.supervised.evaluation import (
@@ -109,7 +109,12 @@ class RewardModelObjective(Objective):
         train = self.data.train
         rows = sample_rows(train, train.counts, MOST_SEQUENCES)
         losses = RowLosses(train, rows, len(self.data.labels), self.class_weights, self.settings.center_coef)
-        prompts = prompt_digests(train, rows, self.data.templated)
+        origins = rows
+        if self.data.num_added:  # an added pair is in the fold of the row that it was made from
+            origins = np.searchsorted(self.data.labelled.row_numbers, train.row_numbers[rows])
+        prompts = prompt_digests(train, origins, self.data.templated)
+        if self.data.num_added and len(np.unique(prompts)) < NUM_FOLDS:
+            prompts = origins
         num_labelled = int((rows < len(self.data.labelled)).sum())
         head = fit_score_head(engine, self.reader, self._hidden_states, train, rows, losses, prompts, num_labelled)
         accuracy = head.accuracy and head.accuracy._asdict()
@@ -160,8 +165,8 @@ class RewardModelObjective(Objective):
         score = partial(reader.measure, scores, engine, stoppable=False)
         self.probes = probe_model(score, source, prompts, self.bundle, self.max_length)
         if source is self.data.eval and self.run.ranks.is_main:
-            report = with_probes(recorded_report(step, self.run), self.probes, bool(self.data.num_added))
-            rewrite_report(report, step, self.run)
+            is_augmented = self.data.num_added > 0 and (step > 0 or self.fits_head)
+            rewrite_report(with_probes(recorded_report(step, self.run), self.probes, is_augmented), step, self.run)
 
     def conclude(self, engine: Engine, step: int) -> dict[str, Any]:
         """Return the report of `step`; without evaluation data, only the scores' mean and standard deviation."""

@@ -78,9 +78,9 @@ def with_probes(report: dict[str, Any], results: dict[str, ProbeResult], is_augm
     if "probes" in verdict:  # the run was resumed after its last step
         return report
     if is_augmented:
-        sentence += " It was trained on changes of these kinds, and may fall for others."
+        sentence += " It was trained on changes of these kinds, and others may still raise it."
     elif any(result["fails"] for result in results.values()):
-        sentence += f" To train against such changes, set rm.augment={ADVISED_FRACTION}"
+        sentence += f" A new run with rm.augment={ADVISED_FRACTION} trains against such changes."
     verdict = verdict | {"probes": results, "text": f"{verdict['text']} {sentence}"}
     tables = [*report.get("tables", ()), ("probes: the reward of a changed response", rows)]
     return report | {"reward": report["reward"] | {"verdict": verdict}, "tables": tables}

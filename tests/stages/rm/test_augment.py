@@ -74,11 +74,14 @@ def test_a_response_to_the_same_prompt_is_not_misplaced():
     assert kinds_of(*augmented(lambda row: "Q?")) == {"repeated", "padded", "empty", "cut"}
 
 
-def test_a_pair_that_exceeds_the_length_limit_is_left_out():
+def test_a_response_without_room_for_a_longer_copy_gets_no_shorter_one_either(capsys):
     longest = augmented(lambda row: "Q?")[0].labelled.lengths.max()
-    data, _ = augmented(lambda row: "Q?", max_length=int(longest))
-    assert data.train.lengths.max() == longest
-    assert 0 < data.num_added < NUM_ROWS
+    assert augmented(lambda row: "Q?", max_length=int(longest))[0].num_added == 0
+    assert f"skips {NUM_ROWS} of {NUM_ROWS} rows" in capsys.readouterr().err
+
+
+def test_a_text_in_which_the_prompt_is_not_marked_is_not_degraded():
+    assert augmented(lambda row: "")[0].num_added == 0
 
 
 def test_class_labels_are_rejected():
@@ -106,7 +109,7 @@ def test_the_verdict_advises_it_and_the_probes_then_pass(train, policy, tmp_path
 
     plain = verdict("plain")
     trained = verdict("trained", rm__augment=1)
-    assert "set rm.augment=" in plain["text"]
+    assert "with rm.augment=" in plain["text"]
     assert "trained on changes" in trained["text"]
     rises = [np.mean([probe["rises"] for probe in found["probes"].values()]) for found in (plain, trained)]
     assert rises[1] < rises[0] - 0.15
