@@ -28,7 +28,7 @@ from rlhf_cli.rollout.vllm.client import open_vllm
 from rlhf_cli.rollout.vllm.generation import VllmGeneration
 from rlhf_cli.rollout.vllm.images import check_images, encoded_pixels
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
-from rlhf_cli.rollout.vllm.weights import tied_head_name, write_weights
+from rlhf_cli.rollout.vllm.weights import tied_head_name
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import VllmConfig
@@ -39,6 +39,7 @@ from tests.support.rl_cases import COMMON, function
 from tests.support.stage_cases import run_stage
 from tests.support.stand_in_vllm import ForkedServer, write_python
 from tests.support.tiny_models import noisy
+from tests.support.vllm_cases import sent_weights
 
 with_stand_in = mock.patch.object(vllm_process, "subprocess", SimpleNamespace(Popen=ForkedServer, DEVNULL=None))
 
@@ -139,10 +140,7 @@ def test_other_image_tokens_than_ours_end_the_run(num_tokens, policy, run_on_ran
 def test_with_images_the_weights_are_those_of_the_published_class(family, tmp_path):
     model = load_policy(ReadModelConfig(), write_image_model(tmp_path / "base", family), torch.float32)
     model = noisy(add_lora(model, LoraConfig(enabled=True, r=4)), seed=1)
-    sent = {}
-    for file in write_weights(model, 0, 1, with_towers=True):
-        with file:
-            sent |= {name: tensor.clone() for name, tensor in load_file(f"/proc/self/fd/{file.fileno()}").items()}
+    sent = sent_weights(model, with_towers=True)
     if tied_head := tied_head_name(model, with_towers=True):
         del sent[tied_head]
     model.merge_and_unload().save_pretrained(tmp_path / "saved")

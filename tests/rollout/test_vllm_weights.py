@@ -3,6 +3,7 @@
 The tests with the real vLLM run only if RLHF_VLLM names its environment (`rlhf install-vllm`).
 """
 
+import os
 from contextlib import closing
 from pathlib import Path
 
@@ -19,7 +20,7 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
-from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files
+from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.schema.generation import RolloutVllmConfig
@@ -104,6 +105,22 @@ def test_an_adapter_on_a_tied_head_leaves_the_embeddings_alone(tmp_path):
     assert torch.equal(sent["model.embed_tokens.weight"], model.get_input_embeddings().weight)
     hidden = torch.randn(3, SHAPE["hidden_size"])
     torch.testing.assert_close(hidden @ sent["lm_head.weight"].T, model.get_output_embeddings()(hidden))
+
+
+def test_later_weights_replace_the_earlier_ones_in_the_same_files(tmp_path):
+    """The model has two dtypes, and an odd number of narrow elements before a wide one."""
+    model = load_policy(ReadModelConfig(), write_model("gemma2", tmp_path), torch.bfloat16)
+    model.model.norm.register_buffer("a", torch.ones(3, dtype=torch.bfloat16))
+    model.model.norm.register_buffer("b", torch.tensor(2.0))
+    open_before = set(os.listdir("/proc/self/fd"))
+    with closing(WeightFiles()) as files:
+        paths = files.write_part(model, 0, 1)
+        inodes = [os.stat(path).st_ino for path in paths]
+        noisy(model, seed=1)
+        assert [os.stat(path).st_ino for path in files.write_part(model, 0, 1)] == inodes
+        sent = {name: tensor.clone() for path in paths for name, tensor in load_file(path).items()}
+    torch.testing.assert_close(sent, dict(model.state_dict()), rtol=0, atol=0)
+    assert set(os.listdir("/proc/self/fd")) <= open_before
 
 
 def load_without_last_block(ranks, path, python):

@@ -1,24 +1,24 @@
 """The Python that runs vLLM or its stand-in, and the weights that are sent to it."""
 
 import os
+from contextlib import closing
 from typing import Any
 
 import pytest
 from safetensors.torch import load_file
 
-from rlhf_cli.rollout.vllm.weights import write_weights
+from rlhf_cli.rollout.vllm.weights import WeightFiles
 from rlhf_cli.schema.generation import VllmConfig
 from tests.support.stand_in_vllm import write_python
 
 REAL_VLLM = "RLHF_VLLM" in os.environ  # a wrong path fails the tests, instead of selecting the stand-in
 
 
-def sent_weights(model, num_parts=1):
+def sent_weights(model, num_parts=1, with_towers=False):
     weights = {}
     for part in range(num_parts):
-        for file in write_weights(model, part, num_parts):
-            with file:
-                block = load_file(f"/proc/self/fd/{file.fileno()}")
+        with closing(WeightFiles()) as files:
+            for block in map(load_file, files.write_part(model, part, num_parts, with_towers)):
                 assert not weights.keys() & block.keys()
                 weights |= {name: tensor.clone() for name, tensor in block.items()}
     return weights

@@ -9,7 +9,7 @@ from __future__ import annotations
 import gc
 import shutil
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -32,7 +32,7 @@ from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
 from rlhf_cli.rollout.vllm.images import adapt_config, check_images, image_arguments
 from rlhf_cli.rollout.vllm.memory import gpu_arguments
 from rlhf_cli.rollout.vllm.process import VllmProcess
-from rlhf_cli.rollout.vllm.weights import served_model, tied_head_name, weight_files
+from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
 from rlhf_cli.runtime.distributed import GENERATION, Ranks, barrier, broadcast_object, long_work, memory_phase
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
@@ -118,7 +118,7 @@ class VllmClient:
             self.process.call("start", **arguments | config.vllm.arguments)
 
     def load_weights(self, files: list[str]) -> None:
-        """Generate with the weights in `files` (see `weight_files`) from now on. A vLLM that sleeps reads them whenever
+        """Generate with the weights in `files` (see `WeightFiles`) from now on. A vLLM that sleeps reads them whenever
         it wakes."""
         self.process.call("set_weights", files=files, tied_head=self.tied_head)
         barrier()
@@ -189,7 +189,7 @@ class LearnerClient(VllmClient):
     ):
         self.policy = policy
         self.make_room = make_room
-        self._files = ExitStack()
+        self._files = WeightFiles()
         self._synced_step: int | None = None
         sleeps = policy.ranks.device.type != "cpu"
         with make_room():
@@ -200,8 +200,7 @@ class LearnerClient(VllmClient):
         step = self.policy.inner.global_steps
         if step == self._synced_step:
             return
-        self._files.close()  # first, so that CPU memory never holds two copies
-        self.load_weights(self._files.enter_context(weight_files(self.policy.unhooked, self.ranks, self.has_images)))
+        self.load_weights(self._files.write(self.policy.unhooked, self.ranks, self.has_images))
         self._synced_step = step
 
     def close(self) -> None:

@@ -1,19 +1,21 @@
 """A policy's weights as vLLM reads them: adapters merged, under the names and in the layout of a checkpoint.
 
 They are safetensors files in CPU memory, which vanish with the process that made them. There is one copy per node: its
-ranks each write some of the blocks, and every vLLM worker on the node reads all of them. A GPU never holds more than
-one block and one further tensor for this.
+ranks each write some of the blocks, and every vLLM worker on the node reads all of them. For this, a GPU holds one
+block, and a converted copy if the checkpoint's layout differs.
 """
 
 from __future__ import annotations
 
 import copy
+import json
+import mmap
 import os
 import re
 import socket
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any, BinaryIO
+from contextlib import closing, contextmanager
+from typing import Any
 
 import torch
 from peft.tuners.tuners_utils import BaseTunerLayer
@@ -35,28 +37,49 @@ BLOCK_NAME = re.compile(r".*?\.\d+(?=\.|$)")  # model.layers.3
 SIGLIP_NAME = re.compile(r"vision_tower\.(?!vision_model\.)")
 
 
-@contextmanager
-def weight_files(model: nn.Module | None, ranks: Ranks, with_towers: bool = False) -> Iterator[list[str]]:
-    """Yield the paths of files that hold all weights of a causal LM. All ranks enter and leave.
+class WeightFiles:
+    """This rank's files, one per block. They stay mapped, so later weights are copied straight into their pages."""
 
-    Args:
-        model: Plain or with adapters. If it is sharded by ZeRO-3, it must be without DeepSpeed's hooks. If not, all
-            but one rank per node may pass None.
-        with_towers: See `served_model`.
-    """
-    host = socket.gethostname()
-    writers = gather_objects(host if model is not None else None)
-    with ExitStack() as stack:
+    def __init__(self) -> None:
+        self._files: list[tuple[int, dict[str, Tensor]]] = []
+
+    def write(self, model: nn.Module | None, ranks: Ranks, with_towers: bool = False) -> list[str]:
+        """Store all weights of a causal LM, and return the paths of this node's files. All ranks call it.
+
+        Args:
+            model: Plain or with adapters, and the same in each call. If it is sharded by ZeRO-3, it must be without
+                DeepSpeed's hooks. If not, all but one rank per node may pass None.
+            with_towers: See `served_model`.
+        """
+        host = socket.gethostname()
+        writers = gather_objects(host if model is not None else None)
         paths = []
         if model is not None:
-            for file in write_weights(model, writers[: ranks.rank].count(host), writers.count(host), with_towers):
-                stack.enter_context(file)
-                paths.append(f"/proc/{os.getpid()}/fd/{file.fileno()}")
-        yield [path for node, written in gather_objects((host, paths)) if node == host for path in written]
+            paths = self.write_part(model, writers[: ranks.rank].count(host), writers.count(host), with_towers)
+        return [path for node, written in gather_objects((host, paths)) if node == host for path in written]
+
+    def write_part(self, model: nn.Module, part: int, num_parts: int, with_towers: bool = False) -> list[str]:
+        """Store every `num_parts`-th block, starting at block `part`, and return the paths of their files."""
+        for number, weights in enumerate(_blocks(model, part, num_parts, with_towers)):
+            if number == len(self._files):
+                self._files.append(_mapped_file(weights))
+            for name, mapped in self._files[number][1].items():
+                mapped.copy_(weights.pop(name))
+        return [f"/proc/{os.getpid()}/fd/{descriptor}" for descriptor, _ in self._files]
+
+    def close(self) -> None:
+        while self._files:
+            os.close(self._files.pop()[0])
 
 
-def write_weights(model: nn.Module, part: int, num_parts: int, with_towers: bool = False) -> Iterator[BinaryIO]:
-    """Write every `num_parts`-th block, starting at block `part`, to a file each. The caller closes the files."""
+@contextmanager
+def weight_files(model: nn.Module | None, ranks: Ranks, with_towers: bool = False) -> Iterator[list[str]]:
+    """Yield the paths of weights that are stored once; see `WeightFiles.write`."""
+    with closing(WeightFiles()) as files:
+        yield files.write(model, ranks, with_towers)
+
+
+def _blocks(model: nn.Module, part: int, num_parts: int, with_towers: bool) -> Iterator[dict[str, Tensor]]:
     shell = served_model(model, with_towers)
     blocks = _layers_by_block(model, shell, with_towers)
     # Nothing is converted or written until every rank has its block: gathering would make the others wait for it.
@@ -68,7 +91,8 @@ def write_weights(model: nn.Module, part: int, num_parts: int, with_towers: bool
                     if number == part:
                         weights |= _merged_weights(name, layer)
         if weights:
-            yield _write_file(checkpoint_weights(shell, weights))
+            weights = checkpoint_weights(shell, weights)
+            yield weights
 
 
 def served_model(model: nn.Module, with_towers: bool = False) -> Any:
@@ -92,14 +116,13 @@ def checkpoint_weights(shell: Any, weights: dict[str, Tensor]) -> dict[str, Tens
     Args:
         shell: The `served_model`.
     """
-    converted = revert_weight_conversion(shell, {name: tensor.cpu() for name, tensor in weights.items()})
+    converted = revert_weight_conversion(shell, weights)
     # vLLM reads only the published layout, which transformers does not restore for these.
     if shell.config.model_type in ("gemma3", "llava") and shell.config.vision_config.model_type != "pixtral":
         converted = {SIGLIP_NAME.sub("vision_tower.vision_model.", name): tensor for name, tensor in converted.items()}
     if shell.config.model_type == "qwen3_vl_moe":
-        converted |= {name: tensor.cpu().mT for name, tensor in weights.items() if ".experts." in name}
-    # The results may be views of one tensor, which safetensors rejects.
-    return {name: tensor.clone(memory_format=torch.contiguous_format) for name, tensor in converted.items()}
+        converted |= {name: tensor.mT for name, tensor in weights.items() if ".experts." in name}
+    return converted
 
 
 def tied_head_name(model: nn.Module, with_towers: bool = False) -> str | None:
@@ -150,11 +173,12 @@ def _own_weights(module: nn.Module) -> dict[str, Tensor]:
 
 
 def _merged_weights(name: str, layer: nn.Module) -> dict[str, Tensor]:
-    """Copies of a layer's weights with its adapter merged in, by full name."""
+    """A layer's weights with its adapter merged in, by full name. They stay valid when ZeRO-3 releases the layer."""
     prefix = f"{name}." if name else ""
     if not isinstance(layer, BaseTunerLayer):
-        copies = {key: tensor.detach().clone() for key, tensor in _own_weights(layer).items()}
-        plain = copies if rows_of(layer) is None else with_rows_written(layer, copies)
+        plain = {key: tensor.detach() for key, tensor in _own_weights(layer).items()}
+        if rows_of(layer) is not None:
+            plain = with_rows_written(layer, {key: tensor.clone() for key, tensor in plain.items()})
         return {prefix + key: tensor for key, tensor in plain.items()}
     with merged_copies(layer):
         if not all(part.merged for part in layer.modules() if isinstance(part, BaseTunerLayer)):
@@ -162,8 +186,19 @@ def _merged_weights(name: str, layer: nn.Module) -> dict[str, Tensor]:
         return {prefix + key: tensor.detach() for key, tensor in _own_weights(layer.get_base_layer()).items()}
 
 
-def _write_file(weights: dict[str, Tensor]) -> BinaryIO:
-    file = open(memory_file("weights"), "wb")  # noqa: SIM115 - the caller closes it
-    file.write(save(weights))
-    file.flush()
-    return file
+def _mapped_file(weights: dict[str, Tensor]) -> tuple[int, dict[str, Tensor]]:
+    """Make a safetensors file for tensors like these. Returns its descriptor, and the tensors in its pages."""
+    # The library's header for empty tensors has the format's names of the dtypes.
+    entries = json.loads(save({name: torch.empty(0, dtype=tensor.dtype) for name, tensor in weights.items()})[8:])
+    size = 0
+    for name, tensor in sorted(weights.items(), key=lambda item: -item[1].itemsize):  # keeps all of them aligned
+        entries[name] |= {"shape": tensor.shape, "data_offsets": (size, size + tensor.nbytes)}
+        size += tensor.nbytes
+    header = json.dumps(entries).encode()
+    header += b" " * (-len(header) % 8)
+    descriptor = memory_file("weights")
+    start = os.write(descriptor, len(header).to_bytes(8, "little") + header)
+    os.ftruncate(descriptor, start + size)
+    data = torch.frombuffer(mmap.mmap(descriptor, 0), dtype=torch.uint8)[start:]
+    regions = {name: data[slice(*entry["data_offsets"])] for name, entry in entries.items()}
+    return descriptor, {name: regions[name].view(tensor.dtype).view(tensor.shape) for name, tensor in weights.items()}
