@@ -36,6 +36,8 @@ OPTIONS: list[tuple[str, str, Any]] = [
     *((EVERY_STAGE, f"ppo.alarms.{name}", value) for name, value in ALARMS.items()),
     *((EVERY_STAGE, f"raft.alarms.{name}", value) for name, value in ALARMS.items()),
     (EVERY_STAGE, "rm.calibrate", False),
+    (EVERY_STAGE, "train.save_every", 0),
+    ("raft", "train.save_every", 1),
     ("raft", "optim.lr", 2e-5),
     ("raft", "reward.moments", "manifest"),
 ]

@@ -117,7 +117,7 @@ def _loop_state(path: Path) -> dict[str, Any]:
     if damage := checkpoint.find_damage(path):
         raise ModelError(f"it is corrupt ({damage}); name another checkpoint")
     state: dict[str, Any] = json.loads((path / checkpoint.LOOP_STATE).read_text(encoding="utf-8"))
-    if state["schema_version"] != checkpoint.SCHEMA_VERSION:
+    if state["schema_version"] not in range(1, checkpoint.SCHEMA_VERSION + 1):
         raise ModelError(f"it has format {state['schema_version']}, which this release cannot read; upgrade rlhf")
     return state
 

@@ -56,7 +56,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING
 from rlhf_cli.runtime.output.metrics import Display
 from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
-from rlhf_cli.schema.options import AUTO
+from rlhf_cli.schema.options import AUTO, Unset
 from rlhf_cli.schema.sections import ParallelConfig
 
 EXAMPLE_CHARS = 600  # of each part of the example
@@ -377,7 +377,9 @@ def describe_storage(host: int, checkpoint: int, train: Any, for_vllm: int = 0) 
         train: Settings with `save_every` and `keep_checkpoints`.
         for_vllm: Bytes of the weights that each node keeps for vLLM.
     """
-    saved = f"{train.keep_checkpoints} kept" if train.save_every else "written every half hour (train.save_every=0)"
+    saved = f"{train.keep_checkpoints} kept" if train.save_every else "written every half hour"
+    if isinstance(train.save_every, Unset):
+        saved += "; spaced to take at most 5% of the time (train.save_every=auto)"
     offloaded = f"{gib(host)} per rank, offloaded" if host else "nothing offloaded"
     if for_vllm:
         offloaded += f"; {gib(for_vllm)} per node for vLLM's weights"

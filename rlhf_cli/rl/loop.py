@@ -66,10 +66,11 @@ from rlhf_cli.run.model.trial import try_largest_pass
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
 from rlhf_cli.run.session import Run, prune_best, saved_state
-from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
+from rlhf_cli.runtime.checkpoint import ASSUMED_RATE, NEGLIGIBLE_BYTES, WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import LOADING, any_rank, memory_phase
 from rlhf_cli.runtime.output.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
+from rlhf_cli.runtime.zero_state import can_hold_weights
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
 
@@ -132,7 +133,8 @@ class IterationLoop(Generic[StateT]):
         run.announce("loading the models")
         with memory_phase(LOADING):
             self.models = models = Models(config, bundle, run, checkpoint)
-        self.parts = models.parts()
+        self._stage_parts: dict[str, CheckpointPart] = {}
+        run.holds_best = can_hold_weights(models.policy)
         self._checkpoint = checkpoint
         if checkpoint is not None:
             run.load_checkpoint(checkpoint, self.parts)
@@ -174,9 +176,18 @@ class IterationLoop(Generic[StateT]):
     def _measure_probe(self) -> list[float]:
         return measure_probe(self.passes, self.state.probe, self.generator.prompts)
 
+    @property
+    def parts(self) -> dict[str, CheckpointPart]:
+        """The directories of a checkpoint of the current state."""
+        with_moments = self.state.is_training or not self.run.config.models.resets_optimizer
+        return self.models.parts(with_moments) | self._stage_parts
+
+    def _save(self) -> None:
+        self.run.save_checkpoint(self.state, self.parts)
+
     def add_part(self, name: str, part: CheckpointPart) -> None:
         """Keep a further directory in every checkpoint, and read it now if the run has resumed."""
-        self.parts[name] = part
+        self._stage_parts[name] = part
         if self._checkpoint is not None:
             part.read(self._checkpoint / name)
 
@@ -194,7 +205,11 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         save_every = self.config.train.save_every
         total = self.config.iterations.num_iterations
-        save = partial(run.save_checkpoint, state, self.parts)
+        num_bytes = sum(part.num_bytes for part in self.parts.values())
+        is_negligible = num_bytes < NEGLIGIBLE_BYTES
+        if save_every:  # the first fallback checkpoint does not wait for an estimate
+            run.save_seconds = num_bytes / ASSUMED_RATE
+        is_skipped = False
         run.watch.loop_started()
         if run.display is not None:
             run.display.start(state.iteration, total, "iteration")
@@ -218,20 +233,22 @@ class IterationLoop(Generic[StateT]):
                 stopped = True
             except (CollectingFailed, JobFailed):
                 if state.iteration:  # what failed, a server for one, may come back
-                    save()
+                    self._save()
                 if self.log is not None:
                     self.log.close(interrupted=True)
                 raise
-            if stopped or (save_every and state.iteration % save_every == 0):
-                save()
-            elif not save_every and any_rank(run.is_autosave_due):
-                run.autosave(save)
+            is_skipped = not (stopped or (save_every and is_negligible) or any_rank(run.is_autosave_due))
+            if stopped or (save_every and state.iteration % save_every == 0 and not is_skipped):
+                self._save()
+            elif not (save_every or is_skipped):
+                run.autosave(self._save)
             self._add_time("checkpoint")
+        is_outdated = is_skipped or (not was_evaluated and self._ends_with_extra_candidate())
         if not stopped and save_every and state.iteration % save_every:
-            save()
-        elif not stopped and save_every and not was_evaluated and self._ends_with_extra_candidate():
-            try:  # the checkpoint of this iteration predates its evaluation
-                save()
+            self._save()
+        elif not stopped and save_every and is_outdated:
+            try:  # the newest checkpoint predates the last evaluation
+                self._save()
             except RunFailed as error:
                 notify("write_failed", f"{error}. An extended run cannot return to iteration {state.iteration}")
         if self.log is not None:
@@ -451,7 +468,7 @@ class IterationLoop(Generic[StateT]):
         size = f"{sum(part.num_bytes for part in self.parts.values()) / 1e9:.3g} GB"
         run.say(f"keeping the final state ({size}), from which more iterations continue; `rlhf clean` deletes it")
         consequence = "the results are saved, and ppo.continue_from can branch from them with a new optimizer"
-        run.autosave(partial(run.save_checkpoint, self.state, self.parts), "final state", consequence)
+        run.autosave(self._save, "final state", consequence)
         if run.ranks.is_main:
             prune_best(run.run_dir)
 

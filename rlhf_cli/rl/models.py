@@ -187,9 +187,9 @@ class Models:
         reward_head.set_score_scale(plain_model(self.critic.module).config, scale)
         reward_head.set_score_scale(self.writers[CRITIC].config, scale)
 
-    def parts(self) -> dict[str, CheckpointPart]:
+    def parts(self, with_moments: bool = True) -> dict[str, CheckpointPart]:
         """What a checkpoint holds of the models, by directory."""
-        parts = {POLICY: engine_part(self.policy)}
+        parts = {POLICY: engine_part(self.policy, with_moments)}
         if self.critic is not None:
             parts[CRITIC] = engine_part(self.critic)
         if self.average is not None:

@@ -85,6 +85,11 @@ class RlState:
         """The iterations for which the user's code has run."""
         return self.iteration
 
+    @property
+    def is_training(self) -> bool:
+        """Whether an iteration was interrupted between two of its optimizer steps."""
+        return False
+
     def forget_scores(self) -> None:
         """Drop what must not be compared with the results of edited code."""
         for name in ("reward", "reward_stderr"):

@@ -54,20 +54,21 @@ from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
+from rlhf_cli.schema.options import Unset
 from rlhf_cli.user_code.pinned import pin
 
 ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
 TrainingConfig = SupervisedConfig | RlConfig
 
-AUTOSAVE_SECONDS = 1800.0  # between fallback checkpoints when train.save_every=0
+AUTOSAVE_SECONDS = 1800.0  # the least between fallback checkpoints
 UNSAVED = "training continues, but progress since the last checkpoint is unsaved"
 
 
-def engine_part(engine: Engine) -> CheckpointPart:
+def engine_part(engine: Engine, with_moments: bool = True) -> CheckpointPart:
     """Return the checkpoint part for an engine's master weights and optimizer state."""
-    write = partial(zero_state.export_state, engine)
+    write = partial(zero_state.export_state, engine, with_moments=with_moments)
     read = partial(zero_state.import_state, engine)
-    return CheckpointPart(write, read, zero_state.state_bytes(engine))
+    return CheckpointPart(write, read, zero_state.state_bytes(engine, with_moments))
 
 
 @dataclass
@@ -76,7 +77,9 @@ class Run(Generic[ConfigT]):
 
     Attributes:
         display: The user's terminal; None except on rank 0.
-        last_autosave_time: When `autosave` last began.
+        last_autosave_time, save_seconds: When the last attempt at a checkpoint ended, and how long it took.
+        holds_best: `save_best` leaves the weights in CPU memory, until a checkpoint refers to them.
+        held_weights: Those weights, by step; see `zero_state.hold_weights`.
         edited_options: Options whose Python files were edited after the state that the run has resumed from.
         requested: The config before any unset option was replaced.
         memory_failures: Those that the memory plan has taken into account; None without a plan.
@@ -89,6 +92,9 @@ class Run(Generic[ConfigT]):
     watch: StopListener
     display: Display | None
     last_autosave_time: float = field(default_factory=time.monotonic)
+    save_seconds: float = 0.0
+    holds_best: bool = False
+    held_weights: dict[int, Callable[[], dict[str, torch.Tensor]]] = field(default_factory=dict)
     is_autosaving: bool = False
     edited_options: list[str] = field(default_factory=list)
     requested: Any = None
@@ -180,19 +186,31 @@ class Run(Generic[ConfigT]):
         notices.handler.collect()
         saved = asdict(state) | {"alarms": notices.handler.notices}
         keep = 1 if self.is_autosaving else self.config.train.keep_checkpoints
-        checkpoint.save(self.run_dir, state.number, self.ranks, parts, saved, keep, self.is_autosaving)
-        if self.ranks.is_main:
-            prune_best(self.run_dir)
+        began = time.monotonic()
+        try:
+            for step in list(self.held_weights):
+                with checkpoint.failing_together():
+                    self._write_best(self.held_weights[step](), step, *_kept_steps(saved))
+                del self.held_weights[step]
+            checkpoint.save(self.run_dir, state.number, self.ranks, parts, saved, keep, self.is_autosaving)
+            if self.ranks.is_main:
+                prune_best(self.run_dir)
+        finally:
+            self.last_autosave_time = time.monotonic()
+            self.save_seconds = self.last_autosave_time - began
 
     @property
-    def is_autosave_due(self) -> bool:
-        """Whether it is time for `autosave`; always False except on rank 0."""
-        return self.ranks.is_main and time.monotonic() > self.last_autosave_time + AUTOSAVE_SECONDS
+    def is_autosave_due(self: Run[TrainingConfig]) -> bool:
+        """Whether enough time has passed since the last checkpoint; always False except on rank 0."""
+        save_every = self.config.train.save_every
+        seconds = 0.0 if save_every else AUTOSAVE_SECONDS
+        if isinstance(save_every, Unset):
+            seconds = max(seconds, checkpoint.spacing_seconds(self.save_seconds))
+        return self.ranks.is_main and time.monotonic() >= self.last_autosave_time + seconds
 
     def autosave(self, save: Callable[[], None], subject: str = "checkpoint", consequence: str = UNSAVED) -> None:
-        """Save the fallback checkpoint for `train.save_every=0`, or warn if that fails. All ranks call it."""
+        """Save the fallback checkpoint of a run without an interval, or warn if that fails. All ranks call it."""
         self.is_autosaving = True
-        self.last_autosave_time = time.monotonic()
         try:
             save()
         except RunFailed as error:
@@ -218,25 +236,34 @@ class Run(Generic[ConfigT]):
             is_optional: If they cannot be written, warn and return False on all ranks.
             other_step: An earlier step whose weights are still needed.
         """
-        weights = gathered_state_dict(engine, only_trainable=only_trainable)
+        if self.holds_best:
+            self.held_weights = {kept: held for kept, held in self.held_weights.items() if kept == other_step}
+            self.held_weights[step] = zero_state.hold_weights(engine)
+            return True
         is_saved = True
-        if self.ranks.is_main:
-            try:
-                check_space(self.run_dir, sum(t.nbytes for t in weights.values()), "the best weights so far")
-                names = {tensor.data_ptr(): name for name, tensor in weights.items()}  # tied embeddings: one is enough
-                with directory_aside(best_dir(self.run_dir, step)) as aside:
-                    save_file({name: weights[name] for name in names.values()}, aside / "weights.safetensors")
-                prune_best(self.run_dir, step, other_step)
-            except WRITE_FAILURES as error:
-                if not is_optional:
-                    raise
-                consequence = f"Training continues, but cannot return to the policy of iteration {step}"
-                notify("write_failed", f"{error}. {consequence}", step=step, subject="best weights")
-                is_saved = False
+        weights = gathered_state_dict(engine, only_trainable=only_trainable)
+        try:
+            self._write_best(weights, step, other_step)
+        except WRITE_FAILURES as error:
+            if not is_optional:
+                raise
+            consequence = f"Training continues, but cannot return to the policy of iteration {step}"
+            notify("write_failed", f"{error}. {consequence}", step=step, subject="best weights")
+            is_saved = False
         return bool(broadcast_object(is_saved))
 
+    def _write_best(self, weights: Mapping[str, torch.Tensor], step: int, *other_steps: int | None) -> None:
+        if self.ranks.is_main:
+            check_space(self.run_dir, sum(t.nbytes for t in weights.values()), "the best weights so far")
+            names = {tensor.data_ptr(): name for name, tensor in weights.items()}  # tied embeddings: one is enough
+            with directory_aside(best_dir(self.run_dir, step)) as aside:
+                save_file({name: weights[name] for name in names.values()}, aside / "weights.safetensors")
+            prune_best(self.run_dir, step, *other_steps)
+
     def load_best(self, step: int) -> dict[str, torch.Tensor]:
-        """Load the weights that `save_best` wrote. Returns {} except on rank 0."""
+        """Load the weights of `save_best`. Returns {} except on rank 0. With `holds_best`, all ranks call it."""
+        if step in self.held_weights:
+            return self.held_weights[step]()
         return load_file(best_dir(self.run_dir, step) / "weights.safetensors") if self.ranks.is_main else {}
 
     # --- the end

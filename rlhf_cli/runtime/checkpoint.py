@@ -28,12 +28,15 @@ from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 
-SCHEMA_VERSION = 1
+SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
 DIRECTORY = "checkpoints"
 LOOP_STATE = "loop_state.json"
 DIGESTS = "digests.json"
 ASIDE, OLD = ".tmp-", ".old-"  # before the name of a checkpoint that is being written, and of one that is replaced
 HEADROOM_BYTES = 64 * 2**20  # index, RNG and loop state, and room for the log files beside them
+MAX_TIME_FRACTION = 0.05  # of a run, for the checkpoints of train.save_every=auto
+ASSUMED_RATE = 1e9  # bytes per second, until a checkpoint has been timed
+NEGLIGIBLE_BYTES = 16 * 2**20  # so small a checkpoint is not spaced, which keeps the files of toy runs repeatable
 
 WRITE_FAILURES = (OSError, SafetensorError, RunFailed)  # safetensors reports a full disk as an error of its own
 
@@ -50,6 +53,11 @@ class CheckpointPart(NamedTuple):
 Parts = Mapping[str, CheckpointPart]
 
 
+def spacing_seconds(save_seconds: float) -> float:
+    """Return the least time to train between two checkpoints that take `save_seconds` each."""
+    return save_seconds * (1 - MAX_TIME_FRACTION) / MAX_TIME_FRACTION
+
+
 @memory_phase(SAVING)
 def save(
     run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[str, Any], keep: int, unasked: bool = False
@@ -63,7 +71,7 @@ def save(
     root = run_dir / DIRECTORY
     final = root / f"step_{step:08d}"
     aside = root / f"{ASIDE}{final.name}"
-    with _failing_together():
+    with failing_together():
         if ranks.is_main:
             num_bytes = sum(part.num_bytes for part in parts.values())
             num_bytes *= 2 if unasked and not _newest_first(root) else 1  # later ones take its place
@@ -72,20 +80,20 @@ def save(
             for directory in (aside, *(aside / name for name in parts)):
                 directory.mkdir()
     try:
-        with _failing_together():
+        with failing_together():
             _write(aside, ranks, parts)
             if ranks.is_main:
                 state = {"schema_version": SCHEMA_VERSION, "step": step, "world_size": ranks.world_size}
                 write_json(aside / LOOP_STATE, state | {"loop": loop_state})
         files = broadcast_object([str(p.relative_to(aside)) for p in sorted(aside.rglob("*")) if p.is_file()])
         digests = {}
-        with _failing_together():
+        with failing_together():
             for file in files[ranks.rank :: ranks.world_size]:
                 follow_umask(aside / file)
                 sync(aside / file)
                 digests[file] = digest_file(aside / file)
         everywhere = gather_objects(digests)
-        with _failing_together():
+        with failing_together():
             if ranks.is_main:
                 write_json(aside / DIGESTS, {file: digest for found in everywhere for file, digest in found.items()})
                 for directory in {(aside / file).parent for file in files}:
@@ -134,7 +142,7 @@ def remove_all(run_dir: Path) -> None:
 
 
 @contextmanager
-def _failing_together() -> Iterator[None]:
+def failing_together() -> Iterator[None]:
     """When the body cannot write on one rank, all raise RunFailed; the others would wait for it until the timeout."""
     failure = None
     try:
@@ -200,8 +208,8 @@ def load(path: Path, parts: Parts, ranks: Ranks, seed: int) -> bool:
     saved them they are seeded from (seed, rank, step), which gives the same numbers at every such resume.
     """
     state = json.loads((path / LOOP_STATE).read_text(encoding="utf-8"))
-    if state["schema_version"] != SCHEMA_VERSION:
-        wrong = f"has format {state['schema_version']}, this version of rlhf reads format {SCHEMA_VERSION}"
+    if state["schema_version"] not in range(1, SCHEMA_VERSION + 1):
+        wrong = f"has format {state['schema_version']}, this version of rlhf reads formats up to {SCHEMA_VERSION}"
         advice = "finish the run with the version that started it, or start again in another run_dir"
         raise CheckpointError(f"{path}: {wrong}; {advice}")
     for name, part in parts.items():

@@ -12,7 +12,8 @@ the first group's settings under stage 3.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -28,14 +29,16 @@ from torch import Tensor
 
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
-from rlhf_cli.runtime.distributed import any_rank, gather_objects
+from rlhf_cli.runtime.distributed import SAVING, any_rank, gather_objects, memory_phase
 from rlhf_cli.runtime.engine import Engine, full_shape
+from rlhf_cli.runtime.host_memory import total_host_bytes
 from rlhf_cli.runtime.in_place import MOMENTS, adam_state
 
 MASTER = "master"
 AVERAGE = "average"
 INDEX = "index.json"
 FILE_BYTES = 2**30  # ranks write their files whenever they hold this much on average
+HELD_FRACTION = 0.1  # of a node's CPU memory, for the two copies of `hold_weights` that a run keeps
 
 
 class Fragment(NamedTuple):
@@ -94,27 +97,28 @@ def gather_fragments(engine: Engine, shape: torch.Size, start: int, values: Tens
 # --- on disk
 
 
-def state_bytes(engine: Engine) -> int:
+def state_bytes(engine: Engine, with_moments: bool = True) -> int:
     """What export_state writes over all ranks, in bytes, without the small index."""
     num_elements = sum(full_shape(p).numel() for p in engine.module.parameters() if p.requires_grad)
-    return num_elements * 4 * (1 + len(MOMENTS))
+    return num_elements * 4 * (1 + len(MOMENTS) if with_moments else 1)
 
 
-def export_state(engine: Engine, directory: Path) -> None:
+def export_state(engine: Engine, directory: Path, with_moments: bool = True) -> None:
     """Write the optimizer state into an existing directory that all ranks share. All ranks call it.
 
+    Without moments, it is read as after `forget_moments`.
     Raises OSError, after all collectives, on a rank that could not write.
     """
     own = fragments(engine)
     _check_weights(engine, own)
-    files = _write_gathered(engine, directory, {name: fragment.state for name, fragment in own.items()})
+    files = _write_gathered(engine, directory, _stored_state(own, with_moments))
     if engine.ranks.is_main:
         parameters = {
             name: {"file": files[name], "shape": list(full_shape(fragment.parameter)), "step": int(fragment.step)}
             for name, fragment in own.items()
         }
         numbers = {key: value for key, value in _loss_scaler(engine).items() if isinstance(value, int | float)}
-        write_json(directory / INDEX, {"parameters": parameters, "loss_scaler": numbers})
+        write_json(directory / INDEX, {"parameters": parameters, "loss_scaler": numbers, "has_moments": with_moments})
 
 
 def import_state(engine: Engine, directory: Path) -> None:
@@ -134,11 +138,18 @@ def import_state(engine: Engine, directory: Path) -> None:
         advice = "use the model, lora and trainable settings of the run that wrote it"
         raise CheckpointError(f"{directory}: its trainable parameters are not this model's: {differ}; {advice}")
     files = {name: parameter["file"] for name, parameter in stored.items()}
-    _read_fragments(engine, directory, files, {name: fragment.state for name, fragment in own.items()})
+    has_moments = index.get("has_moments", True)
+    _read_fragments(engine, directory, files, _stored_state(own, has_moments))
     _set_steps(own, {name: parameter["step"] for name, parameter in stored.items()})
+    if not has_moments:
+        forget_moments(engine)
     _loss_scaler(engine).update(index["loss_scaler"])
     for fragment in own.values():
         _round_master(engine, fragment)
+
+
+def _stored_state(own: Mapping[str, Fragment], with_moments: bool) -> dict[str, dict[str, Tensor]]:
+    return {name: part.state if with_moments else {MASTER: part.state[MASTER]} for name, part in own.items()}
 
 
 def _round_master(engine: Engine, fragment: Fragment) -> None:
@@ -192,6 +203,31 @@ def restore_state(engine: Engine, held: HeldState) -> None:
                 whole = gather_fragments(engine, shape, before.start, before.state[kind])
                 values.copy_(whole.flatten()[fragment.start : fragment.end])
     _set_steps(own, held.steps)
+
+
+def can_hold_weights(engine: Engine) -> bool:
+    """Whether the ranks train on GPUs, and their nodes can spare the memory for `hold_weights`. All ranks call it."""
+    ranks = engine.ranks
+    num_bytes = sum(full_shape(p).numel() * p.itemsize for p in engine.module.parameters() if p.requires_grad)
+    on_node = 2 * num_bytes * (ranks.local_rank + 1) / ranks.world_size  # as the node's last rank counts
+    return ranks.device.type == "cuda" and not any_rank(on_node > HELD_FRACTION * total_host_bytes())
+
+
+def hold_weights(engine: Engine) -> Callable[[], dict[str, Tensor]]:
+    """Copy this rank's fragments of the trainable weights to CPU memory. Returns their `gather_weights`."""
+    held = {name: _weights(engine, fragment).to("cpu", copy=True) for name, fragment in fragments(engine).items()}
+    return partial(gather_weights, engine, held)
+
+
+@memory_phase(SAVING)
+def gather_weights(engine: Engine, values: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Join all ranks' fragments in the model's dtype, on the CPU of rank 0; {} on the others. All ranks call it."""
+    found = {}
+    for name, (parameter, start, *_) in fragments(engine).items():
+        whole = gather_fragments(engine, full_shape(parameter), start, values[name].float())
+        if engine.ranks.is_main:
+            found[name] = whole.to(parameter.dtype).cpu()
+    return found
 
 
 def set_weight(engine: Engine, parameter: Tensor, values: Tensor) -> None:
@@ -253,16 +289,11 @@ class Ema:
     @property
     def num_bytes(self) -> int:
         """What export_state writes over all ranks, without the small index."""
-        return state_bytes(self.engine) // (1 + len(MOMENTS))
+        return state_bytes(self.engine, with_moments=False)
 
     def weights(self) -> dict[str, Tensor]:
         """The averages in the model's dtype, on the CPU of rank 0; nothing on the others. All ranks call it."""
-        found = {}
-        for name, (parameter, start, *_) in fragments(self.engine).items():
-            whole = gather_fragments(self.engine, full_shape(parameter), start, self._averages[name][AVERAGE])
-            if self.engine.ranks.is_main:
-                found[name] = whole.cpu().to(parameter.dtype)
-        return found
+        return gather_weights(self.engine, {name: kinds[AVERAGE] for name, kinds in self._averages.items()})
 
     def export_state(self, directory: Path) -> None:
         """As export_state does for the optimizer. All ranks call it."""

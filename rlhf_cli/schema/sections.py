@@ -92,7 +92,12 @@ class TrainConfig(ParallelConfig):
     eval_every: int = opt(
         0, "steps between evaluations; 0 = only at the end (sft: also before the first step; rm: see rm.result)", ge=0
     )
-    save_every: int = opt(0, "steps between checkpoints; 0 = every 30 minutes and on interruption", ge=0)
+    save_every: IntOrAuto = opt(
+        UnsetInt(0),
+        "steps between checkpoints; 0 = every 30 minutes and on interruption; auto = as 0, but less often if saving"
+        " would take over 5% of the time",
+        ge=0,
+    )
     log_every: int = opt(1, "steps between lines in metrics.jsonl", ge=1)
     keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1)
     seed: int = opt(0, "random seed for data order, new weights and dropout", ge=0)

@@ -185,6 +185,18 @@ def test_the_table_of_a_dry_run(tmp_path: Path) -> None:
         Estimate(ppo_config(policy, [{"path": str(policy)}]), BUNDLE, 9, 2, for_gpu=False)
 
 
+@pytest.mark.parametrize(("optimizer", "sizes"), [("fresh", [4, 12]), ("continue", [12])])
+def test_the_checkpoints_of_raft(llama: Path, optimizer: str, sizes: list[int]) -> None:
+    values = {
+        "model": {"path": str(llama / "policy")},
+        "data": {"path": "p.jsonl", "max_prompt_length": 256},
+        "raft": {"optimizer": optimizer},
+    }
+    rows = dict(Estimate(build(RaftConfig, values), BUNDLE, 256, 8, for_gpu=True).describe_memory())
+    found = [rows[name].partition(",")[0] for name in ("one checkpoint", "stop during training") if name in rows]
+    assert found == [f"{size * PARAMS / 2**30:.2f} GiB" for size in sizes]
+
+
 def test_a_dry_run_looks_for_the_columns_of_rewards(tmp_path: Path) -> None:
     (tmp_path / "p.jsonl").write_text('{"prompt": "the king"}\n')
     policy, data = write_policy_run(tmp_path / "sft"), {"path": str(tmp_path / "p.jsonl")}

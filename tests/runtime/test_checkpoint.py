@@ -72,7 +72,7 @@ def test_save_and_load(run_on_ranks: Any, tmp_path: Path) -> None:
     assert drawn == float(torch.rand(()))
     set_rng_state(before)
     (tmp_path / "loop_state.json").write_text('{"schema_version": 99}')
-    with pytest.raises(CheckpointError, match="has format 99, this version of rlhf reads format 1"):
+    with pytest.raises(CheckpointError, match="has format 99, this version of rlhf reads formats up to 2"):
         checkpoint.load(tmp_path, {}, Ranks(0, 1, 0, torch.device("cpu")), seed=0)
 
 

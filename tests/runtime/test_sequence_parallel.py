@@ -217,7 +217,11 @@ STAGES = {  # stage, family, options
     "dpo": ("dpo", "mistral", ()),
     "grpo": ("grpo", "gemma3_text", ("ppo.kl_coef=0.1", "ppo.ratio=response")),
     "ppo": ("ppo", "llama", (*PPO, "ppo.ptx.coef=0.5", "ppo.ptx.batch_size=3", "ppo.ptx.data.max_length=64")),
-    "raft": ("raft", "llama", ("raft.num_iterations=1", "raft.batch_size=4", "train.global_batch_size=4")),
+    "raft": (
+        "raft",
+        "llama",
+        ("raft.num_iterations=1", "raft.batch_size=4", "train.global_batch_size=4", "raft.optimizer=continue"),
+    ),
 }
 LAYOUTS = {  # ranks, options
     "2-zero2": (2, ("deepspeed=zero2",)),

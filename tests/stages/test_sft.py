@@ -287,6 +287,7 @@ def run_sft_slowly(ranks: Ranks, run_dir: str, overrides: list[str], killed: boo
 
     with (
         mock.patch.object(session, "AUTOSAVE_SECONDS", -1.0),
+        mock.patch.object(checkpoint, "MAX_TIME_FRACTION", 1.0),
         mock.patch.object(checkpoint, "HEADROOM_BYTES", 0),
         mock.patch.object(checkpoint, "check_space", check_space),
         mock.patch.object(trainer, "finish") if killed else nullcontext(),

@@ -181,7 +181,7 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
         if config.evaluates_kl:
             result += f" once the KL exceeds {config.alarms.kl_budget:g} nats"
     if plan.measure is not None and plan.keeps_best:
-        result += "; the best weights so far are kept on disk"
+        result += "; the best weights so far are kept, in CPU memory or on disk"
     return [("evaluations", text), ("result", result)]
 
 

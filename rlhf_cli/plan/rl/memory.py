@@ -133,7 +133,7 @@ class Estimate:
             self.at_rest["libraries"] = memory.LIBRARIES
         self.host = sum(m.host for m in needs) + self._offloaded
         self.host += sum(self._share(m.num_bytes) for m in self.frozen if m.placement in ("offload", "stream"))
-        self.checkpoint = 12 * sum(m.trainable_params for m in needs)
+        self.checkpoint = (4 if config.models.resets_optimizer else 12) * sum(m.trainable_params for m in needs)
         if config.models.ema_decay is not None:
             average = 4 * needs[0].trainable_params
             self.at_rest["average"] = self._share(average)
@@ -178,6 +178,8 @@ class Estimate:
         rows.append(("memory per rank", f"{gib(self.most)} at most"))
         per_node = 0 if self.vllm is None else self.vllm.weights * self.vllm.settings.tensor_parallel
         rows += describe_storage(self.host, self.checkpoint, self.config.train, per_node)
+        if self.config.models.resets_optimizer:
+            rows.append(("stop during training", f"{gib(3 * self.checkpoint)}, a checkpoint with Adam's moments"))
         if self.config.models.keeps_final_state:
             rows.append(("final state", f"{gib(self.checkpoint)}, kept if it fits twice (ppo.keep_final_state)"))
         return rows

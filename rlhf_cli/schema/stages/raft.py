@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import FloatOrAuto, UnsetFloat, opt, section, unread
+from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, UnsetFloat, UnsetInt, opt, section, unread
 from rlhf_cli.schema.reward import MOMENTS_HELP, RlRewardConfig, RuleConfig, ScorePlan
 from rlhf_cli.schema.sections import OptimConfig
 from rlhf_cli.schema.stages.base import BatchPlan
@@ -156,7 +156,12 @@ class RaftOptimConfig(OptimConfig):
 class RaftTrainConfig(RlTrainConfig):
     global_batch_size: int = opt(64, "responses per optimizer step, over all ranks", ge=1)
     eval_every: int = opt(1, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
-    save_every: int = opt(1, "iterations between checkpoints; 0 = every half hour and on interruption", ge=0)
+    save_every: IntOrAuto = opt(
+        UnsetInt(1),
+        "iterations between checkpoints; 0 = every 30 minutes and on interruption; auto = as often as fits in 5% of"
+        " the time, and at the end",
+        ge=0,
+    )
 
 
 @dataclass
@@ -192,7 +197,8 @@ class RaftConfig(RewardMaximizingConfig):
 
     @property
     def models(self) -> ModelPlan:
-        return super().models._replace(only_monitors_kl=self.raft.kl_coef == 0)
+        raft = self.raft
+        return super().models._replace(only_monitors_kl=raft.kl_coef == 0, resets_optimizer=raft.optimizer == "fresh")
 
     @property
     def scoring(self) -> ScorePlan:

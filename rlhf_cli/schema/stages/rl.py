@@ -101,7 +101,12 @@ class RlTrainConfig(ParallelConfig):
         "auto", "compute a prompt once for all its responses in a micro-batch, if that is exact and faster"
     )
     eval_every: int = opt(0, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
-    save_every: int = opt(0, "iterations between checkpoints; 0 = every half hour and on interruption", ge=0)
+    save_every: IntOrAuto = opt(
+        UnsetInt(0),
+        "iterations between checkpoints; 0 = every 30 minutes and on interruption; auto = as 0, but less often if"
+        " saving would take over 5% of the time",
+        ge=0,
+    )
     keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1)
     seed: int = opt(0, "seed for prompt order, sampling and new weights", ge=0)
 
@@ -180,6 +185,7 @@ class ModelPlan(NamedTuple):
         ema_decay: Of a moving average of the policy's weights; None without one.
         continued_run: A finished run whose policy and critic replace the initial ones, but not the reference.
         keeps_final_state: The last iteration gets a checkpoint, although train.save_every asks for none.
+        resets_optimizer: Each iteration starts with a new optimizer state.
     """
 
     reference: str | None
@@ -193,6 +199,7 @@ class ModelPlan(NamedTuple):
     ema_decay: float | None = None
     continued_run: str | None = None
     keeps_final_state: bool = False
+    resets_optimizer: bool = False
 
     @property
     def reference_role(self) -> str:

@@ -32,4 +32,8 @@ class RaftState(RlState):
 
     @property
     def num_scored_steps(self) -> int:
-        return self.iteration + (self.tuning is not None)
+        return self.iteration + self.is_training
+
+    @property
+    def is_training(self) -> bool:
+        return self.tuning is not None
