@@ -104,6 +104,7 @@ KINDS = {
     "saved_model": Kind(WARNING, CHECK, "Other programs may read the saved or exported model differently."),
     "installation": Kind(WARNING, CHECK, "A driver, compiler or package is missing."),
     "short_responses": Kind(NOTE, CHECK, "The initial policy seldom ends a response, so the length limit is short."),
+    "faster_engine": Kind(NOTE, CHECK, "vLLM is installed, and is estimated to be faster for this run."),
     "new_reference": Kind(NOTE, CHECK, "`model.path` names a PPO or GRPO run, whose reference and critic are unused."),
     "unreadable_run": Kind(NOTE, CHECK, "A run's files could not be read for its status or report."),
     "sweep": Kind(NOTE, CHECK, "A sweep may not run what was intended."),

@@ -22,8 +22,10 @@ GATHER = REDUCE / 2  # gathering sharded weights once
 COPY = 2e-10  # two bytes to or from CPU memory, at 10 GB/s
 CPU_ADAM = 3e-9
 DECODE = 1e-12  # one decoding step, which reads every weight
+VLLM_DECODE = 0.77 * DECODE
 
 BLOCK = 1.5e-3  # seconds to launch the operations of a block, forward and backward
+VLLM_START = 120.0  # seconds to compile and to capture its graphs
 FORWARD = 1 / 3  # of a forward and a backward pass
 TILING = 1 / 4  # model.tiled_mlp repeats the forward pass of the MLPs
 # On a CPU, REDUCE and BLOCK in units of TOKEN.
@@ -84,3 +86,8 @@ def reading_seconds(size: ModelSize, placement: Placement, world_size: int, toke
 def generation_seconds(size: ModelSize, num_tokens: int, num_batches: float) -> float:
     """Estimate the decoding of responses of `num_tokens`, which takes as long for a small batch as for a large one."""
     return DECODE * size.total * num_tokens * max(1.0, num_batches)
+
+
+def vllm_seconds(size: ModelSize, num_steps: int) -> float:
+    """Estimate so many decoding steps of vLLM, after new weights have been copied to CPU memory and back."""
+    return (VLLM_DECODE * num_steps + 2 * COPY) * size.total

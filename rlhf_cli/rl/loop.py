@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -26,10 +27,12 @@ from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
-from rlhf_cli.errors import RunFailed
+from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.notices import notify
+from rlhf_cli.plan.fit import check_on_all_ranks
 from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.dry_run import longest_context, plan_memory
+from rlhf_cli.plan.rl.engine_advice import suggest_vllm
 from rlhf_cli.plan.rl.memory import largest_pass
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.shaping import Scores
@@ -152,6 +155,7 @@ class IterationLoop(Generic[StateT]):
         measure_limit(run, bundle.template.name, num_responses, self.generator.try_policy)
         self.config = models.config = config = run.config
         expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
+        self._suggest_vllm = partial(suggest_vllm, config, bundle, longest)
         self.monitor = Monitor(config, state)
         self.scorer = SampleScorer(models)
         self.passes = ForwardPasses(models)
@@ -285,6 +289,11 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         if state.iteration == 0:
             _require_agent_turns(samples)
+        if state.iteration == 0 and work.has_generated:
+            ranks = self.run.ranks
+            with suppress(RlhfError):  # an estimate must not end the run
+                lengths = [sample.num_sampled for sample in samples]
+                check_on_all_ranks(partial(self._suggest_vllm, lengths, ranks.world_size), ranks)
         num_tokens = sum(sample.num_sampled for sample in samples)
         state.iteration += 1
         state.steps += steps

@@ -13,6 +13,7 @@ from transformers import LlamaConfig
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.plan.rl.dry_run import describe_batch
+from rlhf_cli.plan.rl.engine_advice import suggest_vllm
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.schema import RaftConfig, build
@@ -195,6 +196,32 @@ def test_the_checkpoints_of_raft(llama: Path, optimizer: str, sizes: list[int]) 
     rows = dict(Estimate(build(RaftConfig, values), BUNDLE, 256, 8, for_gpu=True).describe_memory())
     found = [rows[name].partition(",")[0] for name in ("one checkpoint", "stop during training") if name in rows]
     assert found == [f"{size * PARAMS / 2**30:.2f} GiB" for size in sizes]
+
+
+@pytest.mark.parametrize(
+    ("longest", "gib", "is_installed", "is_suggested"),
+    [(8000, 80, True, True), (200, 80, True, False), (8000, 30, True, False), (8000, 80, False, False)],
+)
+def test_vllm_is_suggested_if_it_fits_and_repays_the_transfer(
+    longest, gib, is_installed, is_suggested, tmp_path, monkeypatch, notice_handler
+):
+    """Either engine takes a step per token of the longest response: 8000 / (0.77 x 8000 + 400) = 1.2."""
+    policy = tmp_path / "policy"
+    LlamaConfig(architectures=["LlamaForCausalLM"], max_position_embeddings=9000).save_pretrained(policy)
+    monkeypatch.setenv("RLHF_VLLM", str(tmp_path))
+    if is_installed:
+        (tmp_path / "bin").mkdir()
+        (tmp_path / "bin/python").touch()
+    values = {
+        "model": {"path": str(policy), "gradient_checkpointing": True},
+        "data": {"path": "p.jsonl", "max_prompt_length": 256},
+        "generation": {"max_new_tokens": 8000},
+        "train": {"micro_batch_size": 1},
+        "deepspeed": {"json": {"zero_optimization": {"stage": 2}}},
+    }
+    suggest_vllm(build(RaftConfig, values), BUNDLE, 256, [longest, *[100] * 127], 8, gib * 2**30)
+    messages = [notice.message for notice in notice_handler.notices if notice.name == "faster_engine"]
+    assert ["1.2 times" in text and "generation.engine=auto" in text for text in messages] == [True] * is_suggested
 
 
 def test_a_dry_run_looks_for_the_columns_of_rewards(tmp_path: Path) -> None:

@@ -1,0 +1,43 @@
+"""Tell a run that uses the built-in engine when an installed vLLM would be faster."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from rlhf_cli.notices import notify
+from rlhf_cli.plan import cost, fit
+from rlhf_cli.plan.rl.memory import with_engine
+from rlhf_cli.plan.rl.workload import RlWorkload
+from rlhf_cli.rollout.engine import choose_engine
+from rlhf_cli.run.data.inputs import TokenizerBundle
+from rlhf_cli.schema import RlConfig
+
+MIN_SAVING = 0.1  # of the time of generation
+
+
+def suggest_vllm(
+    config: RlConfig, bundle: TokenizerBundle, longest: int, lengths: Sequence[int], world_size: int, gpu_bytes: int
+) -> None:
+    """Give a note if vLLM fits beside the run's memory plan, and would repay its start.
+
+    Args:
+        longest: The tokens of the longest prompt.
+        lengths: The sampled tokens of each response of an iteration.
+    """
+    if config.generation.engine != "own" or choose_engine(config, True, [bundle.used_processor])[0] != "vllm":
+        return
+    workload = RlWorkload(config, bundle, longest, world_size, for_gpu=True)
+    plans = [workload.estimate(with_engine(config, engine), gpu_bytes) for engine in ("own", "vllm")]
+    if plans[1].vllm_problem() or not fit.fits(plans[1].checked_phases, gpu_bytes):
+        return
+    fewest = max(lengths) // (1 + config.iterations.lag)
+    own_steps, vllm_steps = (max(fewest, sum(lengths) // (world_size * plan.concurrent_responses)) for plan in plans)
+    own = cost.generation_seconds(workload.sizes[0], own_steps, 1)
+    vllm = cost.vllm_seconds(workload.sizes[0], vllm_steps)
+    if own - vllm > max(MIN_SAVING * own, cost.VLLM_START / config.iterations.num_iterations):
+        notify(
+            "faster_engine",
+            f"vLLM is installed, and would generate an estimated {own / vllm:.1f} times as fast, its weight transfer"
+            f" included ({vllm_steps:,} decoding steps per iteration; built-in engine: {own_steps:,}). To use it, stop"
+            " the run and resume it with generation.engine=auto. Runs with vLLM are not bitwise reproducible",
+        )
