@@ -9,7 +9,7 @@ Shapes: G rows.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import count
 from typing import TypeVar
 
@@ -101,6 +101,20 @@ def split_responses(
 
     split = _fastest(divide, sizes, int(counts.sum()), world_size, budget)
     return [[rows[batch].tolist() for batch in passes] for passes in split]
+
+
+def cut_by_padding(lengths: np.ndarray, max_padding: int) -> Iterator[slice]:
+    """Cut rows of these lengths (G,) into runs that each need at most `max_padding` tokens to pad them alike."""
+    start = longest = total = 0
+    for end, length in enumerate(lengths.tolist()):
+        if (end + 1 - start) * max(longest, length) - total - length > max_padding:
+            yield slice(start, end)
+            start = end
+            longest = total = 0
+        longest = max(longest, length)
+        total += length
+    if len(lengths):
+        yield slice(start, len(lengths))
 
 
 def _fastest(

@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM, PreTrainedModel, PreTrainedTokeni
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.rollout.builtin import decoder, sampler
+from rlhf_cli.rollout.builtin import decoder, ragged, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
@@ -30,7 +30,9 @@ from rlhf_cli.rollout.stops import (
     token_pieces,
 )
 from rlhf_cli.schema import LoraConfig, SamplingConfig
+from tests.support import flash_stand_in
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
+from tests.support.notices import record_notices
 from tests.support.rollout_cases import (
     EOS,
     OTHERS,
@@ -57,6 +59,7 @@ def test_responses_are_the_same_in_any_batch_and_token_by_token(kind: str, monke
     if kind == "gpt2":  # no positions to spare for rows that are not running: the last token is not read
         asked, model.config.n_positions = requests(24), 23
         model.transformer.wpe.weight.data = model.transformer.wpe.weight.data[:22]
+    monkeypatch.setattr(ragged, "BAND_PADDING", 3)
     opened = open_decoder(model, 2, 8)
     assert isinstance(opened, PaddedDecoder if kind == "lfm2" else InPlaceDecoder), "convolutions remember padding"
     alone = run(model, asked, batch_size=1)
@@ -69,6 +72,43 @@ def test_responses_are_the_same_in_any_batch_and_token_by_token(kind: str, monke
                 patch.setattr(decoder, "GRAPH_COLUMNS", 8)
                 patch.setattr(sampler, "open_decoder", GraphDecoder)
                 assert_same(alone, run(model, asked, **changes))
+
+
+def test_a_cpu_reads_little_of_the_padding_in_the_cache():
+    model = tiny_model("llama")
+    prompts = [np.full(length, 5) for length in (200, 190, 20, 10, 10)]
+    opened = open_decoder(model, 5, 256)
+    with torch.no_grad():
+        opened.prefill(prompts)
+        with torch.profiler.profile(record_shapes=True) as profile:
+            opened.step(torch.full((5,), 5))
+    keys = [event.input_shapes[1] for event in profile.events() if event.name == "aten::scaled_dot_product_attention"]
+    assert [(rows, columns) for rows, _, columns, _ in keys] == [(2, 200), (3, 20)] * model.config.num_hidden_layers
+
+
+@pytest.mark.parametrize(("kind", "is_correct"), [("llama", True), ("gpt2", True), ("llama", False)])
+def test_graph_steps_read_the_cache_by_a_varlen_kernel_that_has_passed_its_check(kind, is_correct, monkeypatch):
+    def forward(*args, seqused_k, **options):
+        return flash_stand_in.forward(*args, seqused_k=seqused_k + (not is_correct), **options)
+
+    model = model_of(kind)
+    asked = requests(16)
+    warnings = record_notices()
+    monkeypatch.setattr(decoder, "GRAPH_COLUMNS", 8)
+    monkeypatch.setattr(sampler, "open_decoder", GraphDecoder)
+    with flash_stand_in.varlen_on_cpu(forward) as calls:
+        assert ids(run(model, asked, batch_size=5)) == [one_by_one(model, request) for request in asked]
+    assert (len(calls) > 20) == is_correct
+    assert len(warnings) == (not is_correct)
+
+
+def test_a_prefill_pass_ends_before_its_padding_costs_more_than_another_pass():
+    def chunks(hidden_size):
+        lengths = np.array([100, 900, 90, 800, 10])
+        return [chunk.tolist() for chunk in decoder.prefill_chunks(lengths, 0 * lengths, 16384, hidden_size)]
+
+    assert chunks(4096) == [[1, 3], [0, 2, 4]]
+    assert chunks(512) == [[1, 3, 0, 2, 4]]
 
 
 def test_a_model_without_a_cache_is_refused() -> None:

@@ -69,6 +69,7 @@ def passes(
     num_queries: Sequence[int],
     num_keys: Sequence[int],
     window: int | None = None,
+    has_backward: bool = True,
 ) -> bool:
     """Whether a kernel's output and gradients follow the formula for sequences of these lengths.
 
@@ -81,9 +82,9 @@ def passes(
     own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
     with torch.inference_mode(False), torch.enable_grad(), own_hooks:
         *states, weights = _random_states(heads, sum(num_queries), sum(num_keys))
-        expected = _with_gradients(formula, [part.float() for part in states], weights.float())
+        expected = _with_gradients(formula, [part.float() for part in states], weights.float(), has_backward)
         try:
-            found = _with_gradients(partial(kernel, scale=scale), states, weights)
+            found = _with_gradients(partial(kernel, scale=scale), states, weights, has_backward)
         except torch.OutOfMemoryError:
             raise
         except RuntimeError as failure:
@@ -109,7 +110,11 @@ def _random_states(heads: Heads, num_queries: int, num_keys: int) -> list[Tensor
     return [torch.randn(shape, generator=generator).to(heads.device, heads.dtype) for shape in shapes]
 
 
-def _with_gradients(attend: Callable[..., Tensor], states: list[Tensor], weights: Tensor) -> list[Tensor]:
+def _with_gradients(
+    attend: Callable[..., Tensor], states: list[Tensor], weights: Tensor, has_backward: bool
+) -> list[Tensor]:
+    if not has_backward:
+        return [attend(*states)]
     inputs = [part.detach().requires_grad_() for part in states]
     output = attend(*inputs)
     return [output.detach(), *torch.autograd.grad(output, inputs, weights)]

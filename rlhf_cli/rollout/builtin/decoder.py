@@ -16,9 +16,13 @@ from torch import Tensor
 from transformers.cache_utils import Cache, DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
 from rlhf_cli.data.images import Images
+from rlhf_cli.data.token_budget import cut_by_padding
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
+from rlhf_cli.models.layout.kernel_checks import Heads
+from rlhf_cli.models.layout.varlen import CachedRows, reads_cache
 from rlhf_cli.notices import notify
+from rlhf_cli.rollout.builtin import ragged
 from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window
 from rlhf_cli.rollout.builtin.images import PromptImages
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
@@ -28,6 +32,8 @@ from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
 # prompts of similar length apart saves padding (measured: 4 prompts of 64 cost as much each as 32).
 PREFILL_TOKENS = {"cpu": 512, "cuda": 16384}
 CACHED_PER_TOKEN = 4
+# A GPU computes this many tokens, divided by the squared hidden size, while the host launches a pass: 256 at 4096.
+PASS_WORK = 2**32
 # Steps of a CUDA graph read a multiple of so many columns. Each graph costs about two steps to make.
 GRAPH_COLUMNS = 128
 GRAPH_ROUNDING = 0.02  # of the largest logit, between a graph and the same step without: kernels may differ
@@ -145,7 +151,8 @@ class InPlaceDecoder:
             copies.setdefault(original, []).append(i)
         originals = np.array(list(copies))
         budget = PREFILL_TOKENS.get(self.device.type, PREFILL_TOKENS["cuda"])
-        chunks = [originals[chunk].tolist() for chunk in prefill_chunks(lengths[originals], cached[originals], budget)]
+        parts = prefill_chunks(lengths[originals], cached[originals], budget, architecture.hidden_size(self.model))
+        chunks = [originals[part].tolist() for part in parts]
         for chunk in chunks:
             window.new_rows = [
                 NewRow(window.num_rows + copy, line, int(lengths[i]), int(cached[i]))
@@ -191,12 +198,11 @@ class InPlaceDecoder:
         mask = self._columns[first : end + 1] >= self._device_starts[:, None]
         positions = end - self._device_starts + self._device_shifts
         inputs: dict[str, Any] = {"position_ids": positions[:, None]} if self._takes_positions else {}
-        logits = self.model(
-            input_ids=tokens[:, None],
-            attention_mask=mask[:, None, None] if self._mask_is_final else mask,
-            **self._with_cache,
-            **inputs,
-        ).logits[:, -1]
+        if self._mask_is_final:
+            mask = mask[:, None, None]
+            if self.device.type == "cpu":
+                mask = ragged.in_bands(mask, self.starts - first)
+        logits = self.model(input_ids=tokens[:, None], attention_mask=mask, **self._with_cache, **inputs).logits[:, -1]
         window.end += 1
         return logits.float()
 
@@ -260,6 +266,7 @@ class GraphDecoder(InPlaceDecoder):
         self._pool: Any = None
         self._logits: Tensor | None = None
         self._out_of_memory = False  # affects this rollout only: the next one may have more free memory
+        self._skips_padding: bool | None = None  # decided at the first step, whose check may wait for the device
 
     def step(self, tokens: Tensor) -> Tensor:
         window = self.window
@@ -267,6 +274,8 @@ class GraphDecoder(InPlaceDecoder):
             return super().step(tokens)
         if window.end == window.num_columns:
             self._move_columns(window.end - window.first)
+        if self._skips_padding is None:
+            self._skips_padding = self._has_varlen_kernel()
         rows = window.max_rows
         while rows // 2 >= len(tokens):
             rows //= 2
@@ -289,6 +298,13 @@ class GraphDecoder(InPlaceDecoder):
             logits = self._compute(rows, columns)
         window.end += 1
         return logits[: len(tokens)]
+
+    def _has_varlen_kernel(self) -> bool:
+        layer = self.cache.layers[0]
+        if not layer.is_initialized:  # all prompts have a single token
+            return False
+        heads = Heads.of(layer.keys, layer.keys, layer.values)
+        return reads_cache(heads._replace(num_queries=2 * heads.num_keys), self.window.max_rows)
 
     def _set_starts(self, starts: np.ndarray) -> None:
         super()._set_starts(starts)
@@ -337,13 +353,16 @@ class GraphDecoder(InPlaceDecoder):
         """One step of the first rows and columns -> logits (rows, V) fp32. Tokens, starts and end are in tensors."""
         starts, places = self._all_starts[:rows, None], self._columns[:columns]
         # Added to the scores: of a boolean mask each layer would make such a one.
-        mask = torch.zeros(rows, columns, dtype=self.model.dtype, device=self.device)
-        mask.masked_fill_((places < starts) | (places > self._end), float("-inf"))
+        mask = torch.zeros(rows, 1, 1, columns, dtype=self.model.dtype, device=self.device)
+        mask.masked_fill_(((places < starts) | (places > self._end))[:, None, None], float("-inf"))
+        if self._skips_padding:
+            lengths = self._end + 1 - starts[:, 0]
+            mask = ragged.by_varlen(mask, CachedRows(self.cache.layers[0].keys, starts[:, 0], lengths))
         self.window.fixed = rows, columns, self._end
         try:
             logits = self.model(
                 input_ids=self._tokens[:rows, None],
-                attention_mask=mask[:, None, None],
+                attention_mask=mask,
                 position_ids=self._end - starts + self._all_shifts[:rows, None],
                 **self._with_cache,
             ).logits[:, -1]
@@ -375,11 +394,11 @@ def takes_final_mask(model: Any, num_columns: int) -> bool:
     return bool(model._supports_attention_backend and is_boolean and narrowest >= num_columns)
 
 
-def prefill_chunks(lengths: np.ndarray, cached: np.ndarray, max_tokens: int) -> Iterator[np.ndarray]:
+def prefill_chunks(lengths: np.ndarray, cached: np.ndarray, max_tokens: int, hidden_size: int) -> Iterator[np.ndarray]:
     """Indices of the prompts that have tokens to read, the longest first, in chunks of max_tokens with padding.
 
     Prompts with cached tokens go apart from the others, which need no mask. A pass copies one layer's cached tokens at
-    a time, and CACHED_PER_TOKEN of them count as one token.
+    a time, and CACHED_PER_TOKEN of them count as one token. A chunk ends before its padding costs more than a pass.
     """
     new = lengths - cached
     order = np.argsort(-new, kind="stable")
@@ -387,6 +406,7 @@ def prefill_chunks(lengths: np.ndarray, cached: np.ndarray, max_tokens: int) -> 
     for left in (order[cached[order] == 0], order[cached[order] > 0]):
         while len(left):
             count = max(1, max_tokens // int(new[left[0]] + cached[left].max() // CACHED_PER_TOKEN))
+            count = next(cut_by_padding(new[left[:count]], PASS_WORK // hidden_size**2)).stop
             yield left[:count]
             left = left[count:]
 
