@@ -16,6 +16,7 @@ from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED, Batch
 from rlhf_cli.data.images import Images
+from rlhf_cli.data.token_budget import cut_by_padding
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops.divergence import prefer_token
 from rlhf_cli.rl.micro_batches import Batching, group_by_prompt, plan_micro_batches
@@ -24,6 +25,7 @@ from rlhf_cli.run.model.end_tokens import EndTokens
 from rlhf_cli.runtime.distributed import Ranks, sum_over_batches
 
 CPU = torch.device("cpu")
+GROUP_PADDING = 128  # tokens by which attention may pad sequences of a flat row, to compute them in one call
 
 
 class ResponseBatch(NamedTuple):
@@ -31,7 +33,7 @@ class ResponseBatch(NamedTuple):
 
     targets: the response token that a position predicts, IGNORED where it predicts none that counts. response_rows,
     response_columns (N,) int64: where in (R, T) each target belongs, in the order of the targets, row by row; they stay
-    on the CPU, where the (R, T) tensors are. layout: of a single row that holds each prompt once, None for padded rows.
+    on the CPU, where the (R, T) tensors are. layout: of a single row without padding, None for padded rows.
     images: in the order of their tokens. sequences (N,): tells the sequences of a response apart, if any has several.
     """
 
@@ -62,14 +64,14 @@ def collate_responses(
     keep_mask: Tensor | None = None,
     device: torch.device = CPU,
     read_last_token: bool = False,
+    flat: bool = False,
 ) -> ResponseBatch:
-    """Responses `rows` behind their prompts. keep_mask (R, T): tokens that count; None = all.
+    """Responses `rows` behind their prompts. keep_mask (R, T): tokens that count; None = all. flat: in one row.
 
     No row (a rank has to take part all the same) gives one padding token that predicts nothing: b = S = 1, N = 0.
     """
-    width = max(
-        (len(samples[i].prompt_ids) + len(samples[i].response_ids) - 1 + read_last_token for i in rows), default=1
-    )
+    lengths = np.array([len(samples[i].prompt_ids) + len(samples[i].response_ids) - 1 + read_last_token for i in rows])
+    width = max(lengths, default=1)
     input_ids = np.full((max(1, len(rows)), width), pad_id, np.int64)
     targets = np.full_like(input_ids, IGNORED)
     for line, i in enumerate(rows):
@@ -80,8 +82,18 @@ def collate_responses(
         input_ids[line, : len(tokens)] = tokens
         targets[line, len(prompt) - 1 : len(prompt) + len(response) - 1] = _targets(samples, i, keep_mask)
     position_ids = np.tile(np.arange(width), (len(input_ids), 1))
-    inputs = _to_device([input_ids, position_ids, targets], device)
-    return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), None, _images(samples, rows), None])
+    arrays = [input_ids, position_ids, targets]
+    layout = None
+    if flat and len(rows) > 1:
+        arrays = [array[position_ids < lengths[:, None]][None] for array in arrays]
+        layout = flat_layout(lengths, device)
+    inputs = _to_device(arrays, device)
+    return ResponseBatch._make([*inputs, *_places(samples, rows, keep_mask), layout, _images(samples, rows), None])
+
+
+def flat_layout(lengths: np.ndarray, device: torch.device) -> PrefixLayout:
+    """Of one row of sequences that share nothing. It needs the fewest calls if they are sorted by length."""
+    return PrefixLayout([(0, lengths[run].tolist()) for run in cut_by_padding(lengths, GROUP_PADDING)], device)
 
 
 def collate_shared(
@@ -158,7 +170,9 @@ def response_batches(
         if plan.shared and batch:
             yield collate_shared(samples, batch, keep_mask, ranks.device)
         else:
-            yield collate_responses(samples, batch, pad_id, keep_mask, ranks.device, batching.read_last_token)
+            yield collate_responses(
+                samples, batch, pad_id, keep_mask, ranks.device, batching.read_last_token, plan.flat
+            )
 
 
 def _sequence_batches(

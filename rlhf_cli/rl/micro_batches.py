@@ -20,6 +20,8 @@ from rlhf_cli.rollout.sample import Sample
 
 # Sharing prompts has to save this fraction of the tokens. It gives up sorting by length and adds copies in attention.
 MIN_SAVING = 0.1
+# The same for a flat row, whose only cost is the copies.
+MIN_FLAT_SAVING = 0.03
 # So many places in attention's copies take at most the memory of one token's activations, in Llama's proportions.
 PLACES_PER_TOKEN = 8
 
@@ -34,7 +36,7 @@ class Batching:
     Attributes:
         size: Responses per micro-batch.
         max_tokens: Tokens per micro-batch, padding included. Replaces `size`. A longer sequence is alone in its batch.
-        share_prompts: The models can compute a prompt once for several responses.
+        share_prompts: The models can compute a prompt once for several responses, and sequences without padding.
         read_last_token: Rows include the last token of a response, which predicts nothing but has a router loss.
     """
 
@@ -45,10 +47,17 @@ class Batching:
 
 
 class Plan(NamedTuple):
-    """by_rank: [rank][micro-batch] -> responses. shared: a micro-batch holds each of its prompts once."""
+    """The micro-batches of all ranks, which have a padded row for each response unless they are shared or flat.
+
+    Attributes:
+        by_rank: [rank][micro-batch] -> responses.
+        shared: A micro-batch is one row that holds each of its prompts once.
+        flat: A micro-batch is one row of whole sequences.
+    """
 
     by_rank: list[list[Rows]]
-    shared: bool
+    shared: bool = False
+    flat: bool = False
 
 
 def plan_micro_batches(samples: Sequence[Sample], rows: Iterable[int], batching: Batching, world_size: int) -> Plan:
@@ -56,10 +65,10 @@ def plan_micro_batches(samples: Sequence[Sample], rows: Iterable[int], batching:
     ordered = sorted(map(int, rows))
     lengths = np.array([len(sample.prompt_ids) + len(sample.response_ids) - 1 for sample in samples], np.int64)
     lengths += batching.read_last_token
-    padded = plan_padded(lengths, ordered, batching, world_size)
+    unshared = plan_unshared(lengths, ordered, batching, world_size)
     groups = group_by_prompt(samples, ordered) if batching.share_prompts else []
     if all(len(group) == 1 for group in groups):
-        return Plan(padded, shared=False)
+        return unshared
 
     prompt_numbers = {row: number for number, group in enumerate(groups) for row in group}
 
@@ -82,9 +91,29 @@ def plan_micro_batches(samples: Sequence[Sample], rows: Iterable[int], batching:
         pieces += _fill([[row] for row in longest_first], batching, kept_tokens)
     batches = _fill(sorted(pieces, key=shared_tokens, reverse=True), batching, kept_tokens)
     shared = _deal(batches, world_size, shared_tokens)
-    if _duration(shared, shared_tokens) > (1 - MIN_SAVING) * _duration(padded, partial(_padded_tokens, lengths)):
-        return Plan(padded, shared=False)
-    return Plan(shared, shared=True)
+    limit = (1 - MIN_SAVING) * _duration(unshared.by_rank, partial(_padded_tokens, lengths))
+    if unshared.flat:
+        limit = _duration(unshared.by_rank, partial(_flat_tokens, lengths))
+    return unshared if _duration(shared, shared_tokens) > limit else Plan(shared, shared=True)
+
+
+def plan_unshared(lengths: np.ndarray, rows: Rows, batching: Batching, world_size: int) -> Plan:
+    """Padded rows, or flat ones if the models take them and they are faster. See `plan_padded` for the arguments."""
+    padded = plan_padded(lengths, rows, batching, world_size)
+    if not (batching.share_prompts and rows):
+        return Plan(padded)
+    sizes = lengths[rows]
+    if batching.max_tokens is None:
+        most = batching.size * int(sizes.max())
+        budget = TokenBudget(most, pass_tokens=most, max_sequences=batching.size)  # as few passes as the size allows
+        pass_tokens = 0
+    else:
+        budget = planned_budget(batching.max_tokens) or TokenBudget(batching.max_tokens)
+        pass_tokens = budget.pass_tokens
+    flat = split_responses(np.array(rows), np.ones_like(sizes), sizes, world_size, budget, sizes)
+    flat_time = _duration(flat, partial(_flat_tokens, lengths)) + pass_tokens * len(flat[0])
+    padded_time = _duration(padded, partial(_padded_tokens, lengths)) + pass_tokens * len(padded[0])
+    return Plan(flat, flat=True) if flat_time < (1 - MIN_FLAT_SAVING) * padded_time else Plan(padded)
 
 
 def plan_padded(lengths: np.ndarray, rows: Rows, batching: Batching, world_size: int) -> list[list[Rows]]:
@@ -123,6 +152,10 @@ def count_sequences(samples: Sequence[Sample], rows: Iterable[int]) -> int:
 
 def _padded_tokens(lengths: np.ndarray, batch: Rows) -> int:
     return len(batch) * int(lengths[batch].max(initial=0))
+
+
+def _flat_tokens(lengths: np.ndarray, batch: Rows) -> int:
+    return int(lengths[batch].sum())
 
 
 def _fill(pieces: Iterable[Rows], batching: Batching, cost: CountTokens) -> list[Rows]:

@@ -32,7 +32,7 @@ def choose_batching(models: Models) -> Batching:
     has_router_loss = router.has_router_loss(models.policy.module)
     unshared = Batching(train.micro_batch_size, train.token_budget, read_last_token=has_router_loss)
     one_at_a_time = train.micro_batch_size == 1 and train.token_budget is None
-    if train.share_prompts == "never" or config.iterations.group_size == 1 or one_at_a_time:
+    if train.share_prompts == "never" or config.models.has_teacher or one_at_a_time:  # a teacher gets no layout
         return unshared
 
     def obstacle(model: nn.Module, call: Call, name: str) -> str | None:
@@ -40,10 +40,13 @@ def choose_batching(models: Models) -> Batching:
         return None if found is None else f"the {name} {found}"
 
     reason = _probe_each(models, obstacle)  # all models share or none does, so that policy and reference round alike
+    has_groups = config.iterations.group_size > 1
     if reason is not None:
-        models.run.say(f"prompts are computed again for each response: {reason}")
+        cost = "prompts are computed again for each response" if has_groups else "micro-batches are padded"
+        models.run.say(f"{cost}: {reason}")
         return unshared
-    models.run.say("prompts are computed once for all of their responses in a micro-batch, where that is faster")
+    if has_groups:
+        models.run.say("prompts are computed once for all of their responses in a micro-batch, where that is faster")
     return Batching(train.micro_batch_size, train.token_budget, share_prompts=True)
 
 

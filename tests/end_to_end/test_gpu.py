@@ -19,6 +19,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory import estimate as memory
@@ -185,6 +186,7 @@ def rollouts() -> dict[str, Any]:
     patches: dict[str, Any] = {
         "wrong": (simulated_gpu.Graph, "replay", lambda graph: graph.operations[-1][-1].zero_()),
         "memory": (torch.cuda, "mem_get_info", lambda *_: (0, 80 * simulated_gpu.GIB)),
+        "varlen": (Heads, "suit_flash", lambda heads: True),
     }
     for fault in ("none", "waits", *patches):
         merged = set[bool]()
@@ -206,7 +208,7 @@ def test_rollouts_on_a_gpu_write_what_a_cpu_does() -> None:
         assert found["same"] == [True, True], fault
         assert found["untouched"], "the trained weights are as they were"
         assert found["merged"] == {fault != "memory"}
-        if fault in ("none", "memory"):
+        if fault in ("none", "memory", "varlen"):
             assert 2 < found["graphs"] < 16, "a few for each rollout"
             assert not found["warnings"]
         else:

@@ -119,7 +119,7 @@ def test_logprobs_and_gradients_are_those_of_the_plain_model(family, trains_towe
     obstacle = why_not_shared(model, model, CPU)
     assert (obstacle is None) == (not family.name.startswith(("gemma", "qwen3_5")))
     if obstacle is None:
-        batches.append(collate_shared(samples, rows))
+        batches += [collate_shared(samples, rows), collate_responses(samples, rows, pad_id=0, flat=True)]
     for batch in batches:
         model.zero_grad()
         found = predict_tokens(model, batch, 1.0).logprobs

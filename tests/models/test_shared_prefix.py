@@ -10,7 +10,8 @@ from transformers.masking_utils import flash_attention_mask
 
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, turn_off_dropout
-from rlhf_cli.rl.forward import CPU, collate_shared, predict_tokens
+from rlhf_cli.rl import forward
+from rlhf_cli.rl.forward import CPU, collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.stages.ppo.update import mini_batches
@@ -67,13 +68,19 @@ def shared(model):
         ("mistral", True),
     ],
 )
-def test_logprobs_and_gradients_are_those_of_one_response_at_a_time(kind, checkpointing):
+def test_logprobs_and_gradients_are_those_of_one_response_at_a_time(kind, checkpointing, monkeypatch):
     model = policy_of(kind)
     expected = with_gradients(model, one_by_one(model))
     if checkpointing:
         enable_gradient_checkpointing(model)
     assert obstacle(model) is None
     torch.testing.assert_close(with_gradients(model, shared(model)), expected, atol=2e-6, rtol=1e-5)
+
+    monkeypatch.setattr(forward, "GROUP_PADDING", 4)
+    flat = collate_responses(as_samples(EXCHANGES), range(len(EXCHANGES)), 0, flat=True)
+    assert 1 < len(flat.layout.groups) < len(EXCHANGES)
+    found = with_gradients(model, predict_tokens(model, flat, 1.0).logprobs)
+    torch.testing.assert_close(found, expected, atol=2e-6, rtol=1e-5)
 
 
 def test_a_kernel_that_aligns_its_causal_mask_as_flash_attention_does():
@@ -108,11 +115,11 @@ def test_architectures_that_cannot_share(kind, options, reason):
 
 
 def test_remote_code_gets_no_arguments_that_it_may_not_know():
-    def forward(self, input_ids, position_ids, use_cache):
+    def own_forward(self, input_ids, position_ids, use_cache):
         raise AssertionError("called")
 
     model = policy_of("llama")
-    namespace = {"forward": forward, "__module__": "transformers_modules.own.modeling"}
+    namespace = {"forward": own_forward, "__module__": "transformers_modules.own.modeling"}
     model.model.__class__ = type("OwnModel", (type(model.model),), namespace)
     assert "remote code" in obstacle(model)
 
@@ -152,6 +159,8 @@ def test_a_plan_has_each_response_once_within_the_budget(count, group_size, size
     lengths = [sum(map(len, pair)) - 1 for pair in exchanges]
     for batch in (batch for batch in batches if len(batch) > 1):
         tokens = len(batch) * max(lengths[row] for row in batch)
+        if plan.flat:
+            tokens = sum(lengths[row] for row in batch)
         if plan.shared:
             tokens = collate_shared(as_samples(exchanges), batch).input_ids.numel()
         assert tokens <= (max(max_tokens, *lengths) if max_tokens else size * max(lengths))
@@ -162,8 +171,20 @@ def test_prompts_are_shared_only_where_that_saves_tokens():
         exchanges = [(np.full(prompt_length, row // 4), np.ones(100)) for row in range(8)]
         return plan_micro_batches(as_samples(exchanges), range(8), Batching(4, share_prompts=True), 2)
 
-    assert plan(100) == ([[[0, 1, 2, 3]], [[4, 5, 6, 7]]], True)
+    assert plan(100) == ([[[0, 1, 2, 3]], [[4, 5, 6, 7]]], True, False)
     assert not plan(5).shared
+
+
+@pytest.mark.parametrize("max_tokens", [None, 120])
+def test_rows_are_flat_only_where_that_saves_padding(max_tokens):
+    def plan(lengths, share_prompts=True):
+        samples = as_samples([(np.full(length, row), np.ones(1)) for row, length in enumerate(lengths)])
+        return plan_micro_batches(samples, range(6), Batching(3, max_tokens, share_prompts), 2)
+
+    ragged = [60, 50, 30, 20, 20, 20]
+    assert plan(ragged) == ([[[0, 3, 4]], [[1, 2, 5]]], False, True)
+    assert not plan(ragged, share_prompts=False).flat
+    assert not plan([40, 40, 40, 40, 39, 39]).flat
 
 
 def test_a_token_budget_counts_the_copies_of_a_prompt_in_attention():

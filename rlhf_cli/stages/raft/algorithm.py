@@ -25,17 +25,17 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.data.batches import IGNORED, BatchSchedule, MicroBatch, collate, num_steps
+from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate, num_steps
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.notices import kept_with
 from rlhf_cli.ops.defaults import RAFT_RATE, REFERENCE_WIDTH
 from rlhf_cli.ops.schedule import learning_rate, rate_for_size
-from rlhf_cli.rl.forward import predict_tokens
+from rlhf_cli.rl.forward import flat_layout
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work
-from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_padded
+from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
@@ -134,7 +134,8 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
         always_eos = settings.train_eos == "always"
         rows = training_rows(chosen, models.bundle, always_eos, models.positions)
         counts = np.array([len(sample.sequences) for sample in chosen])
-        steps, tuning_metrics = tune_on_selected(models, config, rows, selection.weights, state, run, counts)
+        may_join = loop.passes.batching.share_prompts
+        steps, tuning_metrics = tune_on_selected(models, config, rows, selection.weights, state, run, counts, may_join)
         num_trained = int(rows.lengths.sum()) * settings.epochs
     if settings.keep_models:
         models.save(run.run_dir, {f"{ITERATIONS}/iteration_{state.iteration + 1:02d}": None})
@@ -153,14 +154,19 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
 
 @dataclass(frozen=True)
 class SelectedText(TextReader):
-    """The selected responses, in micro-batches of at most `max_tokens` tokens if that is set."""
+    """The selected responses, in micro-batches of at most `max_tokens` tokens if that is set.
+
+    Attributes:
+        may_join: The policy takes a micro-batch as one row without padding.
+    """
 
     max_tokens: int | None = None
+    may_join: bool = False
 
     def micro_batches(self, rows: np.ndarray, ranks: Ranks) -> list[MicroBatch]:
-        batching = Batching(self.micro_batch_size, self.max_tokens)
-        mine = plan_padded(self.rows.lengths, rows.tolist(), batching, ranks.data_size)[ranks.data_rank]
-        return [[[row] for row in batch] for batch in mine]
+        batching = Batching(self.micro_batch_size, self.max_tokens, self.may_join)
+        plan = plan_unshared(self.rows.lengths, rows.tolist(), batching, ranks.data_size)
+        return [[batch] if plan.flat else [[row] for row in batch] for batch in plan.by_rank[ranks.data_rank]]
 
 
 class SelectedObjective(TextObjective):
@@ -198,13 +204,18 @@ class SelectedObjective(TextObjective):
         return StepData(micro_batches, normaliser, int(source.lengths[rows].sum()), len(responses), sequences=len(rows))
 
     def loss(self, engine: Engine, batch: MicroBatch) -> dict[str, Tensor]:
-        if self.weights is None:
-            return super().loss(engine, batch)
-        read = collate(self.text.rows, batch, self.text.pad_id)
+        source = self.text.rows
         device = engine.ranks.device
-        lines = (read.targets != IGNORED).nonzero(as_tuple=True)[0]  # (N,) the row of each target
-        weights = torch.tensor([float(self.weights[row]) for (row,) in batch] or [0.0])[lines].to(device)
-        return {"loss": -(predict_tokens(engine.forward, read.to(device), 1.0).logprobs * weights).sum()}
+        rows = [row for line in batch for row in line]
+        is_flat = len(rows) > len(batch)
+        inputs = collate(source, batch, self.text.pad_id, packed=is_flat).to(device).model_inputs
+        if is_flat:
+            inputs |= flat_layout(source.lengths[rows], device).model_inputs(device)
+        if self.weights is None:
+            return {"loss": engine.forward(**inputs)}
+        counts = torch.tensor([source.num_trained([row]) for row in rows], dtype=torch.int64)
+        weights = self.weights[rows].float().repeat_interleave(counts).to(device)
+        return {"loss": -(engine.forward(**inputs, logprobs=True).logprobs * weights).sum()}
 
 
 def tune_on_selected(
@@ -215,12 +226,14 @@ def tune_on_selected(
     state: RaftState,
     run: Run[RlConfig],
     counts: np.ndarray | None = None,
+    may_join: bool = False,
 ) -> tuple[int, dict[str, float]]:
     """Train the policy on the selected responses of the current iteration.
 
     Args:
         weights: As in `Selection`.
         counts: As in `SelectedObjective`; None for one row each.
+        may_join: As in `SelectedText`.
 
     Returns:
         The number of optimizer steps, and the iteration's loss, grad_norm and learning_rate.
@@ -231,7 +244,8 @@ def tune_on_selected(
     size = config.train.global_batch_size
     seed = config.train.seed * ITERATION_SEED + state.iteration
     settings = TrainConfig(epochs=config.raft.epochs, global_batch_size=size, seed=seed)
-    text = SelectedText(rows, models.pad_id, config.train.micro_batch_size, max_tokens=config.train.token_budget)
+    train = config.train
+    text = SelectedText(rows, models.pad_id, train.micro_batch_size, max_tokens=train.token_budget, may_join=may_join)
     objective = SelectedObjective(
         text, np.ones(len(rows), np.int64) if counts is None else counts, weights, settings, run
     )

@@ -303,13 +303,14 @@ def tune(ranks: Ranks, kind: str, soft: bool, **more: Any) -> tuple[Named, list[
     engine = engine_of(make_policy(kind), config, ranks)
     run = Run(config, nowhere, ranks, StopListener(nowhere, ranks.rank), None)
     models: Any = SimpleNamespace(policy=engine, pad_id=PAD)
+    assert why_not_shared(engine.module, engine.forward, CPU) is None
     metrics, state = [], RaftState("data")
     for state.iteration in range(ITERATIONS):
         exchanges, weights = rows_of(state.iteration, soft)
         trained = [np.arange(len(prompt) + len(response)) >= len(prompt) for prompt, response in exchanges]
         rows = token_rows([np.concatenate(pair) for pair in exchanges], trained)
         weights_of_rows = torch.from_numpy(weights) if soft else None
-        steps, found = tune_on_selected(models, config, rows, weights_of_rows, state, run)
+        steps, found = tune_on_selected(models, config, rows, weights_of_rows, state, run, may_join=True)
         metrics.append(found | {"steps": steps})
         assert state.tuning is None
     result = whole_weights(engine), metrics
@@ -354,7 +355,7 @@ def slow_tune(kind: str, optimizer: str, soft: bool) -> tuple[Named, list[dict[s
 @pytest.mark.distributed
 @pytest.mark.parametrize(
     ("world", "stage", "micro", "kind", "optimizer", "soft"),
-    [(2, 3, 8, "llama", "continue", True), (1, 2, 1, "lora", "fresh", False)],
+    [(2, 3, 8, "llama", "continue", True), (1, 2, 2, "lora", "fresh", False)],
 )
 def test_three_iterations_as_by_hand(
     run_on_ranks: Any, world: int, stage: int, micro: int, kind: str, optimizer: str, soft: bool
