@@ -6,7 +6,7 @@
 | none          | the same, and the rest of the reference's sample  | a sample, for objective/kl only |
 
 A user's loss gets the reference of all responses, as a penalty in the loss does, unless it declares that it needs none.
-Without a penalty, the old log-probabilities are the built-in engine's own where `reuses_logprobs` holds.
+Without a penalty in the loss, the old log-probabilities are the built-in engine's own where `reuses_logprobs` holds.
 Where end tokens are merged (run/model/end_tokens.py), the policy first reads every response that the reference reads.
 
 Shapes: R responses, T tokens of the longest.
@@ -56,7 +56,9 @@ def measure_rollout(
         groups=torch.tensor([sample.group for sample in samples]),
     )
     if kl_in_reward:
-        batch.logprobs, batch.ref_logprobs = passes.policy_and_reference(samples)
+        is_known = samples[0].logprobs is not None and reuses_logprobs(passes.models)
+        known = _per_token([sample.logprobs for sample in samples], keep_mask) if is_known else None
+        batch.logprobs, batch.ref_logprobs = passes.policy_and_reference(samples, known=known)
     else:
         batch.has_logprobs = torch.zeros(len(samples), dtype=torch.bool)
     critic = passes.models.critic
@@ -74,7 +76,7 @@ def reuses_logprobs(models: Models) -> bool:
     config = models.config
     assert isinstance(config, PpoConfig)
     is_exact = models.engine_name == "own" and models.dtype == torch.float32 and config.model.quantization == "none"
-    if config.ppo.lag or config.ppo.kl_coef or not is_exact:
+    if config.ppo.lag or (config.ppo.kl_coef and config.ppo.kl_in == "loss") or not is_exact:
         return False
     return not has_varying_rope(plain_model(models.policy.module))
 

@@ -74,6 +74,22 @@ def engine_logprobs(row):
     return np.linspace(-5, -3, len(EXCHANGES[row][1]), dtype=np.float32)
 
 
+def models_of(policy, reference, config, ranks, dtype):
+    return SimpleNamespace(
+        config=config,
+        policy=engine_of(policy, config, ranks),
+        critic=None,
+        ends=EndTokens(),
+        engine_name=config.generation.engine,
+        dtype=dtype,
+        reference=FrozenModel(reference, "keep", ranks),
+        pad_id=PAD,
+        run=SimpleNamespace(
+            config=config, ranks=ranks, say=print, update_manifest=dict, raise_if_stop_requested=lambda: None
+        ),
+    )
+
+
 def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False, **options):
     """The production path from responses to the last step. is_exact: the engine reports the policy's own values."""
     torch.set_num_threads(1)
@@ -81,17 +97,7 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
     model = make_policy(kind).train()
     if checkpointing:
         enable_gradient_checkpointing(model)
-    models = SimpleNamespace(
-        config=config,
-        policy=engine_of(model, config, ranks),
-        critic=None,
-        ends=EndTokens(),
-        engine_name=config.generation.engine,
-        dtype=torch.float32 if is_exact else torch.bfloat16,
-        reference=FrozenModel(make_reference(kind), "keep", ranks),
-        pad_id=PAD,
-        run=SimpleNamespace(config=config, ranks=ranks, say=print, update_manifest=dict),
-    )
+    models = models_of(model, make_reference(kind), config, ranks, torch.float32 if is_exact else torch.bfloat16)
     forward = ForwardPasses(models)
     passes = []
 
@@ -224,6 +230,34 @@ def test_exact_log_probabilities_of_the_engine_save_the_old_policy_its_pass(run_
     assert responses_in(results, "old") == 0
     assert responses_in(results, "reference") == 4
     assert results[0][1]["objective/kl"] == pytest.approx(kl[::4].mean().item(), abs=1e-5)
+
+
+def measured_penalty(ranks, has_moved):
+    """The log-ratios for a penalty in the reward, and the policy's passes. The engine rounds differently."""
+    config = config_of(kl_coef=0.05, kl_in="reward", kl_estimator="k1")
+    reference = make_reference("llama") if has_moved else make_policy("llama")
+    models = models_of(make_policy("llama"), reference, config, ranks, torch.float32)
+    forward = ForwardPasses(models)
+    passes = []
+    models.policy.module.register_forward_pre_hook(lambda *_: passes.append(1))
+    own = naive_logprobs(make_policy("llama"), EXCHANGES, TEMPERATURE).numpy() + 1e-6
+    samples = [replace(s, logprobs=own[row, : s.num_sampled]) for row, s in enumerate(as_samples(EXCHANGES))]
+    batch = measure_rollout(forward, samples, torch.zeros(16), True)
+    models.policy.destroy()
+    return (batch.logprobs - batch.ref_logprobs).numpy(), len(passes)
+
+
+def test_a_penalty_in_the_reward_uses_the_engines_log_probabilities_once_the_policy_has_moved(run_on_ranks):
+    function = "tests.stages.ppo.test_ppo_savings:measured_penalty"
+    ((log_ratios, num_passes),) = run_on_ranks(1, function, has_moved=True)
+    policy, reference = (
+        naive_logprobs(make("llama"), EXCHANGES, TEMPERATURE) for make in (make_policy, make_reference)
+    )
+    np.testing.assert_allclose(log_ratios, policy - reference, atol=1e-5)
+    assert num_passes == 0
+    ((log_ratios, num_passes),) = run_on_ranks(1, function, has_moved=False)
+    assert not log_ratios.any()
+    assert num_passes > 0
 
 
 def test_with_lag_the_kl_estimate_is_unbiased_for_the_current_policy():
