@@ -51,8 +51,7 @@ def main(job: dict[str, Any]) -> None:
     write_rows("in_order", [rows[i] for i in epoch_order(np.arange(len(rows)), job["seed"], 0)])
     Path("tokens.json").write_text(str(sum(len(text.split()) + 1 for row in rows for text in sequences(row))))
     if job["stage"] == "ppo":
-        texts = [row["text"] for row in rows]
-        write_rows("pairs", [dict(zip(("prompt", "chosen", "rejected"), texts[i:], strict=False)) for i in range(16)])
+        write_reward_pairs(rows)
     tokenizer = word_tokenizer(job["vocab"])
     tokenizer.save_pretrained("model")
     if not job["weights"]:
@@ -65,8 +64,13 @@ def main(job: dict[str, Any]) -> None:
     model.save_pretrained("model")
 
 
+def write_reward_pairs(rows: list[Row]) -> None:
+    texts = [row["text"] for row in rows]
+    write_rows("pairs", [dict(zip(("prompt", "chosen", "rejected"), texts[i:], strict=False)) for i in range(16)])
+
+
 def write_pretrained(job: dict[str, Any]) -> None:
-    """The same files for a real model, with the first HH-RLHF pairs that fit into max_length."""
+    """The same files for a real model, with the first HH-RLHF pairs, or for ppo prompts, that fit into max_length."""
     tokenizer = AutoTokenizer.from_pretrained(job["pretrained"])
     if tokenizer.pad_token in (None, tokenizer.eos_token):  # or `rlhf` would add a token, and the models would differ
         tokenizer.pad_token = next(token for token in tokenizer.all_special_tokens if token != tokenizer.eos_token)
@@ -82,6 +86,10 @@ def write_pretrained(job: dict[str, Any]) -> None:
         row = {"prompt": prompt, "chosen": chosen, "rejected": rejected}
         if job["stage"] == "sft":
             row = {"text": pair["chosen"]}
+        if job["stage"] == "ppo":
+            row = {"text": prompt}
+            if row in rows:
+                continue
         lengths = [len(tokenizer(text).input_ids) + 1 for text in sequences(row)]
         if history == other_history and chosen.strip() and rejected.strip() and max(lengths) <= job["max_length"]:
             rows.append(row)
@@ -91,6 +99,10 @@ def write_pretrained(job: dict[str, Any]) -> None:
     write_rows("rows", rows)
     write_rows("in_order", [rows[i] for i in epoch_order(np.arange(len(rows)), job["seed"], 0)])
     Path("tokens.json").write_text(str(num_tokens))
+    if job["stage"] == "ppo":
+        if len(rows) < job["rows"]:
+            raise SystemExit(f"{job['pairs']} has {len(rows)} short enough prompts, but {job['rows']} are needed")
+        write_reward_pairs(rows)
     torch.manual_seed(job["seed"])
     kind = AutoModelForSequenceClassification if job["stage"] == "rm" else AutoModelForCausalLM
     model = kind.from_pretrained(job["pretrained"], num_labels=1, pad_token_id=tokenizer.pad_token_id, dtype="float32")

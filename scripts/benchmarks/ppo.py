@@ -3,6 +3,7 @@
 
     python scripts/benchmarks/ppo.py --trl-env ~/trl19-env               responses of full length, on CPU
     python scripts/benchmarks/ppo.py --trl-env ~/trl19-env --ragged      prompts and responses of different lengths
+    python scripts/benchmarks/ppo.py --trl-env ~/trl19-env --model HuggingFaceTB/SmolLM2-135M-Instruct --data hh.jsonl
     python scripts/benchmarks/ppo.py --mini-batches 4 --runs 1 --json figures.json
     python scripts/benchmarks/ppo.py --quick                             tiny, ours only: a minute, to see that it works
 
@@ -13,6 +14,9 @@ adapter, everything else the merged model. Prints a Markdown table, writes all f
 second of wall clock between the ends of iterations, the first left out; memory is the most that the training process
 held by the end of its last iteration, less what its imports take. The programs sample with noise of their own, so the
 first scores agree only within their standard error, and KL is 0 in the first iteration; ends with 1 where it is not so.
+
+--model replaces the random Llama, and takes the HH-RLHF prompts of --data that have at most --prompt tokens. Its
+defaults are --prompt 96 --response 32 --batch 8 --micro-batch 4 --epochs 1 --steps 2 --variants ours,trl.
 """
 
 from __future__ import annotations
@@ -21,6 +25,7 @@ import argparse
 import math
 import os
 import sys
+from pathlib import Path
 from statistics import median
 from typing import Any
 
@@ -32,6 +37,7 @@ from _compare import (
     environment,
     finish,
     load,
+    local_model,
     markdown,
     memory_mib,
     rlhf,
@@ -53,6 +59,9 @@ QUICK = {
     "hidden": 32, "layers": 2, "heads": 2, "vocab": 600, "prompt": 12, "response": 12, "batch": 16, "micro_batch": 4,
     "epochs": 2, "steps": 2, "runs": 1, "variants": "ours,ours-hydra",
 }  # fmt: skip
+PRETRAINED = {
+    "prompt": 96, "response": 32, "batch": 8, "micro_batch": 4, "epochs": 1, "steps": 2, "variants": "ours,trl",
+}  # fmt: skip
 RAGGED = 1 / 3  # mean length / longest length: that of the pairs in rm.py, and nearly that of the documents in sft.py
 ERRORS_ALLOWED = 4  # standard errors between means that are the same: exceeded once in 16,000 comparisons
 KL_ALLOWED = 1e-3  # nats per response at the start: rounding in fp32
@@ -67,6 +76,8 @@ def main() -> int:
                 "result": "result.json", "kl_coef": 0.05}  # fmt: skip
         # A pass of its own for accumulation: TRL steps on every micro-batch at the end of the data.
         rows = {"rows": (options.steps + 1) * options.batch, "mean_share": RAGGED if options.ragged else None}
+        if options.model:
+            rows |= pretrained_job(options)
         run_script("material", job | rows | {"weights": True}, env, work)
         make_reward_model(env, work)
         print(describe(options), flush=True)
@@ -83,15 +94,30 @@ def parse() -> argparse.Namespace:
     add_numbers(parser, SIZES | WORK | {"seed": 0, "threads": 2})
     parser.add_argument("--lr", type=float, default=1e-5, help="default 1e-5")
     parser.add_argument("--ragged", action="store_true", help="a third of these lengths on average, all different")
+    parser.add_argument("--model", help="a directory or Hub ID, in place of the random Llama")
+    parser.add_argument("--data", type=Path, help="with --model: HH-RLHF pairs as JSON lines")
     add_common(parser, VARIANTS, "ours,ours-hydra,trl", "trl[peft]==1.9.0")  # which has the last PPO
     parser.add_argument("--quick", action="store_true", help="tiny sizes, our programs only")
+    if parser.parse_known_args()[0].model:
+        parser.set_defaults(**PRETRAINED)
     if parser.parse_known_args()[0].quick:
         parser.set_defaults(**QUICK)
     options = parser.parse_args()
     check(parser, options, VARIANTS)
+    if bool(options.model) != bool(options.data) or (options.model and options.ragged):
+        parser.error("--model and --data go together, and without --ragged")
     if options.batch % (options.micro_batch * options.mini_batches):
         parser.error("--batch must be a multiple of --micro-batch x --mini-batches")
     return options
+
+
+def pretrained_job(options: argparse.Namespace) -> dict[str, Any]:
+    """What _material.py needs for --model and --data."""
+    return {
+        "pretrained": local_model(options.model),
+        "pairs": str(options.data.resolve()),
+        "max_length": options.prompt,
+    }
 
 
 def make_reward_model(env: dict[str, str], work: Any) -> None:
@@ -136,9 +162,10 @@ def settings_of(options: argparse.Namespace) -> dict[str, Any]:
 
 def describe(options: argparse.Namespace) -> str:
     """The heading of the table: what ran, on what."""
-    up_to = "up to " if options.ragged else ""
+    up_to = "up to " if options.ragged or options.model else ""
+    model = options.model or f"Llama hidden {options.hidden}, {options.layers} layers, vocabulary {options.vocab}"
     return (
-        f"Llama hidden {options.hidden}, {options.layers} layers, vocabulary {options.vocab}; fp32;"
+        f"{model}; fp32;"
         f" prompts of {up_to}{options.prompt} tokens, responses of up to {options.response};"
         f" {options.batch} responses per iteration, {options.epochs} epochs,"
         f" {options.mini_batches} mini-batches, micro-batch {options.micro_batch};"

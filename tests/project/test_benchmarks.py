@@ -113,6 +113,27 @@ def test_ppo(benchmark: Any) -> None:
     assert 0 < float(ours["length"]) < 12
 
 
+def write_hh_inputs(tmp_path):
+    """A model and HH-RLHF pairs. Returns the options that name them."""
+    write_chat_model(tmp_path / "chat", chat_bpe())
+    prompts = [f"\n\nHuman: {number}{' and' * (number % 5)}?\n\nAssistant:" for number in range(30)]
+    pairs = [{"chosen": f"{prompt} yes", "rejected": f"{prompt} no"} for prompt in prompts]
+    (tmp_path / "hh.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
+    return "--model", "chat", "--data", "hh.jsonl", "--response", "4", "--runs", "1", "--threads", "1"
+
+
+@pytest.mark.exhaustive
+def test_ppo_of_a_pretrained_model(benchmark, tmp_path):
+    (ours,) = benchmark("ppo", *write_hh_inputs(tmp_path), "--variants", "ours")
+    assert float(ours["KL"]) == 0
+
+
+def test_raft(benchmark, tmp_path):
+    ours, plain = benchmark("raft", *write_hh_inputs(tmp_path))
+    assert float(ours["length"]) == pytest.approx(float(plain["length"]), abs=0.5)
+    assert float(ours["first loss"]) == pytest.approx(float(plain["first loss"]), rel=0.3)
+
+
 def write_grpo_inputs(tmp_path: Path, num_questions: int = 2) -> tuple[str, ...]:
     """A chat model and questions. Returns the options that name them."""
     write_chat_model(tmp_path / "chat", chat_bpe())
