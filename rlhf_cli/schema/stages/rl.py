@@ -98,7 +98,8 @@ class RlTrainConfig(ParallelConfig):
         before=None,
     )
     share_prompts: Literal["auto", "never"] = opt(
-        "auto", "compute a prompt once for all its responses in a micro-batch, if that is exact and faster"
+        "auto",
+        "compute a prompt once for all its responses in a micro-batch, and skip padding, if that is exact and faster",
     )
     eval_every: int = opt(0, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
     save_every: IntOrAuto = opt(
