@@ -6,6 +6,8 @@ The stages' own code runs with DeepSpeed, on tensors without values and on rows 
 bytes are counts. Times and MFU are estimates from the rates in _counter.py, which assume that the host keeps up, that
 ZeRO-3's collectives overlap with computation, and that a compiled function reads and writes each tensor once. cuDNN is
 counted at the rate of flash attention. MFU includes attention and excludes recomputation.
+
+iteration_counts.py counts whole iterations of PPO and RAFT.
 """
 
 from __future__ import annotations

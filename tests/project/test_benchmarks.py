@@ -134,6 +134,22 @@ def test_raft(benchmark, tmp_path):
     assert float(ours["first loss"]) == pytest.approx(float(plain["first loss"]), rel=0.3)
 
 
+@pytest.mark.parametrize(("stage", "max_seconds"), [("ppo", 10), ("raft", 12)])
+def test_an_8b_iteration_computes_little_more_than_it_needs(stage, max_seconds):
+    from iteration_counts import count_iteration
+
+    iteration = count_iteration(stage)
+    ratios = {name: phase.computed / phase.needed for name, phase in iteration.phases.items()}
+    del ratios["reward model"]  # its batches are padded
+    # Fewer passes and fewer CUDA graphs are worth some padding.
+    assert 1 <= ratios.pop("prefill") <= 1.3
+    assert 1 <= ratios.pop("decoding") <= 1.3
+    assert all(1 <= ratio <= 1.1 for ratio in ratios.values()), ratios
+    assert 1 <= iteration.read_cache / iteration.needed_cache <= 1.1
+    assert 0 < iteration.checkpoint_seconds <= 0.05 * iteration.seconds
+    assert iteration.seconds <= max_seconds
+
+
 def write_grpo_inputs(tmp_path: Path, num_questions: int = 2) -> tuple[str, ...]:
     """A chat model and questions. Returns the options that name them."""
     write_chat_model(tmp_path / "chat", chat_bpe())
