@@ -10,6 +10,7 @@ import torch
 from tokenizers import Tokenizer, decoders, models
 from torch import nn
 from transformers import AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
+from transformers.integrations import sdpa_attention
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -91,6 +92,8 @@ def test_graph_steps_read_the_cache_by_a_varlen_kernel_that_has_passed_its_check
     def forward(*args, seqused_k, **options):
         return flash_stand_in.forward(*args, seqused_k=seqused_k + (not is_correct), **options)
 
+    if kind == "llama" and not hasattr(sdpa_attention, "pack_gqa"):
+        pytest.skip("this transformers copies grouped keys before it calls SDPA")
     model = model_of(kind)
     asked = requests(16)
     warnings = record_notices()
