@@ -9,9 +9,11 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
+import numpy as np
 import torch
 
 from rlhf_cli.errors import DataError, RlhfError, RunFailed
+from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import Progress, RewardSource, ScoredText
@@ -77,6 +79,8 @@ def score_on_all_ranks(
 
 def own_calls(source: RewardSource, texts: Sequence[ScoredText], missing: list[int], ranks: Ranks) -> list[list[int]]:
     """The indices in each of this rank's calls of a source. Ranks take its `calls` in turn, or else single texts."""
+    if isinstance(source, ModelSource):  # it computes a prompt once for consecutive texts
+        return [np.array_split(missing, ranks.world_size)[ranks.rank].tolist()]
     calls = source.calls(texts) if hasattr(source, "calls") else None
     if calls is None:
         return [missing[ranks.rank :: ranks.world_size]]

@@ -42,7 +42,7 @@ from rlhf_cli.plan.rl.sources import (
     frozen_placement,
     reference_placement,
 )
-from rlhf_cli.reward.model.source import RewardModelInfo, load_classifier
+from rlhf_cli.reward.model.source import ModelSource, RewardModelInfo, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.rollout.engine import BuiltinEngine, EngineName, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
@@ -115,6 +115,9 @@ class Models:
         self.reference = self._load_reference(reference)
         self.frozen_rewards: list[FrozenModel] = []
         self.rewards = open_rewards(config.reward, run.ranks.device, self._load_reward_model)
+        for source in self.rewards.sources:
+            if isinstance(source, ModelSource) and config.train.share_prompts == "never":
+                source.may_share = False
         for name, about in self.rewards.descriptions.items():
             run.say(f"{name}: {about}")
         modules = [model.module for model in (self.policy, self.critic, self.reference) if model is not None]

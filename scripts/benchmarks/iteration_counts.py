@@ -17,6 +17,7 @@ import sys
 import tempfile
 from collections.abc import Iterable, Sequence
 from functools import cache
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest import mock
@@ -39,7 +40,10 @@ from rlhf_cli.plan.choice import choose
 from rlhf_cli.plan.overrides import with_overrides
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.search import Hardware
-from rlhf_cli.reward.model.source import rows_per_pass
+from rlhf_cli.reward.distributed import own_calls
+from rlhf_cli.reward.model.flat_row import flat_row
+from rlhf_cli.reward.model.inputs import Inputs
+from rlhf_cli.reward.model.source import ModelSource, plan_passes
 from rlhf_cli.rl.forward import response_batches
 from rlhf_cli.rl.generation import deal_requests
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
@@ -259,14 +263,20 @@ def count_fine_tuning(config: Any, selected: Sequence[Sample], batching: Batchin
 
 
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:
-    """As `ModelSource.score` pads them: each rank sorts its texts of a part by length. A text ends with an EOS."""
-    lengths = np.array([len(sample.prompt_ids) + sample.num_sampled for sample in samples])
-    size = rows_per_pass(config.reward.batch_size, int(lengths.max()))
+    """As `ModelSource.score` computes each rank's texts of a part. A response's last token stands for the EOS."""
+    source = ModelSource.__new__(ModelSource)
     passes: Passes = [[] for _ in range(WORLD_SIZE)]
     for first in range(0, len(samples), PART):
+        part = list(range(len(samples)))[first : first + PART]
         for rank, own in enumerate(passes):
-            texts = sorted(lengths[first : first + PART][rank::WORLD_SIZE].tolist(), reverse=True)
-            own += [texts[start] * len(texts[start : start + size]) for start in range(0, len(texts), size)]
+            (rows,) = own_calls(source, [], part, Ranks(rank, WORLD_SIZE, rank, torch.device("cpu")))
+            texts = [samples[row] for row in rows]
+            inputs = Inputs([[*text.prompt_ids.tolist(), *text.response_ids.tolist()] for text in texts], None, 0)
+            groups = [list(group) for _, group in groupby(range(len(rows)), [t.prompt_key for t in texts].__getitem__)]
+            for batch in plan_passes(inputs, groups, config.reward.batch_size, LONGEST_PROMPT + LONGEST_RESPONSE):
+                lengths = [len(inputs.token_ids[row]) for group in batch for row in group]
+                flat = flat_row(inputs, batch)
+                own.append(len(lengths) * max(lengths) if flat is None else len(flat.token_ids))
     return reading(passes, count_tokens(samples, range(len(samples)), share_prompts=True), placement)
 
 

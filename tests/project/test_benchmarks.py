@@ -140,7 +140,8 @@ def test_an_8b_iteration_computes_little_more_than_it_needs(stage, max_seconds):
 
     iteration = count_iteration(stage)
     ratios = {name: phase.computed / phase.needed for name, phase in iteration.phases.items()}
-    del ratios["reward model"]  # its batches are padded
+    assert iteration.total.computed <= 1.1 * iteration.total.needed
+    assert 0.99 <= ratios.pop("reward model") <= 1.1  # responses that start alike share those tokens too
     # Fewer passes and fewer CUDA graphs are worth some padding.
     assert 1 <= ratios.pop("prefill") <= 1.3
     assert 1 <= ratios.pop("decoding") <= 1.3

@@ -51,6 +51,7 @@ def test_scores_equal_those_of_the_plain_model(tmp_path, name):
     family = Family(tmp_path, name)
     a, b, c = (write_image(tmp_path, seed) for seed in (0, 3, 1))
     texts = [text(a), text(b), text(), text(c, a, question="Which of the two?")]
+    texts += [text(c, a, question="Which of the two?", response=response) for response in ("The first.", "A cow.")]
     expected = [family.score(family.inputs(each)) for each in texts]
     assert abs(expected[0] - expected[1]) > 1e-4
     assert scores(family.path, texts) == pytest.approx(expected, abs=1e-5)

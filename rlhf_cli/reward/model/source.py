@@ -10,7 +10,8 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,7 +31,7 @@ from rlhf_cli.data.render.tokenize import (
 )
 from rlhf_cli.data.rows import half_character
 from rlhf_cli.errors import DataError, ModelError, RunFailed
-from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.architecture import has_varying_rope, plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads.foreign_head import TOKEN, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.pooled_head import is_pooled
@@ -44,20 +45,24 @@ from rlhf_cli.models.heads.reward_head import (
     score_scale,
     set_score_scale,
 )
+from rlhf_cli.models.layout.row_layout import enable_layouts, why_no_layout
+from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.load import num_positions, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
-from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.models.vision.inputs import enable_images, has_bidirectional_images
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.notices import notify
+from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.model.truncation import ImagesTooLong
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
 from rlhf_cli.runtime.distributed import out_of_memory
+from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.stored_heads import GENERATES, find_head, stored_moments
 
@@ -201,6 +206,7 @@ class ModelSource:
 
     Attributes:
         row_tokens: The memory of a pass is that of `batch_size` inputs of this length. Longer ones get smaller batches.
+        may_share: A pass may be one row without padding that holds each prompt once, if the model passes the probe.
     """
 
     def __init__(
@@ -255,6 +261,10 @@ class ModelSource:
             has_own_code = config.trust_remote_code and remote_class(info.architecture, AUTO_CLASSIFIER)
             self.pad_id = None if has_own_code else _set_pad_id(plain, tokenizer)
         self.batch_size = 1 if self.pad_id is None else batch_size
+        # RoPE that varies with the longest input of a pass needs passes of similar lengths.
+        self.may_share = self.reads_last_token and why_no_layout(model) is None and not has_varying_rope(plain)
+        if self.may_share:
+            enable_layouts(model)  # not only at the probe, since it can change the rounding of padded rows
 
     def expect_images(self) -> None:
         """Let the model read images, unless it is set to get none. Raises ModelError if it cannot."""
@@ -273,16 +283,19 @@ class ModelSource:
 
     @torch.no_grad()
     def score(self, texts: Sequence[ScoredText], progress: Progress) -> list[float]:
-        """In batches of texts of similar length; the score of a text does not depend on what it is padded with."""
+        """The score of a text depends on the others only by rounding."""
         inputs = self._inputs(texts)
         self._count_truncated(inputs)
         check_untested_model(self.model)
         scores = [0.0] * len(texts)
-        order = sorted(range(len(texts)), key=lambda i: -len(inputs.token_ids[i]))  # so memory runs out early or never
-        while order:
-            rows = order[: rows_per_pass(self.batch_size, len(inputs.token_ids[order[0]]), self.row_tokens)]
-            del order[: len(rows)]
-            logits, label = self._logits(inputs, rows).float(), self.info.label
+        shares = self._shares(inputs)
+        runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)) if shares else i)
+        image_token = self.info.processor.token_id if inputs.images else None
+        for groups in plan_passes(inputs, [list(run) for _, run in runs], self.batch_size, self.row_tokens):
+            rows = [row for group in groups for row in group]
+            flat = flat_row(inputs, groups, image_token) if shares else None
+            logits = self._logits(inputs, rows, flat).float()
+            label = self.info.label
             values = logits[:, 0] if label is None else self.measure(logits, label)
             for row, value in zip(rows, values.tolist(), strict=True):
                 if not math.isfinite(value):
@@ -299,6 +312,16 @@ class ModelSource:
         """Whether the model would not read all of this text, or the text has more than `limit` tokens."""
         inputs = self._inputs([text])
         return inputs.truncated > 0 or len(inputs.token_ids[0]) > limit
+
+    def _shares(self, inputs: Inputs) -> bool:
+        if not self.may_share or min(self.batch_size, len(inputs.token_ids)) < 2:
+            return False
+        return not (inputs.images and has_bidirectional_images(self.model)) and self._passes_probe
+
+    @cached_property
+    def _passes_probe(self) -> bool:
+        """Each rank probes on its own: a sharded model allows any number of calls (runtime/frozen.py)."""
+        return why_not_shared(self.model, self.model, self.device) is None
 
     def _inputs(self, texts: Sequence[ScoredText]) -> Inputs:
         """Raises DataError for what no tokenizer takes, and for dialogues that the template refuses."""
@@ -338,8 +361,17 @@ class ModelSource:
         if inputs.token_ids:
             self.stats.observe("truncated_fraction", inputs.truncated, len(inputs.token_ids))
 
-    def _logits(self, inputs: Inputs, rows: Sequence[int]) -> Tensor:
-        """(N, C) of a batch, padded on the right."""
+    def _logits(self, inputs: Inputs, rows: Sequence[int], flat: FlatRow | None) -> Tensor:
+        """(N, C) of a batch, in its flat row or else padded on the right."""
+        as_tensor = partial(torch.tensor, device=self.device)
+        options: dict[str, Any] = {}
+        if inputs.response_lengths:
+            options["response_lengths"] = as_tensor([inputs.response_lengths[row] for row in rows])
+        if flat is not None:
+            last = as_tensor([flat.last[row] for row in rows])
+            options |= {"last": last, "rows": torch.zeros_like(last), "images": tuple(flat.images)}
+            options |= PrefixLayout(flat.groups, self.device).model_inputs(self.device)
+            return self._scores(as_tensor([flat.token_ids]), as_tensor([flat.positions]), **options)
         pad = lambda lists, value: pad_sequence(
             [torch.tensor(lists[row], dtype=torch.int64) for row in rows], batch_first=True, padding_value=value
         ).to(self.device)
@@ -348,11 +380,7 @@ class ModelSource:
         positions = torch.arange(input_ids.shape[1], device=self.device).expand_as(input_ids)
         if self.reads_last_token:  # no mask: causal attention never looks at the padding behind
             images = tuple(image for row in rows for image in inputs.images.get(row, ()))
-            options: dict[str, Any] = {"last": lengths - 1, "images": images}
-            if inputs.response_lengths:
-                options["response_lengths"] = lengths.new_tensor([inputs.response_lengths[row] for row in rows])
-            scores: Tensor = self.model(input_ids=input_ids, position_ids=positions, **options)
-            return scores
+            return self._scores(input_ids, positions, last=lengths - 1, images=images, **options)
         types = {} if inputs.type_ids is None else {"token_type_ids": pad(inputs.type_ids, 0)}
         mask = (positions < lengths[:, None]).long()
         logits = getattr(self.model(input_ids=input_ids, attention_mask=mask, **types), "logits", None)
@@ -362,10 +390,26 @@ class ModelSource:
             raise ModelError(f"{self.info.key}: {self.config.path} returns {found} instead of {shape}. {OWN_CLASS}")
         return logits.reshape(shape)
 
+    def _scores(self, input_ids: Tensor, position_ids: Tensor, **options: Any) -> Tensor:
+        scores: Tensor = self.model(input_ids=input_ids, position_ids=position_ids, **options)
+        return scores
+
 
 def rows_per_pass(batch_size: int, length: int, row_tokens: int = ROW_TOKENS) -> int:
     """The inputs of `length` that fit the memory of a batch of `row_tokens`, even where attention is quadratic."""
     return max(1, batch_size * row_tokens**2 // max(length, row_tokens) ** 2)
+
+
+def plan_passes(inputs: Inputs, groups: list[list[int]], batch_size: int, row_tokens: int) -> Iterator[list[list[int]]]:
+    """The parts of groups in each pass. The longest come first, so that memory runs out early or never."""
+    lengths = list(map(len, inputs.token_ids))
+    group_of = {row: number for number, group in enumerate(groups) for row in group}
+    longest = [max(lengths[row] for row in group) for group in groups]
+    order = sorted(group_of, key=lambda row: (-longest[group_of[row]], group_of[row], -lengths[row]))
+    while order:
+        size = rows_per_pass(batch_size, longest[group_of[order[0]]], row_tokens)
+        yield [list(part) for _, part in groupby(order[:size], group_of.get)]
+        del order[:size]
 
 
 def _reads_template_as_rendered(config: RewardSourceConfig, info: RewardModelInfo) -> bool:
