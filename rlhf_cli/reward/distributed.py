@@ -41,7 +41,7 @@ def score_on_all_ranks(
     Args:
         progress: Called with this rank's share of the work that is done. It may raise StopRequested.
         known: By source, the scores of the texts with these indices, which are not computed again.
-        skipped: The sources that are not called. Their scores are NaN.
+        skipped: The sources that are not touched. Their scores are NaN unless they are known.
     """
     called = [pair for pair in zip(rewards.sources, rewards.config.sources, strict=True) if pair[0].name not in skipped]
     judges = [source for source, settings in called if settings.type == "judge"]
@@ -58,10 +58,10 @@ def score_on_all_ranks(
         for source in sources:
             for indices in own_calls(source, texts, missing[source.name], ranks):
                 scores[source.name] |= score(source, indices, progress)
-        return scores, rewards.take_source_stats()
+        return scores, rewards.take_source_stats(skipped)
 
     def ask(judge: RewardSource, report: Progress) -> tuple[dict[str, dict[int, float]], Any]:
-        return {judge.name: score(judge, missing[judge.name], report)}, rewards.take_source_stats()
+        return {judge.name: score(judge, missing[judge.name], report)}, rewards.take_source_stats(skipped)
 
     def record(scores: Mapping[str, Mapping[int, float]], stats: Any) -> None:
         rewards.add_stats(stats)

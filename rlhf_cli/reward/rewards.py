@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -135,11 +135,11 @@ class Rewards:
             )
         return scores
 
-    def take_source_stats(self) -> dict[str, Stats]:
+    def take_source_stats(self, skipped: Collection[str] = ()) -> dict[str, Stats]:
         """Remove and return what the sources in this process have counted."""
         taken = {}
         for source in self.sources:
-            if hasattr(source, "stats"):
+            if hasattr(source, "stats") and source.name not in skipped:
                 taken[source.name] = source.stats
                 source.stats = Stats()
         return taken

@@ -34,7 +34,7 @@ class SampleScorer:
         """Return each source's values, (N,), for `reward.shaping.shape`.
 
         Args:
-            early: What has been started for these samples.
+            early: Its next part is these samples.
             is_held_out: Also call the sources that are held_out_only.
 
         Raises:
@@ -50,7 +50,10 @@ class SampleScorer:
         with self.models.scoring(is_held_out) as rewards:
             skipped = [] if is_held_out else [source.name for source in rewards.subset(held_out_only=True).sources]
             try:
-                known = {} if early is None else early.finish(check_stop)
+                known = {}
+                if early is not None:
+                    known = early.finish(check_stop)
+                    skipped += early.busy
                 return score_on_all_ranks(rewards, texts, self.run.ranks, check_stop, known, skipped).by_source
             except RlhfError as error:
                 if out_of_memory(error):

@@ -149,7 +149,7 @@ class Judge(JsonServer):
         Args:
             stats: Counts requests, tokens and cost.
             progress: Called with the number of requests that are done. It may raise StopRequested.
-            is_part: More questions of the same batch follow, so it is too early to give up on the judge.
+            is_part: More questions of the same batch follow, so a few failures are no reason to give up yet.
 
         Raises:
             RunFailed: The server failed, or the judge was asked about several rows and has never given a verdict.
@@ -173,7 +173,8 @@ class Judge(JsonServer):
         problems = [(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
         in_batch = self._problems_of_parts + problems
         self._problems_of_parts = in_batch if is_part else []
-        if not (is_part or self.has_given_verdict) and len({source for source, _ in in_batch}) > 1:
+        is_too_early = is_part and len(in_batch) < MAX_FAILURES_AT_START
+        if not (is_too_early or self.has_given_verdict) and len({source for source, _ in in_batch}) > 1:
             raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {_example(in_batch)}")
         if failed:
             count = f"{len(failed)} of {len(received)} requests"

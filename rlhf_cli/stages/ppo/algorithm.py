@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from contextlib import closing, nullcontext
 from dataclasses import replace
+from functools import partial
 
 import torch
 
@@ -131,7 +132,11 @@ def iterate(
     flight: Flight | None,
 ) -> None:
     """Run one iteration. Raises StopRequested only before anything has changed."""
-    rollout = produce_rollout(loop, config, flight)
+    state = loop.state
+    kl_in_reward = config.ppo.kl_in == "reward" and state.kl_coef > 0
+    version = state.iteration if config.ppo.lag else None
+    measure = partial(measure_rollout, loop.passes, kl_in_reward=kl_in_reward, version=version)
+    rollout = produce_rollout(loop, config, flight, measure)
     train_on_rollout(config, loop, estimator, updater, rollout)
     if flight is not None:
         flight.commit()
@@ -143,14 +148,12 @@ def train_on_rollout(
     """Estimate advantages, update the models and the state, and log the iteration."""
     ppo = config.ppo
     state = loop.state
-    samples = rollout.samples
+    batch = rollout.batch
+    samples = batch.samples
     scores = rollout.scores
 
     # Rewards
     reward_kl_coef = state.kl_coef if ppo.kl_in == "reward" else 0.0
-    batch = measure_rollout(
-        loop.passes, samples, scores.score, reward_kl_coef > 0, state.iteration if ppo.lag else None
-    )
     loop.run.raise_if_stop_requested()  # the last chance to stop within this iteration
     loop.note_initial_policy(samples)
     batch.kl_coef = state.kl_coef if ppo.kl_in == "loss" else 0.0

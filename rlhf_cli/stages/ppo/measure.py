@@ -35,12 +35,11 @@ from rlhf_cli.stages.ppo.update import Updater, mini_batches
 
 
 def measure_rollout(
-    passes: ForwardPasses, samples: Sequence[Sample], scores: Tensor, kl_in_reward: bool, version: int | None = None
+    passes: ForwardPasses, samples: Sequence[Sample], kl_in_reward: bool, version: int | None = None
 ) -> RolloutBatch:
-    """Collect everything that the advantages of these responses depend on. Raises StopRequested.
+    """Collect what the advantages of these responses depend on, except their scores. Raises StopRequested.
 
     Args:
-        scores: Of the responses, (R,).
         kl_in_reward: The advantages depend on the log-probabilities of all responses.
         version: With ppo.lag, the number of iterations that the policy has been trained for.
     """
@@ -52,7 +51,7 @@ def measure_rollout(
         logprobs=torch.zeros(keep_mask.shape),
         ref_logprobs=torch.zeros(keep_mask.shape),
         values=None,
-        scores=scores.float(),
+        scores=torch.full((len(samples),), torch.nan),
         groups=torch.tensor([sample.group for sample in samples]),
     )
     if kl_in_reward:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, closing
 from dataclasses import replace
 from typing import NamedTuple
@@ -22,6 +22,7 @@ from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
+from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.stages.ppo.measure import reuses_logprobs
 from rlhf_cli.stages.ppo.metrics import engine_metrics
@@ -35,41 +36,63 @@ class Rollout(NamedTuple):
     """The scored samples of one iteration.
 
     Attributes:
-        samples: Whole groups, each in consecutive rows.
+        batch: Whole groups, each in consecutive rows.
         cursor: How many prompts the run has taken, including those for these samples.
         metrics: About the engine's work and the samples that were replaced.
     """
 
-    samples: list[Sample]
+    batch: RolloutBatch
     scores: Scores
     cursor: int
     metrics: dict[str, float]
 
 
-def produce_rollout(loop: IterationLoop[PpoState], config: PpoConfig, flight: Flight | None = None) -> Rollout:
-    """Generate and score the samples of the next iteration, without changing the state. Raises StopRequested."""
+def produce_rollout(
+    loop: IterationLoop[PpoState],
+    config: PpoConfig,
+    flight: Flight | None,
+    measure: Callable[[list[Sample]], RolloutBatch],
+) -> Rollout:
+    """Generate, score and `measure` the next iteration's samples, without changing the state. Raises StopRequested."""
     models = loop.models
     loop.generator.counts = Counts()
+    batch: RolloutBatch | None = None
+
+    def meanwhile(samples: list[Sample]) -> None:
+        nonlocal batch
+        if not config.ppo.drop_equal_groups:  # otherwise the scores decide which samples stay
+            batch = measure(samples)
+
     with ExitStack() as stack:
         if config.ppo.drop_equal_groups and not any(source.type in MAY_USE_GPU for source in config.reward.sources):
             stack.enter_context(_awake(loop))
-        samples, by_source, cursor, redrawn = scored_batch(loop, config, flight, loop.state.cursor)
+        samples, by_source, cursor, redrawn = scored_batch(loop, config, flight, loop.state.cursor, meanwhile=meanwhile)
         metrics: dict[str, float] = {}
         if config.ppo.compares_groups:
             cursor, metrics = replace_equal_groups(loop, config, flight, samples, by_source, cursor)
     metrics |= {f"rules/{name}_redrawn": float(count) for name, count in redrawn.items()}
     metrics |= engine_metrics(loop.generator.counts, models.engine_name)
-    return Rollout(samples, _shape(loop, samples, by_source), cursor, metrics)
+    scores = _shape(loop, samples, by_source)
+    batch = batch or measure(samples)
+    batch.scores = scores.score.float()
+    return Rollout(batch, scores, cursor, metrics)
 
 
 def scored_batch(
-    loop: IterationLoop, config: PpoConfig, flight: Flight | None, cursor: int, size: int | None = None, number: int = 0
+    loop: IterationLoop,
+    config: PpoConfig,
+    flight: Flight | None,
+    cursor: int,
+    size: int | None = None,
+    number: int = 0,
+    meanwhile: Callable[[list[Sample]], None] = lambda samples: None,
 ) -> tuple[list[Sample], dict[str, Tensor], int, dict[str, int]]:
     """Generate and score `size` responses, by default rollout_batch_size. Raises StopRequested.
 
     Args:
         cursor: The number of prompts taken so far.
         number: Counts the calls within the iteration, so that each samples with other noise.
+        meanwhile: Gets the samples while rewards run in the background. It is not called if none does.
 
     Returns:
         The samples, the sources' values, the prompts taken by then, and how many responses each rule has discarded.
@@ -80,11 +103,14 @@ def scored_batch(
     def prompt_of(index: int) -> Prompt:
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
-    with closing(EarlyRewards(loop.models, loop.scorer.format, len(ids), group_size, prompt_of)) as early:
+    with closing(EarlyRewards(loop.models, loop.scorer.format, [range(len(ids))], group_size, prompt_of)) as early:
         with _awake(loop):
             samples, cursor, redrawn = generate_batch(loop, config, flight, ids, number, early)
         loop.clock.lap("generate")
         loop.run.phase("scoring")
+        if early.scorers:
+            early.start_rest(samples)
+            meanwhile(samples)
         return samples, loop.scorer.source_values(samples, early), cursor, redrawn
 
 

@@ -8,16 +8,17 @@ from __future__ import annotations
 import math
 import shutil
 from collections.abc import Mapping, Sequence
+from contextlib import closing
 from dataclasses import replace
 
 import torch
 from torch import Tensor
 
 from rlhf_cli.artifacts import read_manifest
-from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.reward.shaping import RunningMoments
+from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.passes import num_kl_samples
@@ -25,6 +26,7 @@ from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.storage import Row
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.schema import RaftConfig
@@ -76,10 +78,17 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
         )
     limits = response_limits(config.generation, settings.num_samples, (config.train.seed, state.iteration))
     requests = {i: request_for(prompt, state.iteration << 32 | i, int(limits[i])) for i, prompt in enumerate(prompts)}
-    samples = in_groups(_generate(loop, store, prompts, requests))
-    loop.clock.lap("generate")
-    run.phase("scoring")
-    by_source = _score(loop, store, samples) if config.reward.sources else _score_by_policy(loop, samples)
+    parts = _stored_parts(loop, store, group_size)
+    unscored = [part for part, row in parts.items() if row is None]
+    with closing(EarlyRewards(loop.models, loop.scorer.format, unscored, group_size, prompts.__getitem__)) as early:
+        samples = in_groups(_generate(loop, store, requests, early))
+        early.start_rest(samples)
+        loop.clock.lap("generate")
+        run.phase("scoring")
+        if config.reward.sources:
+            by_source = _score(loop, store, samples, parts, early)
+        else:
+            by_source = _score_by_policy(loop, samples)
     selection = select(config, samples, by_source, *_measure_kl(loop, config, samples), moments)
     if run.ranks.is_main:
         store.finish(to_rows(selection, config, loop.scorer.format), loop.models.rewards.export_stats())
@@ -94,9 +103,10 @@ def _has_changed_data(run: Run) -> bool:
 
 
 def _generate(
-    loop: IterationLoop[RaftState], store: ResponseStore, prompts: Sequence[Prompt], requests: dict[int, Request]
+    loop: IterationLoop[RaftState], store: ResponseStore, requests: dict[int, Request], early: EarlyRewards
 ) -> dict[int, Sample]:
     run = loop.run
+    prompts = store.prompts
     rows = broadcast_object(storage.read_responses(store.partial) if run.ranks.is_main else {})
     known = {i: storage.sample_of(prompts[i], row) for i, row in rows.items()}
     if known:
@@ -110,36 +120,51 @@ def _generate(
         def keep(number: int, sample: Sample) -> None:
             if not start_failure(sample):  # a resumed run tries such an episode again
                 file.write(storage.response_line(number, sample))
+            early.add(number, sample)
 
-        return known | loop.generator.generate(prompts, missing, loop.config.generation, keep)
+        return known | loop.generator.generate(prompts, missing, loop.config.generation, keep, early.poll)
 
 
-def _score(loop: IterationLoop[RaftState], store: ResponseStore, samples: Sequence[Sample]) -> dict[str, Tensor]:
+def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_size: int) -> dict[range, Row | None]:
+    """The responses of each part, and its scores if they are stored."""
+    stored = broadcast_object(store.scores() if loop.run.ranks.is_main else {})
+    size = math.ceil(PART / group_size) * group_size if loop.models.rewards.needs_groups else PART
+    responses = range(len(store.prompts))
+    parts = {}
+    for first in responses[::size]:
+        part = responses[first : first + size]
+        # Releases before 0.6.0 stored parts that split groups, which are scored again.
+        is_stored = first in stored and {*map(len, stored[first]["by_source"].values())} == {len(part)}
+        parts[part] = stored[first] if is_stored else None
+    return parts
+
+
+def _score(
+    loop: IterationLoop[RaftState],
+    store: ResponseStore,
+    samples: Sequence[Sample],
+    parts: Mapping[range, Row | None],
+    early: EarlyRewards,
+) -> dict[str, Tensor]:
     """Return the sources' values, which are computed and stored part by part."""
     run = loop.run
-    stored = broadcast_object(store.scores() if run.ranks.is_main else {})
     rewards = loop.models.rewards
-    size = PART
-    if rewards.needs_groups:
-        group_size = sum(sample.group == 0 for sample in samples)
-        size = math.ceil(PART / group_size) * group_size
-    parts = {}
-    for first in range(0, len(samples), size):
-        # Releases before 0.6.0 stored parts that split groups, which are scored again.
-        if first in stored and {*map(len, stored[first]["by_source"].values())} == {min(size, len(samples) - first)}:
-            parts[first] = stored[first]
-            rewards.restore_stats(parts[first].get("stats", {}))  # stored since 0.4.0
+    rows = []
+    for part, stored in parts.items():
+        if stored is not None:
+            rows.append(stored)
+            rewards.restore_stats(stored.get("stats", {}))  # stored since 0.4.0
             continue
-        by_source = loop.scorer.source_values(samples[first : first + size])
+        by_source = loop.scorer.source_values(samples[part.start : part.stop], early)
         lists = {name: values.tolist() for name, values in by_source.items()}
-        parts[first] = {"first": first, "by_source": lists, "stats": rewards.export_stats()}
+        rows.append({"first": part.start, "by_source": lists, "stats": rewards.export_stats()})
         if run.ranks.is_main:
-            store.add_scores(parts[first])
-        run.phase(f"scoring {min(first + size, len(samples))}/{len(samples)}")
+            store.add_scores(rows[-1])
+        run.phase(f"scoring {part.stop}/{len(samples)}")
         run.raise_if_stop_requested()
     return {
-        name: torch.cat([torch.tensor(part["by_source"][name], dtype=torch.float64) for part in parts.values()])
-        for name in parts[0]["by_source"]
+        name: torch.cat([torch.tensor(row["by_source"][name], dtype=torch.float64) for row in rows])
+        for name in rows[0]["by_source"]
     }
 
 

@@ -114,7 +114,8 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
     for row, sample in enumerate(as_samples(EXCHANGES)):
         logprobs = own[row, : sample.num_sampled] if is_exact else engine_logprobs(row)
         samples.append(replace(sample, group=row // 4, logprobs=logprobs, versions=np.zeros(len(logprobs), np.int32)))
-    batch = measure_rollout(forward, samples, torch.zeros(16), False, iteration if config.ppo.lag else None)
+    batch = measure_rollout(forward, samples, False, iteration if config.ppo.lag else None)
+    batch.scores = torch.zeros(16)
     batch.advantages = ADVANTAGES[:, None] * batch.keep_mask
     batch.kl_coef = config.ppo.kl_coef
     updater = Updater(models.policy, None, config, PolicyLoss(config.ppo), PAD, batching=forward.batching)
@@ -242,7 +243,7 @@ def measured_penalty(ranks, has_moved):
     models.policy.module.register_forward_pre_hook(lambda *_: passes.append(1))
     own = naive_logprobs(make_policy("llama"), EXCHANGES, TEMPERATURE).numpy() + 1e-6
     samples = [replace(s, logprobs=own[row, : s.num_sampled]) for row, s in enumerate(as_samples(EXCHANGES))]
-    batch = measure_rollout(forward, samples, torch.zeros(16), True)
+    batch = measure_rollout(forward, samples, True)
     models.policy.destroy()
     return (batch.logprobs - batch.ref_logprobs).numpy(), len(passes)
 
