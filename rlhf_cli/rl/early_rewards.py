@@ -38,6 +38,9 @@ class EarlyRewards:
     Args:
         parts: The responses to score, in the order in which `finish` returns them. No call mixes two parts.
         prompt_of: The prompt of a response.
+
+    Attributes:
+        priorities: For `Request.priority`, so that the groups of one call are generated at the same time.
     """
 
     def __init__(
@@ -56,6 +59,7 @@ class EarlyRewards:
         self.unfinished = list(parts)
         self._part_of = {index: part.start for part in parts for index in part}
         self._added: set[int] = set()
+        self.priorities: dict[int, int] = {}
         self.local: list[BackgroundScorer] = []
         self.servers: list[BackgroundScorer] = []
         self.judges: list[BackgroundScorer] = []
@@ -165,6 +169,8 @@ class EarlyRewards:
         """Plan this rank's calls, which are every `step`-th of a part; see `pack_groups`."""
         for part in self.unfinished:
             calls = pack_groups([self.group_size] * (len(part) // self.group_size), size, is_strict)
+            if size >= 2 * self.group_size:
+                self.priorities |= {index: part[call].start for call in calls for index in part[call]}
             for call in calls[self.ranks.rank :: step]:
                 for index in part[call]:
                     self._calls[index].append((scorer, part[call]))

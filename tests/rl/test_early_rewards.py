@@ -9,6 +9,7 @@ from pathlib import Path
 from unittest import mock
 
 import pytest
+import torch
 
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.reward import open_reward
@@ -19,6 +20,7 @@ from rlhf_cli.rl import early_rewards
 from rlhf_cli.rl.forward import token_values
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.builtin.slots import Slots
+from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.raft.store import REWARD_STATS
 from tests.support import rl_cases
 from tests.support.http_server import Server, completion
@@ -219,3 +221,10 @@ def test_the_reference_and_the_critic_run_while_a_server_scores(ppo, run_on_rank
     run_on_ranks(2, f"{__name__}:run_marking_passes", run_dir=str(tmp_path / "early"), words=words, marker=marker)
     run_on_ranks(2, f"{__name__}:run_late", run_dir=str(tmp_path / "late"), words=words)
     assert_same_run(tmp_path / "late", tmp_path / "early", "model", "critic")
+
+
+def test_the_groups_of_a_request_share_a_priority():
+    rewards = open_reward(type="http", url=Server().url, batch_size=4).rewards
+    models = mock.Mock(rewards=rewards, run=mock.Mock(ranks=Ranks(0, 1, 0, torch.device("cpu"))))
+    early = early_rewards.EarlyRewards(models, None, [range(6), range(6, 12)], 2, None)
+    assert [early.priorities[index] for index in range(12)] == [0, 0, 0, 0, 4, 4, 6, 6, 6, 6, 10, 10]

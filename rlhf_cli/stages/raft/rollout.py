@@ -112,7 +112,7 @@ def _generate(
     if known:
         loop.clock.resumed = True
         run.say(f"reusing {len(known)} of {len(requests)} responses from the interrupted run")
-    missing = {i: request for i, request in requests.items() if i not in known}
+    missing = {i: replace(requests[i], priority=early.priorities.get(i, 0)) for i in requests if i not in known}
     if not missing:
         return known
     with storage.open_to_append(store.partial / f"written_{run.ranks.rank}.jsonl") as file:
