@@ -106,6 +106,7 @@ def test_no_pass_exceeds_the_memory_of_a_padded_batch():
     """Four inputs of up to 10 tokens fit, or one of 20."""
     inputs = Inputs([[0] * length for length in (3, 10, 4, 20, 5, 6, 7)], None, 0)
     assert list(plan_passes(inputs, [[0, 1, 2], [3], [4, 5, 6]], 4, 10)) == [[[3]], [[1, 2, 0], [6]], [[5, 4]]]
+    assert list(plan_passes(inputs, [list(range(7))], 4, 10)) == [[[3]], [[1, 6, 5, 4]], [[2, 0]]]
 
 
 def score_unevenly(ranks, path, placement):

@@ -117,6 +117,7 @@ def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_hand
     expected = write_model(tmp_path)
     reward = open_reward(tmp_path, batch_size=8)
     expect_lengths(reward.rewards.config, 4, 6, reward.rewards.sources)
+    reward.rewards.sources[0].may_share = False
     shapes = []
     embeddings = reward.rewards.sources[0].model.get_input_embeddings()
     embeddings.register_forward_pre_hook(lambda module, inputs: shapes.append(tuple(inputs[0].shape)))

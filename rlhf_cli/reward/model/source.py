@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import groupby
+from itertools import accumulate, groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -407,7 +407,8 @@ def plan_passes(inputs: Inputs, groups: list[list[int]], batch_size: int, row_to
     longest = [max(lengths[row] for row in group) for group in groups]
     order = sorted(group_of, key=lambda row: (-longest[group_of[row]], group_of[row], -lengths[row]))
     while order:
-        size = rows_per_pass(batch_size, longest[group_of[order[0]]], row_tokens)
+        widths = accumulate((lengths[row] for row in order[:batch_size]), max)
+        size = sum(count < rows_per_pass(batch_size, width, row_tokens) for count, width in enumerate(widths))
         yield [list(part) for _, part in groupby(order[:size], group_of.get)]
         del order[:size]
 
