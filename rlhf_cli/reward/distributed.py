@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -80,7 +81,9 @@ def score_on_all_ranks(
 def own_calls(source: RewardSource, texts: Sequence[ScoredText], missing: list[int], ranks: Ranks) -> list[list[int]]:
     """The indices in each of this rank's calls of a source. Ranks take its `calls` in turn, or else single texts."""
     if isinstance(source, ModelSource):  # it computes a prompt once for consecutive texts
-        return [np.array_split(missing, ranks.world_size)[ranks.rank].tolist()]
+        num_rounds = max(1, math.ceil(len(missing) / (source.batch_size * ranks.world_size)))
+        batches = np.array_split(missing, num_rounds * ranks.world_size)
+        return [np.concatenate(batches[ranks.rank :: ranks.world_size]).tolist()]
     calls = source.calls(texts) if hasattr(source, "calls") else None
     if calls is None:
         return [missing[ranks.rank :: ranks.world_size]]

@@ -265,6 +265,7 @@ def count_fine_tuning(config: Any, selected: Sequence[Sample], batching: Batchin
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:
     """As `ModelSource.score` computes each rank's texts of a part. A response's last token stands for the EOS."""
     source = ModelSource.__new__(ModelSource)
+    source.batch_size = config.reward.batch_size
     passes: Passes = [[] for _ in range(WORLD_SIZE)]
     for first in range(0, len(samples), PART):
         part = list(range(len(samples)))[first : first + PART]

@@ -8,6 +8,7 @@ import torch
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.distributed import own_calls
 from rlhf_cli.reward.dry_run import Workload, try_sources
+from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import ScoredText, pack_groups
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.raft.store import ResponseStore
@@ -105,3 +106,11 @@ def test_responses_per_call_spreads_whole_groups():
     assert calls_by_rank(lambda completions: [], responses_per_call=1) == [[[0, 1], [4, 5]], [[2, 3]]]
     reward = open_reward(lambda prompts, responses: [len(responses)] * len(responses), responses_per_call=3)
     assert reward.score(list("aabcc"), list("vwxyz")) == [3, 3, 3, 2, 2]
+
+
+def test_ranks_take_a_reward_models_batches_in_turn():
+    """Prompts that are ordered by length do not all go to one rank, and a batch keeps its group."""
+    source = mock.Mock(ModelSource, batch_size=2)
+    calls = [own_calls(source, [], list(range(8)), Ranks(rank, 2, rank, torch.device("cpu"))) for rank in range(2)]
+    assert calls == [[[0, 1, 4, 5]], [[2, 3, 6, 7]]]
+    assert own_calls(source, [], [], Ranks(0, 2, 0, torch.device("cpu"))) == [[]]
