@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import threading
 import time
 from pathlib import Path
@@ -136,6 +137,15 @@ def test_a_judge_without_verdicts_is_not_paid_for_a_whole_batch():
     judge.score(texts[1:], lambda _: None, is_part=True)
     with pytest.raises(RunFailed, match=f"{MAX_FAILURES_AT_START} requests"):
         judge.score(texts[:1], lambda _: None, is_part=True)
+
+
+def test_a_judge_may_reject_the_first_groups_that_finish():
+    server = Server()
+    server.answers = [completion("no idea")]
+    (judge,) = open_reward(type="judge", model="mock", url=server.url).rewards.sources
+    texts = [ScoredText("", str(i), source=f"rows:{i % 2}") for i in range(MAX_FAILURES_AT_START)]
+    for part in (texts[:1], texts[1:]):
+        assert all(map(math.isnan, judge.score(part, lambda _: None, is_part=True)))
 
 
 def test_the_lowest_part_goes_first_and_survives_the_failure_of_a_later_one():

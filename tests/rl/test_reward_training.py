@@ -61,8 +61,9 @@ def test_raft_ranks_whole_groups_and_never_selects_an_unscored_response(server, 
     assert "NaN" not in path.read_text() + (tmp_path / "run" / "metrics.jsonl").read_text()
     samples = rows(path)
     groups = [samples[start : start + 5] for start in range(0, 20, 5)]
-    assert [(row["reward/judge"], row["kept"]) for row in groups[0]] == [(None, False)] * 5
-    for group in groups[1:]:
+    unscored, *scored = sorted(groups, key=lambda group: group[0]["reward/judge"] is not None)
+    assert [(row["reward/judge"], row["kept"]) for row in unscored] == [(None, False)] * 5
+    for group in scored:
         assert sum(row["reward/judge"] for row in group) == pytest.approx(2.5)
         (kept,) = (row for row in group if row["kept"])
         assert kept["response"].count("e") == max(row["response"].count("e") for row in group)

@@ -25,6 +25,7 @@ ENDPOINT = "/chat/completions"
 VERDICTS = "verdicts.jsonl"  # in the run directory
 VERDICTS_VERSION = 1
 MAX_FAILURES_AT_START = 64  # requests without any verdict, after which the rest are not paid for
+MAX_FAILED_ROWS_AT_START = 8  # refusals are short, so a content filter may reject the first groups that finish
 POLL_SECONDS = 0.2
 OTHER_TOKEN_LIMIT = re.compile(rb"not supported.*max_completion_tokens")
 
@@ -173,8 +174,9 @@ class Judge(JsonServer):
         problems = [(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
         in_batch = self._problems_of_parts + problems
         self._problems_of_parts = in_batch if is_part else []
-        is_too_early = is_part and len(in_batch) < MAX_FAILURES_AT_START
-        if not (is_too_early or self.has_given_verdict) and len({source for source, _ in in_batch}) > 1:
+        num_rows = len({source for source, _ in in_batch})
+        is_too_early = is_part and (len(in_batch) < MAX_FAILURES_AT_START or num_rows < MAX_FAILED_ROWS_AT_START)
+        if not (is_too_early or self.has_given_verdict) and num_rows > 1:
             raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {_example(in_batch)}")
         if failed:
             count = f"{len(failed)} of {len(received)} requests"
