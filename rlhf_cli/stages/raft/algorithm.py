@@ -99,6 +99,8 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
         run.say(f"optim.lr: {default_lr:.1e}, chosen for the policy's size")
     if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code
         from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
+    elif not config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it
+        from_main(lambda: discard_iterations_after(run.run_dir, state.iteration + 1))
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {state.iteration}")
     advice = stronger_run(config, length_in_iterations(config), default_lr)

@@ -105,6 +105,18 @@ def test_spaced_checkpoints_resume_bitwise_and_have_moments_only_during_training
 
 
 @pytest.mark.slow
+def test_a_longer_schedule_does_not_reuse_the_responses_of_a_lost_policy(raft, tmp_path):
+    words = ("raft.optimizer=continue", "optim.schedule=linear", "optim.lr=0.02", "train.save_every=0")
+    raft.run(tmp_path / "whole", *words, "raft.num_iterations=4")
+    start(raft, tmp_path / "run", *words, "raft.num_iterations=2", phase="tune", iteration=1, how="kill")
+    assert (tmp_path / "run/samples/iteration_02").is_dir()
+    raft.run(tmp_path / "run", *words, "raft.num_iterations=4")
+    for name in ("iteration_02", "iteration_04"):
+        whole, resumed = ((tmp_path / run / "samples" / name / "generated.jsonl") for run in ("whole", "run"))
+        assert whole.read_text() == resumed.read_text()
+
+
+@pytest.mark.slow
 @pytest.mark.distributed
 def test_ranks_agree_on_checkpoints_and_join_their_held_weights(raft, tmp_path):
     words = ("raft.num_iterations=2", "deepspeed=zero3", "model.dtype=bf16", "raft.keep_models=true")
