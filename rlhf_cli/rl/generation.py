@@ -149,15 +149,15 @@ def deal_requests(requests: Mapping[int, Request], world_size: int) -> list[list
     """The keys of the requests that each rank generates.
 
     Responses to one prompt tend to be equally long, so a rank with whole groups of long ones would keep all others
-    waiting. They are spread over the ranks, unless each rank would then spend more on the prompt than on its response,
-    or has many groups.
+    waiting. They are spread over the ranks, unless each rank would then spend more on the prompt than on its response.
+    With many groups, it is enough that all ranks together would.
     """
     groups = [list(keys) for _, keys in groupby(requests, lambda key: id(requests[key].prompt))]
     dealt: list[list[int]] = [[] for _ in range(world_size)]
-    has_many = len(groups) >= MANY_GROUPS * world_size
+    num_prefills = world_size if len(groups) >= MANY_GROUPS * world_size else 1
     for group in groups:
         request = requests[group[0]]
-        stays_together = has_many or (len(request.prompt) > request.max_new_tokens and len(groups) >= world_size)
+        stays_together = num_prefills * len(request.prompt) > request.max_new_tokens and len(groups) >= world_size
         for keys in [group] if stays_together else [[key] for key in group]:
             min(dealt, key=len).extend(keys)
     return dealt
