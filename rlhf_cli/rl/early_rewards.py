@@ -177,7 +177,8 @@ class EarlyRewards:
 
     def _start_calls(self, index: int, text: ScoredText) -> None:
         """Start the calls that this response completes."""
-        self._texts[index] = text
+        if index in self._calls:
+            self._texts[index] = text
         for scorer, indices in self._calls.pop(index, ()):
             if all(i in self._texts for i in indices):
                 scorer.add(self._part_of[index], {i: self._texts[i] for i in indices})

@@ -28,6 +28,7 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import RlhfError, RunFailed
+from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.notices import notify
 from rlhf_cli.plan.fit import check_on_all_ranks
 from rlhf_cli.plan.reward_models import expect_lengths
@@ -134,6 +135,7 @@ class IterationLoop(Generic[StateT]):
         for name, verdict in stored_verdicts(config.reward):
             run.say(f"reward {name}: {verdict}")
         run.announce("loading the models")
+        fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
         with memory_phase(LOADING):
             self.models = models = Models(config, bundle, run, checkpoint)
         self._stage_parts: dict[str, CheckpointPart] = {}
@@ -289,7 +291,7 @@ class IterationLoop(Generic[StateT]):
         state = self.state
         if state.iteration == 0:
             _require_agent_turns(samples)
-        if state.iteration == 0 and work.has_generated:
+        if state.iteration == 0 and work.has_generated and self.run.requested.generation.engine == "own":
             ranks = self.run.ranks
             with suppress(RlhfError):  # an estimate must not end the run
                 lengths = [sample.num_sampled for sample in samples]

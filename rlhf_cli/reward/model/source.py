@@ -263,7 +263,7 @@ class ModelSource:
         self.batch_size = 1 if self.pad_id is None else batch_size
         # RoPE that varies with the longest input of a pass needs passes of similar lengths.
         self.may_share = self.reads_last_token and why_no_layout(model) is None and not has_varying_rope(plain)
-        if self.may_share:
+        if self.may_share and batch_size > 1:
             enable_layouts(model)  # not only at the probe, since it can change the rounding of padded rows
 
     def expect_images(self) -> None:
@@ -401,7 +401,7 @@ def rows_per_pass(batch_size: int, length: int, row_tokens: int = ROW_TOKENS) ->
 
 
 def plan_passes(inputs: Inputs, groups: list[list[int]], batch_size: int, row_tokens: int) -> Iterator[list[list[int]]]:
-    """The parts of groups in each pass. The longest come first, so that memory runs out early or never."""
+    """The parts of groups in each pass. Those with the longest inputs come first."""
     lengths = list(map(len, inputs.token_ids))
     group_of = {row: number for number, group in enumerate(groups) for row in group}
     longest = [max(lengths[row] for row in group) for group in groups]
