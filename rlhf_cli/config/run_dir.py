@@ -143,7 +143,7 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     elif complete and not (checkpoints or _keeps_parts(run_dir)):
         keys = ", ".join(changes)
         tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
-        finished = f"{run_dir} is finished and kept no checkpoint (train.save_every=0, or `rlhf clean`)"
+        finished = f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`)"
         raise ConfigError(Problem(keys, f"cannot be increased: {finished}; {tip}"))
     return RunStatus("unfinished", [*changes.values(), *damage])
 

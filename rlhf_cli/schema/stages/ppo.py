@@ -198,8 +198,8 @@ class PpoMethodConfig(RlMethodConfig):
     )
     keep_final_state: bool = opt(
         True,
-        "with train.save_every=0: keep a checkpoint of the last iteration (12 bytes per trained parameter) if the disk"
-        " has room for two, so that a higher ppo.num_iterations extends the run; `rlhf clean` deletes it",
+        "without a fixed train.save_every: keep a checkpoint of the last iteration (12 bytes per trained parameter) if"
+        " the disk has room for two, so that a higher ppo.num_iterations extends the run; `rlhf clean` deletes it",
         before=False,
     )
     continue_from: str | None = opt(
