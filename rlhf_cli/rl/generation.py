@@ -153,14 +153,16 @@ def deal_requests(requests: Mapping[int, Request], world_size: int) -> list[list
     With many groups, it is enough that all ranks together would.
     """
     groups = [list(keys) for _, keys in groupby(requests, lambda key: id(requests[key].prompt))]
-    dealt: list[list[int]] = [[] for _ in range(world_size)]
+    pieces = []
     num_prefills = world_size if len(groups) >= MANY_GROUPS * world_size else 1
     for group in groups:
         request = requests[group[0]]
         stays_together = num_prefills * len(request.prompt) > request.max_new_tokens and len(groups) >= world_size
-        for keys in [group] if stays_together else [[key] for key in group]:
-            min(dealt, key=len).extend(keys)
-    return dealt
+        pieces += [group] if stays_together else [[key] for key in group]
+    dealt: list[list[int]] = [[] for _ in range(world_size)]
+    for keys in sorted(pieces, key=len, reverse=True):  # single responses come last, and even out the ranks
+        min(dealt, key=len).extend(keys)
+    return list(map(sorted, dealt))
 
 
 def response_limits(sampling: RolloutConfig, count: int, key: tuple[int, ...]) -> np.ndarray:

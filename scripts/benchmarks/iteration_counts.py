@@ -1,6 +1,9 @@
-"""Count an iteration of PPO and of RAFT with default options, for Llama 3.1 8B's shape on 8 GPUs of 80 GiB.
+"""Count an iteration of PPO and of RAFT for Llama 3.1 8B's shape on 8 GPUs of 80 GiB.
 
     python scripts/benchmarks/iteration_counts.py [ppo raft]      both by default; seconds each
+
+The options are the defaults, except that responses have at most 128 tokens. The count of the KV cache assumes a torch
+with `seqused_k` and a transformers that packs grouped heads. Checkpoints take their 5% by the rule that spaces them.
 
 The memory plan, the division of the work over ranks and passes, and the decoder are the program's own, on invented
 log-normal lengths. Tokens, passes and cache bytes are counts. Seconds are estimates from the rates below, which no GPU

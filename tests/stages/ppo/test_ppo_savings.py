@@ -339,6 +339,8 @@ def test_responses_to_a_prompt_are_spread_over_the_ranks_unless_the_prompt_is_th
     assert deal_requests(requests_for(1, 100, 10), 2) == [[0, 2], [1, 3]], "no rank stays idle"
     assert deal_requests(requests_for(32, 60, 100), 2)[0][:8] == [0, 1, 2, 3, 8, 9, 10, 11], "many groups even out"
     assert deal_requests(requests_for(32, 10, 100), 2)[0][:4] == [0, 2, 4, 6], "a short prompt saves too little"
+    mixed = requests_for(1, 10, 100) | dict(list(requests_for(2, 100, 10).items())[4:])
+    assert deal_requests(mixed, 2) == [[4, 5, 6, 7], [0, 1, 2, 3]], "no rank gets more responses than it has slots"
 
 
 def test_one_round_of_replacements_is_usually_enough():
