@@ -74,6 +74,7 @@ nav:
       - reference/metrics.md
       - reference/evaluation.md
       - reference/troubleshooting.md
+      - reference/notices.md
       - reference/benchmarks.md
       - reference/other-tools.md
       - reference/upgrading.md

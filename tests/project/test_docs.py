@@ -32,7 +32,11 @@ from tests.support import ROOT
 DOCS = ROOT / "docs"
 MANUAL = sorted(DOCS.rglob("*.md"))
 OPTION_PAGES = sorted(DOCS.glob("options/*.md"))
-GENERATED = [DOCS / "config.md", *OPTION_PAGES, DOCS / "reference/commands.md", DOCS / "reference/python.md"]
+GENERATED = [
+    DOCS / "config.md",
+    *OPTION_PAGES,
+    *(DOCS / "reference" / name for name in ("commands.md", "python.md", "notices.md")),
+]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md", DOCS / "reference/data.md"]
 RECIPES = sorted((ROOT / "conf" / "recipe").rglob("*.yaml"))
