@@ -51,7 +51,7 @@ def run_out_of_memory(ranks, place, run_dir, words):
 
 def test_handing_over_to_vllm_counts_as_generation():
     client = mock.MagicMock(_is_awake=False)
-    client._files.close.side_effect = client._make_room.side_effect = torch.OutOfMemoryError
+    client._files.write.side_effect = client._make_room.side_effect = torch.OutOfMemoryError
     for call in (LearnerClient.sync_weights, lambda client: LearnerClient.awake(client).__enter__()):
         with pytest.raises(torch.OutOfMemoryError) as raised:
             call(client)
