@@ -143,7 +143,7 @@ def test_a_judge_may_reject_the_first_groups_that_finish():
     server = Server()
     server.answers = [completion("no idea")]
     (judge,) = open_reward(type="judge", model="mock", url=server.url).rewards.sources
-    texts = [ScoredText("", str(i), source=f"rows:{i % 2}") for i in range(MAX_FAILURES_AT_START)]
+    texts = [ScoredText("", str(i), source=f"rows:{i % 2}") for i in range(2 * MAX_FAILURES_AT_START)]
     for part in (texts[:1], texts[1:]):
         assert all(map(math.isnan, judge.score(part, lambda _: None, is_part=True)))
 

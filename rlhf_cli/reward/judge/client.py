@@ -159,7 +159,8 @@ class Judge(JsonServer):
         missing = {d: question for d, question in zip(digests, questions, strict=True) if d not in store.verdicts}
         self.has_given_verdict |= any(digest in store.verdicts for digest in digests)
         progress(len(questions) - len(missing))
-        received = self._request_all(missing, store, progress)
+        min_rows = MAX_FAILED_ROWS_AT_START if is_part else 2
+        received = self._request_all(missing, store, progress, min_rows)
         failed = {digest: verdict for digest, verdict in received.items() if verdict.better is None}
         input_tokens, output_tokens = (sum(verdict.tokens[i] for verdict in received.values()) for i in (0, 1))
         stats.count(
@@ -174,9 +175,8 @@ class Judge(JsonServer):
         problems = [(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
         in_batch = self._problems_of_parts + problems
         self._problems_of_parts = in_batch if is_part else []
-        num_rows = len({source for source, _ in in_batch})
-        is_too_early = is_part and (len(in_batch) < MAX_FAILURES_AT_START or num_rows < MAX_FAILED_ROWS_AT_START)
-        if not (is_too_early or self.has_given_verdict) and num_rows > 1:
+        is_too_early = is_part and len(in_batch) < MAX_FAILURES_AT_START
+        if not (is_too_early or self.has_given_verdict) and len({source for source, _ in in_batch}) >= min_rows:
             raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {_example(in_batch)}")
         if failed:
             count = f"{len(failed)} of {len(received)} requests"
@@ -184,7 +184,7 @@ class Judge(JsonServer):
         return [failed.get(digest) or store.verdicts[digest] for digest in digests]
 
     def _request_all(
-        self, questions: dict[str, Question], store: VerdictStore, progress: Progress
+        self, questions: dict[str, Question], store: VerdictStore, progress: Progress, min_rows: int
     ) -> dict[str, Verdict]:
         """Send the questions. After an error nothing more is sent, but replies under way are still stored."""
         received: dict[str, Verdict] = {}
@@ -197,8 +197,8 @@ class Judge(JsonServer):
                 raise StopRequested
 
         def request(digest: str) -> None:
-            is_hopeless = not self.has_given_verdict and len(received) >= MAX_FAILURES_AT_START and len(failed_rows) > 1
-            if stopping.is_set() or is_hopeless:
+            has_failed_often = len(received) >= MAX_FAILURES_AT_START and len(failed_rows) >= min_rows
+            if stopping.is_set() or (has_failed_often and not self.has_given_verdict):
                 skipped.append(digest)
                 return
             try:
@@ -227,7 +227,7 @@ class Judge(JsonServer):
                 stopping.set()
         if skipped and self.has_given_verdict:  # a reply that was still under way had a verdict after all
             received |= self._request_all(
-                {digest: questions[digest] for digest in skipped}, store, lambda count: progress(0)
+                {digest: questions[digest] for digest in skipped}, store, lambda count: progress(0), min_rows
             )
         return received
 
