@@ -138,6 +138,7 @@ def waits(folder: Path) -> tuple[set[str], list[str], list[str]]:
     forward = list(simulated_gpu.waits)
     opened = decoder.open_decoder(model.eval(), 4, 40)
     opened.prefill([np.arange(3, 3 + n, dtype=np.int32) for n in (9, 20)])
+    assert opened._has_varlen_kernel()  # its check waits, once per process
     simulated_gpu.waits.clear()
     with torch.no_grad():
         for _ in range(4):
