@@ -131,8 +131,8 @@ def make_reward_model(env: dict[str, str], work: Any) -> None:
     rlhf("merge-lora", {"run_dir": "reward", "merge.adapter": "adapter"}, env, work)
 
 
-def settings_of(options: argparse.Namespace) -> dict[str, Any]:
-    """Of `rlhf ppo`; everything else is the program's default."""
+def common_settings(options: argparse.Namespace) -> dict[str, Any]:
+    """What the benchmarks of PPO and RAFT both set."""
     return {
         "run_dir": "run",
         "resume": "never",
@@ -142,21 +142,27 @@ def settings_of(options: argparse.Namespace) -> dict[str, Any]:
         "data.format": "text_only",
         "data.template": "none",
         "data.num_held_out": 0,
-        "ppo.missing_eos": "none",
-        "optim.warmup_ratio": 0,
         "reward.sources": "[{path: reward}]",
         "generation.max_new_tokens": options.response,
+        "optim.lr": options.lr,
+        "train.seed": options.seed,
+        "launch.num_processes": 1,
+    }
+
+
+def settings_of(options: argparse.Namespace) -> dict[str, Any]:
+    """Of `rlhf ppo`; everything else is the program's default."""
+    return common_settings(options) | {
+        "ppo.missing_eos": "none",
+        "optim.warmup_ratio": 0,
         "ppo.critic": "reward",
         "ppo.num_iterations": options.steps,
         "ppo.rollout_batch_size": options.batch,
         "ppo.ppo_epochs": options.epochs,
         "ppo.num_mini_batches": options.mini_batches,
         "ppo.kl_coef": 0.05,
-        "optim.lr": options.lr,
         "optim.schedule": "constant",
         "train.micro_batch_size": options.micro_batch,
-        "train.seed": options.seed,
-        "launch.num_processes": 1,
     }
 
 

@@ -33,7 +33,7 @@ from _compare import (
     work_directory,
 )
 from _probe import Probe
-from ppo import make_reward_model, pretrained_job
+from ppo import common_settings, make_reward_model, pretrained_job
 
 VARIANTS: Variants = {"ours": ("ours", {}), "plain": ("raft_plain", {})}
 GROUP_SIZE = 8
@@ -71,29 +71,16 @@ def parse() -> argparse.Namespace:
 
 def settings_of(options: argparse.Namespace) -> dict[str, Any]:
     """Of `rlhf raft`; everything else is the program's default."""
-    return {
-        "run_dir": "run",
-        "resume": "never",
-        "model.path": "model",
-        "model.dtype": "fp32",
-        "data.path": "rows.jsonl",
-        "data.format": "text_only",
-        "data.template": "none",
-        "data.num_held_out": 0,
-        "reward.sources": "[{path: reward}]",
+    return common_settings(options) | {
         "reward.batch_size": options.micro_batch,
-        "generation.max_new_tokens": options.response,
         "generation.temperature": 1.0,
         "raft.missing_eos": "none",
         "raft.num_iterations": options.steps,
         "raft.batch_size": options.prompts,
         "raft.top_fraction": 1 / GROUP_SIZE,
-        "optim.lr": options.lr,
         "train.global_batch_size": options.prompts,
         "train.micro_batch_size": min(options.micro_batch, options.prompts),
         "train.save_every": 0,
-        "train.seed": options.seed,
-        "launch.num_processes": 1,
     }
 
 
