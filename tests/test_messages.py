@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 from rlhf_cli import cli
 from rlhf_cli.errors import LONGEST, masked, message, tell, visible
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import TQDM_IN_LOGS, LogFormatter
 

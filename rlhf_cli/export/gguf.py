@@ -21,7 +21,7 @@ from rlhf_cli.export.verify import MAX_KL, Verification, verify
 from rlhf_cli.files import write_text
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ExportTargetConfig
 
 

@@ -38,7 +38,8 @@ from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.notices import notify
-from rlhf_cli.runtime.output.metrics import Display, private_memory_gb
+from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.runtime.output.metrics import private_memory_gb
 from rlhf_cli.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.stored_heads import VALUE_HEAD_FILE, find_head
 

@@ -29,7 +29,7 @@ from rlhf_cli.export.source import Source, load_reference
 from rlhf_cli.export.verify import MAX_KL, SERVER_CONTEXT_LENGTH, Verification, compare_position, next_tokens, summarize
 from rlhf_cli.models.vision.inputs import TOKEN_TYPES
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ExportTargetConfig
 
 # The families for which `_image_input` has llama.cpp's rules (tools/mtmd in build 9222).

@@ -54,7 +54,7 @@ from rlhf_cli.run.model.start import Start, changes_base, describe_adapter, find
 from rlhf_cli.run.model.untrained_tokens import describe_check
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
 from rlhf_cli.schema.options import AUTO, Unset
 from rlhf_cli.schema.sections import ParallelConfig

@@ -47,7 +47,8 @@ from rlhf_cli.runtime.distributed import (
     out_of_memory,
 )
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict
-from rlhf_cli.runtime.output.metrics import Display, MetricsLog, read_metrics
+from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.runtime.output.metrics import MetricsLog, read_metrics
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.output.plots import plot_run, plot_scores
 from rlhf_cli.runtime.output.tables import summary_rows

@@ -40,7 +40,7 @@ from rlhf_cli.data.rows import (
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import write_rows
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import opinion, short_names
 from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_dict

@@ -31,7 +31,7 @@ from rlhf_cli.export.source import Source, open_source, write_full_model
 from rlhf_cli.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.files import digest_file, digest_tree, directory_aside, write_json
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.schema import ExportConfig, ExportTargetConfig, to_dict

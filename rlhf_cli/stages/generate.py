@@ -38,7 +38,7 @@ from rlhf_cli.run.data.shared_prompts import prompts_from_main
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import GenerateConfig
 

@@ -19,7 +19,7 @@ from rlhf_cli.export.merge import (
 )
 from rlhf_cli.files import digest_tree
 from rlhf_cli.runtime import manifest
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.schema import MergeLoraConfig, to_dict

@@ -10,7 +10,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
 from rlhf_cli.export.merge import find_inputs, write_merged_model
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import MergeConfig
 from tests.support.tiny_models import small_config, tiny_tokenizer
 

@@ -30,7 +30,7 @@ from rlhf_cli.models.save import save_model
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.engine import sharded_loading
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DeepspeedConfig, MergeConfig, ModelConfig
 
 WEIGHT = torch.linspace(-1, 1, 16)[None]

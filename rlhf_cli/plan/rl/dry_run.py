@@ -39,7 +39,7 @@ from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 

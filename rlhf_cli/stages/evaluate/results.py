@@ -17,7 +17,7 @@ from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.run.steps import origin_of
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import (
     ACCURACY,
     GAIN,

@@ -73,7 +73,7 @@ from rlhf_cli.run.revisions import commit_of
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.run.steps import with_checkpoints
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import JUDGE
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict

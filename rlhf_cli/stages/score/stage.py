@@ -27,7 +27,7 @@ from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.run.partial import Progress, open_unfinished
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
-from rlhf_cli.runtime.output.metrics import Display
+from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import ScoreConfig
