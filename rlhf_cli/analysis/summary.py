@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from rlhf_cli.analysis.advice import rules_override
-from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, write_findings
+from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, read_findings, write_findings
 from rlhf_cli.notices import notify
 
 NUM_FAVORED = 3  # in the terminal, of each source
@@ -30,6 +30,12 @@ def record_findings(run_dir: Path, analyze: Callable[[], Sequence[Analysis]]) ->
     except Exception as error:  # the run's results are worth more than their analysis
         notify("write_failed", f"could not analyze the responses: {error!r}", subject=FINDINGS)
         return []
+
+
+def brief_findings(run_dir: Path) -> list[str]:
+    """A closing line for each source, with the strongest of the findings that a run has stored."""
+    favored = [finding for analysis in read_findings(run_dir) for finding in strongest(analysis.favored, 1)]
+    return [f"finding: {describe_preference(finding)} ({describe_change(finding)})" for finding in favored]
 
 
 def summary_lines(analysis: Analysis) -> Iterator[str]:

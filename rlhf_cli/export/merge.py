@@ -69,7 +69,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
     """
     with conversions_on_disk(run_dir):
         model = load_base_with_adapter(inputs, settings)
-    display.say(f"{settings.adapter} into {inputs.base_name}: {describe(model, settings)}")
+    display.detail(f"{settings.adapter} into {inputs.base_name}: {describe(model, settings)}")
     check_space(run_dir, 2 * num_bytes(model, settings), "the merged model and a temporary copy")
     dtype = plain_model(model).dtype
     precision = max(dtype, DTYPES.get(settings.output_dtype, dtype), key=lambda dtype: ROUNDING[dtype])

@@ -19,7 +19,7 @@ from torch import Tensor
 from rlhf_cli.analysis.findings import analyze_run
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
-from rlhf_cli.analysis.summary import record_findings
+from rlhf_cli.analysis.summary import brief_findings, record_findings
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.agent.terms import Terms
@@ -53,6 +53,7 @@ from rlhf_cli.rl.evaluation.outcome import (
     choose_outcome,
     final_metrics,
 )
+from rlhf_cli.rl.evaluation.summary import describe_gain, show_evaluation
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.metrics import Clock, Work, iteration_flops
 from rlhf_cli.rl.models import POLICY, Models
@@ -133,7 +134,7 @@ class IterationLoop(Generic[StateT]):
         self.state = state
         few_steps(length_in_iterations(config))
         for name, verdict in stored_verdicts(config.reward):
-            run.say(f"reward {name}: {verdict}")
+            run.detail(f"reward {name}: {verdict}")
         run.announce("loading the models")
         fast_kernels.are_allowed = config.model.varlen_attention  # the trial of the initial policy decodes with them
         with memory_phase(LOADING):
@@ -313,11 +314,11 @@ class IterationLoop(Generic[StateT]):
         }
 
     def report(self, line: dict[str, Any], shown: dict[str, str], warnings: Mapping[str, str] = {}) -> None:
-        """Check a finished iteration for alarms, and update the progress bar.
+        """Check a finished iteration for alarms, and print its row.
 
         Args:
             line: Its metrics. They are logged after the evaluation that may follow.
-            shown: The values for the progress bar, by label.
+            shown: The cells of the row, by label. The first two stay beside the progress bar.
             warnings: The messages of the algorithm's own alarms, by name. They never stop the run.
         """
         state = self.state
@@ -326,7 +327,7 @@ class IterationLoop(Generic[StateT]):
         state.line = line
         self.monitor.check_iteration(line, warnings)
         if self.run.display is not None:
-            self.run.display.step(state.iteration, shown)
+            self.run.display.iteration(state.iteration, shown, {"gen/score/train %": self.clock.shares()})
 
     def store_responses(
         self,
@@ -416,9 +417,8 @@ class IterationLoop(Generic[StateT]):
     def _note_evaluation(self, metrics: dict[str, float]) -> None:
         """Print an evaluation, check it for alarms, and save the weights if they may be needed."""
         state = self.state
-        shown = {name.removeprefix("eval_"): value for name, value in metrics.items() if name.startswith("eval_")}
-        line = "  ".join(f"{name} {value:.4f}" for name, value in shown.items() if not name.endswith("/num_prompts"))
-        self.run.say(f"evaluation after iteration {state.iteration}: {line}")
+        if self.run.display is not None:
+            show_evaluation(self.run.display, self.config.selection, state, metrics)
         self.monitor.check_evaluation(metrics, self._save_weights)
         if state.best_step == state.iteration:
             state.best_probe = self._measure_probe() if state.probe else []
@@ -453,7 +453,6 @@ class IterationLoop(Generic[StateT]):
         policies = self._policies(outcome)
         with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
             self.models.save(run.run_dir, policies)
-        findings = []
         if run.ranks.is_main:
             for name in {LAST, BEST, SOUND, AVERAGED} - policies.keys():  # from before the run was extended
                 shutil.rmtree(run.run_dir / name, ignore_errors=True)
@@ -464,20 +463,26 @@ class IterationLoop(Generic[StateT]):
             findings = record_findings(run.run_dir, partial(analyze_run, run.run_dir))
             if findings and outcome.iteration != state.iteration:
                 findings.append(f"The findings cover all {state.iteration} iterations, also those after model/.")
+            for line in findings:
+                run.detail(line)
         selection = {"iteration": outcome.iteration, "reason": outcome.reason} if outcome.reason else None
         output = self.models.writers[POLICY].output()
         keeps_state = config.models.keeps_final_state and not state.halted
         run.close(keeps_best=keeps_state, status="complete", output=output, metrics=metrics, selection=selection)
         if keeps_state:
             self._save_final_state()
-        run.show_closing_lines([*findings, *self._describe(outcome, policies)])
+        if run.ranks.is_main:
+            model = f"{run.run_dir / MODEL} is {outcome.reason or f'the policy from iteration {state.iteration}.'}"
+            result, by_source = describe_gain(config.selection, state, outcome.iteration, metrics)
+            extras = [*by_source, *self._describe(outcome, policies), *brief_findings(run.run_dir)]
+            run.show_closing_lines([result, model], extras)
         return metrics
 
     def _save_final_state(self) -> None:
         """Try to save a checkpoint. The run is complete already, so neither a full disk nor a kill can lose it."""
         run = self.run
         size = f"{sum(part.num_bytes for part in self.parts.values()) / 1e9:.3g} GB"
-        run.say(f"keeping the final state ({size}), from which more iterations continue; `rlhf clean` deletes it")
+        run.detail(f"keeping the final state ({size}), from which more iterations continue; `rlhf clean` deletes it")
         consequence = "the results are saved, and ppo.continue_from can branch from them with a new optimizer"
         run.autosave(self._save, "final state", consequence)
         if run.ranks.is_main:
@@ -502,10 +507,8 @@ class IterationLoop(Generic[StateT]):
         return policies
 
     def _describe(self, outcome: Outcome, directories: Collection[str]) -> list[str]:
-        """The closing lines about the saved policies."""
-        if not outcome.reason:
-            return []
-        lines = ["", f"model/ is {outcome.reason}"]
+        """The closing lines about the saved policies, the most important first."""
+        lines = [outcome.advice] if outcome.advice else []
         if self.models.average is not None and AVERAGED not in directories:
             lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
         if others := [f"{name}/" for name in directories if name != MODEL]:
@@ -514,7 +517,7 @@ class IterationLoop(Generic[StateT]):
             lines.append(f"{SOUND}/ is from iteration {self.state.sound_step}, the last one that could be delivered.")
         if self.models.critic is not None and outcome.iteration != self.state.iteration:
             lines.append(f"critic/ belongs to {LAST}/.")
-        return [*lines, outcome.advice] if outcome.advice else lines
+        return lines
 
     def _check_movement(self, iteration: int, advice: str) -> None:
         """Warn if the policy of this iteration, the result, is close to the initial one. All ranks call it."""

@@ -141,6 +141,6 @@ class Clock:
         }
 
     def shares(self) -> str:
-        """The phases' shares of the time, for the progress bar."""
+        """The percentages of the time spent on generating, scoring and training."""
         parts = [self.seconds[phase] for phase in ("generate", "score", "train")]
-        return "/".join(f"{100 * part / (self.total or 1.0):.0f}" for part in parts) + " %"
+        return "/".join(f"{100 * part / (self.total or 1.0):.0f}" for part in parts)

@@ -63,7 +63,7 @@ def write_samples(run_dir: Path, kind: str, iteration: int, rows: Iterable[dict[
 def show_samples(
     samples: Sequence[Sample], columns: Mapping[str, Sequence[Any]], iteration: int, run: Run[RlConfig], log: MetricsLog
 ) -> None:
-    """Show some responses, with those of their columns that `SHOWN` lists, in the terminal and TensorBoard."""
+    """Show some responses, with those of their columns that `SHOWN` lists, in the log and TensorBoard."""
     shown = [name for name in SHOWN if name in columns]
     count = min(run.config.logging.num_log_samples, len(samples))
     cells = []
@@ -74,7 +74,7 @@ def show_samples(
         cells.append([prompt_end(samples[i].shown_prompt, SHOWN_CHARS), start, *values])
     names = ["prompt", "response", *(SHOWN[name] for name in shown)]
     assert run.display is not None
-    run.display.grid(Table(f"iteration {iteration}", names, cells), lines=True)
+    run.display.grid(Table(f"iteration {iteration}", names, cells), lines=True, is_detail=True)
     log.text("samples", for_tensorboard(names, cells), iteration)
 
 

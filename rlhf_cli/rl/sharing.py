@@ -46,7 +46,7 @@ def choose_batching(models: Models) -> Batching:
         models.run.say(f"{cost}: {reason}")
         return unshared
     if has_groups:
-        models.run.say("prompts are computed once for all of their responses in a micro-batch, where that is faster")
+        models.run.detail("prompts are computed once for all of their responses in a micro-batch, where that is faster")
     return Batching(train.micro_batch_size, train.token_budget, share_prompts=True)
 
 

@@ -6,23 +6,14 @@ import re
 import shlex
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from rlhf_cli.analysis.stored import training_files
 from rlhf_cli.schema import STAGES, RlConfig, StageConfig, SupervisedConfig, flatten, to_dict
 
 PLAIN = re.compile(r"[\w.-]*[/A-Za-z][\w./-]*", re.ASCII)  # needs no quotes in an override
 NOT_TEXT = re.compile(r"true|false|null|inf|nan|[-\d_.]+e-?[\d_]+", re.IGNORECASE)
-
-
-class NextCommand(NamedTuple):
-    purpose: str
-    arguments: list[str]
-
-    @property
-    def line(self) -> str:
-        """For a POSIX shell; the purpose is not part of it, since zsh does not take comments by default."""
-        return shlex.join(["rlhf", *self.arguments])
+PROMPTS = "data.path=PROMPTS.jsonl"
 
 
 def command_name(config: StageConfig) -> str:
@@ -33,42 +24,59 @@ def command_name(config: StageConfig) -> str:
     return stage.qualified(algorithm if algorithm in STAGES else config.stage, settings)
 
 
-def next_commands(config: SupervisedConfig | RlConfig, run_dir: Path, manifest: Mapping[str, Any]) -> list[NextCommand]:
-    """Commands that use the result of a finished training run, from the directory in which it was started."""
+def next_commands(config: StageConfig, run_dir: Path, manifest: Mapping[str, Any]) -> list[str]:
+    """Commands for a POSIX shell that use a finished run's model, from the directory in which it was started.
+
+    The next stage comes first. Words in capitals stand for the user's own files.
+    """
     output = manifest["output"]
     place = f"./{run_dir}" if str(run_dir).startswith("-") else str(run_dir)
-    if output["task"] == "sequence_classification":
-        commands = [_score(config, place, manifest)]
-    elif manifest.get("template") == "none":
-        commands = [NextCommand("continue a text", ["chat", place])]
-    else:
-        commands = [NextCommand("chat with the model", ["chat", place])]
+    merges = []
     if output["kind"] == "adapter":
         merged = run_dir.resolve() if run_dir.name in ("", "..") else run_dir
-        arguments = [f"merge.adapter={_value(place)}", f"run_dir={_value(f'{merged}_merged')}"]
-        commands.append(NextCommand("merge the adapter", ["merge-lora", *arguments]))
-    if training_files(run_dir):
-        commands.append(NextCommand("read the responses", ["browse", place]))
-    return [*commands, NextCommand("write an HTML report", ["report", place])]
+        merges.append(["merge-lora", f"merge.adapter={_value(place)}", f"run_dir={_value(f'{merged}_merged')}"])
+    if output["task"] == "sequence_classification":
+        reward = _as_reward(place, manifest)
+        commands = merges or [["ppo", "model.path=POLICY", PROMPTS, reward]]
+        if isinstance(config, SupervisedConfig):
+            commands.append(["score", reward, *_own_data(config)])
+    else:
+        reading = ["browse" if training_files(run_dir) else "chat", place]
+        commands = [*_after_policy(config, place), reading, *merges]
+    return [shlex.join(["rlhf", *arguments]) for arguments in [*commands, ["report", place]]]
 
 
-def _score(config: SupervisedConfig | RlConfig, place: str, manifest: Mapping[str, Any]) -> NextCommand:
-    """Use a reward model as a reward source, on the data of its own run."""
+def _after_policy(config: StageConfig, place: str) -> list[list[str]]:
+    """Train a reward model after SFT, and compare any other trained policy with its initial one."""
+    if not isinstance(config, SupervisedConfig | RlConfig):
+        return []
+    if isinstance(config, SupervisedConfig) and not config.HAS_REFERENCE:
+        return [["rm", f"model.path={_value(place)}", "data.path=PAIRS.jsonl"]]
+    has_reward = isinstance(config, RlConfig) and config.selection is not None
+    policies = f"evaluate.policies={_list([str(config.model.path), place])}"
+    return [["evaluate", policies, PROMPTS, *[f"reward.run={_value(place)}"] * has_reward]]
+
+
+def _as_reward(place: str, manifest: Mapping[str, Any]) -> str:
     labels = (manifest.get("reward") or {}).get("labels")
     source = f"path: {_value(place)}"
     if labels:
         source = f"type: classifier, {source}, label: {_value(labels[-1])}"
+    return f"reward.sources=[{{{source}}}]"
+
+
+def _own_data(config: SupervisedConfig) -> list[str]:
+    """The overrides that read the data of a run."""
     data = config.data
     paths = data.eval_path or data.path or []
-    arguments = [f"reward.sources=[{{{source}}}]"]
-    arguments.append(f"data.path={_value(paths) if isinstance(paths, str) else _list(paths)}")
+    arguments = [f"data.path={_value(paths) if isinstance(paths, str) else _list(paths)}"]
     split = (data.eval_path and data.eval_split) or data.split
     if split != "train":
         arguments.append(f"data.split={_value(split)}")
     if data.format != "auto":
         arguments.append(f"data.format={data.format}")
     arguments += [f"data.columns.{role}={_value(name)}" for role, name in data.columns.items() if role != "weight"]
-    return NextCommand("score responses", ["score", *arguments])
+    return arguments
 
 
 def _list(texts: list[str]) -> str:

@@ -47,12 +47,13 @@ from rlhf_cli.runtime.distributed import (
     out_of_memory,
 )
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict
+from rlhf_cli.runtime.output.closing import show_closing
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.metrics import MetricsLog, read_metrics
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.output.plots import plot_run, plot_scores
 from rlhf_cli.runtime.output.tables import summary_rows
-from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested
+from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, rank_log
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
 from rlhf_cli.schema.options import Unset
@@ -106,6 +107,11 @@ class Run(Generic[ConfigT]):
         """Print a line on rank 0."""
         if self.display is not None:
             self.display.say(text)
+
+    def detail(self, text: str) -> None:
+        """Log a line on rank 0, and print it only with logging.verbose."""
+        if self.display is not None:
+            self.display.detail(text)
 
     def phase(self, text: str) -> None:
         """Show the progress within a long step, on rank 0."""
@@ -302,7 +308,7 @@ class Run(Generic[ConfigT]):
         evaluation: Mapping[str, Any] = {},
         kept_step: int | None = None,
     ) -> None:
-        """Plot the curves and print the summary table. Rank 0 only.
+        """Plot the curves and log the tables of results. Rank 0 only.
 
         Args:
             metrics: The final metrics. The newest logged values of the names in `summary` are added in place.
@@ -324,29 +330,17 @@ class Run(Generic[ConfigT]):
         plots += [plot_scores(self.run_dir, dict(evaluation))] if "histogram" in evaluation else []
         self.display.stop()
         for table in evaluation.get("tables", ()):
-            self.display.table(*table)
-        notices.handler.collect()
-        rows = list(dict.fromkeys(map(_summary_row, notices.handler.notices)))
-        rows += [*summary_rows(metrics), ("model", str(self.run_dir / "model"))]
+            self.display.table(table[0], table[1], is_detail=True)
+        rows = [*summary_rows(metrics), ("model", str(self.run_dir / "model"))]
         rows += [("plot", str(path)) for path in plots if path is not None]
-        self.display.table(f"rlhf {command}", rows)
+        self.display.table(f"rlhf {command}", rows, is_detail=True)
 
-    def show_closing_lines(self: Run[TrainingConfig], lines: Sequence[str]) -> None:
-        """End the output of a complete run with `lines`, the notices that affect the result, and the next commands."""
-        if not self.ranks.is_main:
-            return
-        for line in lines:
-            self.say(line)
-        self._recap_notices()
-        self.say("\nnext:")
-        commands = next_commands(self.config, self.run_dir, read_manifest(self.run_dir))
-        width = max(len(command.purpose) for command in commands) + 1
-        for command in commands:
-            self.say(f"  {command.purpose + ':':<{width}}  {command.line}")
-
-    def _recap_notices(self) -> None:
-        for notice in notices.affecting_result(notices.handler.notices):
-            self.say(f"\n{notice.recap}")
+    def show_closing_lines(self: Run[TrainingConfig], result: Sequence[str], extras: Sequence[str]) -> None:
+        """End the output of a complete run; see `show_closing`."""
+        if self.display is not None:
+            warnings = notices.affecting_result(notices.handler.notices)
+            commands = next_commands(self.config, self.run_dir, read_manifest(self.run_dir))
+            show_closing(self.display, result, warnings, extras, commands, rank_log(self.run_dir, 0))
 
     def finish_rows(self, kind: str, path: str, write: Callable[[], dict[str, float]]) -> dict[str, float]:
         """End a stage whose output is a file of rows. Rank 0 calls `write`, whose metrics all ranks return."""
@@ -381,7 +375,8 @@ class Run(Generic[ConfigT]):
         update_manifest(self.run_dir, **manifest_changes)
         train = getattr(self.config, "train", None)
         if is_complete and train is None:
-            self._recap_notices()
+            for notice in notices.affecting_result(notices.handler.notices):
+                self.say(f"\n{notice.recap}")
         elif is_complete and train is not None and not train.save_every:
             checkpoint.remove_all(self.run_dir)  # they are autosaves
         if not keeps_best:
@@ -392,12 +387,6 @@ class Run(Generic[ConfigT]):
         self.say(f"interrupted after {done}; run the same command to resume")
         self.close(status="interrupted")
         return {}
-
-
-def _summary_row(notice: Notice) -> tuple[str, str]:
-    if notice.kind.lifetime == notices.ALARM and notice.step:
-        return notices.ALARM, f"{notice.name}, first after iteration {notice.step}"
-    return notices.WARNING, notice.name.replace("_", " ")
 
 
 def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, Path, RankProcess], None]:
@@ -424,8 +413,9 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     seed_everything(config.train.seed if trains else 0, ranks.rank)
     if trains:
         ranks = with_sequence_groups(ranks, config.train.sequence_parallel)
-    display = Display(process.terminal, config.logging.progress, command_name(config)) if ranks.is_main else None
-    if display is not None:
+    display = None
+    if ranks.is_main:
+        display = Display(process.terminal, config.logging.progress, command_name(config), config.logging.verbose)
         DownloadBar.terminal = process.terminal if config.logging.progress != "none" else None
         manifest.begin(run_dir, to_dict(config), ranks.world_size)
         if isinstance(config, RlConfig) and config.models.continued_run is not None:

@@ -176,7 +176,8 @@ class Terminal(io.TextIOBase):
     """
 
     def __init__(self, fd: int, log: TextIO):
-        self._fd, self._log = fd, log
+        self._fd = fd
+        self.log = log
         self._lost = False
         self._line = ""  # not finished yet
         self._isatty = os.isatty(fd)  # asked once: progress bars ask at each frame
@@ -192,7 +193,7 @@ class Terminal(io.TextIOBase):
         *finished, self._line = (self._line + text).split("\n")
         for line in finished:
             # "\r\n" is one line end; any other "\r" starts the line again.
-            self._log.write(ESCAPES.sub("", line.rstrip("\r").rpartition("\r")[2]) + "\n")
+            self.log.write(ESCAPES.sub("", line.rstrip("\r").rpartition("\r")[2]) + "\n")
         if not self._line.endswith("\r"):
             self._line = self._line.rpartition("\r")[2]
         data = text.encode(self.encoding, errors="replace")
@@ -201,11 +202,11 @@ class Terminal(io.TextIOBase):
                 data = data[os.write(self._fd, data) :]
             except OSError as error:
                 self._lost = True
-                self._log.write(f"the terminal is gone ({error}); messages go to this log only\n")
+                self.log.write(f"the terminal is gone ({error}); messages go to this log only\n")
         return len(text)
 
     def flush(self) -> None:
-        self._log.flush()
+        self.log.flush()
 
 
 class LogFormatter(logging.Formatter):

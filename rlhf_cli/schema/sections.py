@@ -235,6 +235,7 @@ class ProgressConfig(Options):
     progress: Literal["auto", "bar", "lines", "none"] = opt(
         "auto", "progress display; auto = a bar in a terminal, otherwise lines"
     )
+    verbose: bool = opt(False, "also print the details that go to logs/rank_0.log: all metrics, samples and findings")
 
 
 @dataclass

@@ -18,10 +18,12 @@ from rlhf_cli.export.merge import (
     write_merged_model,
 )
 from rlhf_cli.files import digest_tree
+from rlhf_cli.run.commands import next_commands
 from rlhf_cli.runtime import manifest
+from rlhf_cli.runtime.output.closing import show_closing
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.model_card import write_model_card
-from rlhf_cli.runtime.process import RankProcess
+from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.schema import MergeLoraConfig, to_dict
 
 
@@ -32,21 +34,22 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     """
     started, settings = time.monotonic(), config.merge
     manifest.begin(run_dir, to_dict(config), process.world_size)
-    display = Display(process.terminal, config.logging.progress, config.stage)
+    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose)
     notices.install(manifest.notice_handler(run_dir, display.say))
     display.announce("loading the adapter and its base")
     inputs = find_inputs(settings)
     metrics, verification, precision, is_reward_model = write_merged_model(inputs, settings, run_dir, display)
     metrics["seconds"] = round(time.monotonic() - started, 3)
-    same = "not compared (merge.verify=never)"
+    same = "was not compared with base + adapter (merge.verify=never)"
     if settings.verify != "never":
         fraction = metrics["max_abs_difference"] / (metrics["max_logit"] or 1)
         name = str(precision).removeprefix("torch.")
-        same = f"yes: outputs differ by at most {100 * fraction:.2g}% of the largest, within {name} rounding"
+        same = f"is the same as base + adapter: outputs differ by at most {100 * fraction:.2g}% of the largest"
+        same += f", within {name} rounding"
         if precision != torch.float32 and settings.output_dtype != "fp32":
             same += "; merge.output_dtype=fp32 does not round the merged weights"
     rows = [(name, f"{value:,.4g}") for name, value in metrics.items()]
-    display.table("rlhf merge-lora", [*rows, ("same as base + adapter", same), ("model", str(run_dir / "model"))])
+    display.table("rlhf merge-lora", rows, is_detail=True)
     kind, task = ("reward", "sequence_classification") if is_reward_model else ("policy", "causal_lm")
     parents = [
         parent_entry("adapter", inputs.adapter, digest_tree(inputs.adapter)),
@@ -65,7 +68,12 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
         parents=parents,
         output={"kind": kind, "task": task, "path": "model", "format": "hf"},
     )
-    write_model_card(run_dir, read_manifest(run_dir))
+    finished = read_manifest(run_dir)
+    write_model_card(run_dir, finished)
+    display.stop()
+    result = [f"{run_dir / 'model'} {same}"]
+    warnings = notices.affecting_result(notices.handler.notices)
+    show_closing(display, result, warnings, [], next_commands(config, run_dir, finished), rank_log(run_dir, 0))
 
 
 def dry_run(config: MergeLoraConfig, world_size: int) -> None:

@@ -423,5 +423,6 @@ class Loop:
             self.write_line(line | {"seconds": round(self.state.seconds, 3)})
 
     def _say_evaluation(self, line: dict[str, Any]) -> None:
-        metrics = "  ".join(f"{name} {line[name]:.4f}" for name in SHOWN_EVALUATION if name in line)
-        self.run.say(f"step {self.state.step}: {metrics}")
+        if self.run.display is not None:
+            metrics = {name: f"{line[name]:.4f}" for name in SHOWN_EVALUATION if name in line}
+            self.run.display.values(f"step {self.state.step}:", metrics)

@@ -71,7 +71,7 @@ class ResponseReader:
         if obstacle is not None:
             self.run.say(f"prompts are computed once for each response: the model {obstacle}")
             return self
-        self.run.say(f"prompts are computed once for all their responses: {saved:.0%} of the tokens are saved")
+        self.run.detail(f"prompts are computed once for all their responses: {saved:.0%} of the tokens are saved")
         return replace(self, shared_prefixes=prefixes)
 
     def step_data(self, source: ComparisonRows, rows: np.ndarray, normaliser: float) -> StepData:

@@ -113,21 +113,22 @@ class SampleWriter:
         return [(before.get(_key(row)), row) for row in self._read(step)]
 
     def comparison(self, step: int) -> list[str]:
-        """Lines for the terminal with the first few of `pairs`. Rank 0 only."""
-        lines = []
+        """A title, and a paragraph for each of the first few of `pairs`. Rank 0 only."""
+        paragraphs = []
         for before, after in self.pairs(step)[:NUM_SHOWN]:
             prompt = last_user_message(after["prompt"], self.bundle.template, self.bundle.tokenizer)
             for token in self.bundle.tokenizer.get_added_vocab() if "images" in after else ():
                 prompt = prompt.replace(token, "")  # the marks around an image
-            lines += ["", f"  prompt: {_on_one_line(prompt)}"]
+            lines = [f"  prompt: {_on_one_line(prompt)}"]
             lines += [f"  image:  {path}" for path in after.get("images", ())]
             if before is not None:
                 lines.append(f"  before: {_shown_response(before)}")
             is_same = before is not None and before["response"] == after["response"]
             lines.append(f"  after:  {'(the same)' if is_same else _shown_response(after)}")
+            paragraphs.append("\n".join(lines))
         temperature = self.settings.temperature
         title = f"responses to {self.source} at temperature {temperature:g}, from {self._path(step).parent}:"
-        return ["", title, *lines] if lines else []
+        return [title, *paragraphs] if paragraphs else []
 
     def _generate(self, engine: Engine, limits: dict[int, int]) -> dict[int, Response]:
         """Responses by prompt number, on every rank. limits: the maximum length of each."""

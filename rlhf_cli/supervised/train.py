@@ -40,6 +40,7 @@ from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
 from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.runtime.distributed import LOADING, memory_phase
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
+from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.supervised.loop import Loop, LoopState, Objective
@@ -233,14 +234,23 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
             last = _write_last_model(loop, writer, weights, kept_step)
             run.show_results(metrics, SUMMARY, evaluation)
     run.close(status="complete", output=writer.output(), reward=reward, metrics=metrics, **last)
-    samples = loop.objective.samples
-    lines = list(samples.comparison(kept_step)) if samples and run.ranks.is_main else []
-    if last:
-        lines.append(f"\nmodel/ is from step {kept_step}, and {LAST_MODEL}/ from step {state.step}.")
-    if verdict := (reward or {}).get("verdict"):
-        lines.append(f"\nverdict: {verdict['text']}")
-    run.show_closing_lines(lines)
+    if run.ranks.is_main:
+        _show_closing_lines(loop, metrics, kept_step, (reward or {}).get("verdict"), bool(last))
     return metrics
+
+
+def _show_closing_lines(
+    loop: Loop, metrics: dict[str, float], kept_step: int, verdict: dict[str, Any] | None, has_last: bool
+) -> None:
+    run = loop.run
+    model = f"{run.run_dir / MODEL} is from step {kept_step}"
+    model += f", and {LAST_MODEL}/ from step {loop.state.step}." if has_last else f" of {loop.state.step}."
+    samples = loop.objective.samples
+    comparison = samples.comparison(kept_step) if samples else []
+    if comparison:
+        run.detail("\n\n".join(comparison))
+    result = [model, f"verdict: {verdict['text']}"] if verdict else [describe_metrics(metrics), model]
+    run.show_closing_lines(result, comparison[1:2])
 
 
 def _write_last_model(loop: Loop, writer: ModelWriter, weights: dict[str, Tensor], kept_step: int) -> dict[str, Any]:

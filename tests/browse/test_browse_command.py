@@ -109,7 +109,7 @@ def test_bad_arguments(words, named, tmp_path, monkeypatch, capsys):
 def test_the_command_is_offered_after_a_run_that_stored_responses(tmp_path):
     def offered():
         manifest = {"output": {"kind": "policy", "task": "causal_lm"}}
-        return ["browse", str(tmp_path)] in [c.arguments for c in next_commands(RaftConfig(), tmp_path, manifest)]
+        return f"rlhf browse {tmp_path}" in next_commands(RaftConfig(), tmp_path, manifest)
 
     assert not offered()
     write_iteration(tmp_path, 1, [row("a")])

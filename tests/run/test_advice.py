@@ -143,7 +143,7 @@ def test_next_commands_survive_the_shell_and_hydra(name):
     config.data.path = [f"{name}.jsonl", "more.jsonl"]
     config.data.columns = {"text": "my text"}
     result = manifest("adapter", "sequence_classification", reward={"labels": ["sad", "1"]})
-    score, merge, report = (shlex.split(command.line) for command in next_commands(config, Path(name), result))
+    merge, score, report = map(shlex.split, next_commands(config, Path(name), result))
     scoring, merging = (compose_stage(words[1], words[2:]) for words in (score, merge))
     assert not scoring.problems + scoring.unmet + merging.problems + merging.unmet
     (source,) = scoring.config.reward.sources
@@ -153,12 +153,23 @@ def test_next_commands_survive_the_shell_and_hydra(name):
     assert report == ["rlhf", "report", name]
 
 
-def test_a_full_policy_is_for_chat_and_a_base_model_continues_text():
-    chat, _ = next_commands(SftConfig(), Path("-run"), manifest("policy", "causal_lm"))
-    text, _ = next_commands(SftConfig(), Path("-run"), manifest("policy", "causal_lm", template="none"))
-    assert chat.line == text.line == "rlhf chat ./-run"
-    assert "chat" in chat.purpose
-    assert "chat" not in text.purpose
+def test_the_first_command_is_the_next_stage():
+    policy = manifest("policy", "causal_lm")
+    assert next_commands(SftConfig(), Path("-run"), policy) == [
+        "rlhf rm model.path=./-run data.path=PAIRS.jsonl",
+        "rlhf chat ./-run",
+        "rlhf report ./-run",
+    ]
+    words = shlex.split(next_commands(RmConfig(), Path("a b"), manifest("reward", "sequence_classification"))[0])
+    assert words[1] == "ppo"
+    assert compose_stage("ppo", words[2:]).config.reward.sources[0].path == "a b"
+    dpo = DpoConfig()
+    dpo.model.path = "runs/sft"
+    words = shlex.split(next_commands(dpo, Path("a b"), policy)[0])
+    assert compose_stage(words[1], words[2:]).config.evaluate.policies == ["runs/sft", "a b"]
+    ppo = next_commands(composed("ppo", [REWARD]), Path("runs/ppo"), policy)[0]
+    assert ppo.startswith("rlhf evaluate ")
+    assert ppo.endswith(" reward.run=runs/ppo")
 
 
 def test_grpo_has_its_own_name_but_is_stored_as_ppo():

@@ -177,7 +177,8 @@ def test_a_resumed_and_sharded_run_reports_the_same(stage, run):
 
 
 def sample_lines(shown):
-    return [line for line in shown.splitlines() if line.startswith(("  prompt:", "  before:", "  after:"))]
+    details = shown.rpartition("\n\n")[0]  # the closing lines repeat the first sample
+    return [line for line in details.splitlines() if line.startswith(("  prompt:", "  before:", "  after:"))]
 
 
 def test_early_stopping_reports_the_weights_that_it_keeps(run):
@@ -199,7 +200,7 @@ def test_a_policy_that_rl_hardly_moved(stage, run_on_ranks, tmp_path):
     runs.run(tmp_path / "weak", *options, "optim.lr=1e-9", "lora=r16")
     assert list(alarms(tmp_path / "weak")) == ["few_steps", "hardly_moved"]
     assert f"{stage}.num_iterations=10" in alarms(tmp_path / "weak")["hardly_moved"]  # of 4 steps each
-    assert f"rlhf chat {tmp_path / 'weak'}" in said(tmp_path / "weak")
+    assert f"rlhf browse {tmp_path / 'weak'}" in said(tmp_path / "weak")
     strong = tmp_path / "strong"
     runs.run(strong, *options, "optim.lr=0.01", "train.save_every=1")
     assert list(alarms(strong)) == ["few_steps"]
@@ -226,9 +227,9 @@ def test_grpo_says_its_name_and_stores_its_alarms_across_a_resume(run_on_ranks, 
     runs.run(run_dir, *options, phase="generate", iteration=3)
     runs.run(run_dir, *options)
     shown = said(run_dir)
-    assert "grpo iteration 4/4" in shown
+    assert "grpo generating" in shown
     assert "rlhf grpo" in shown
-    assert "ppo iteration" not in shown
+    assert "ppo generating" not in shown
     assert read_manifest(run_dir)["stage"] == "ppo"
     assert f"alarm equal_rewards: {alarms(run_dir)['equal_rewards']}" in shown
     assert "optim.lr" not in alarms(run_dir)["hardly_moved"]

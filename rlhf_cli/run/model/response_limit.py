@@ -53,7 +53,7 @@ def measure_limit(run: Run[Any], template: str, num_responses: int, generate: Ca
             samples = generate(trial_limit)
             lengths = [sample.num_sampled if sample.is_finished else math.inf for sample in samples]
             num_ended = sum(sample.is_finished for sample in samples)
-            run.say(f"initial policy: {num_ended} of {len(samples)} responses end within {trial_limit} tokens")
+            run.detail(f"initial policy: {num_ended} of {len(samples)} responses end within {trial_limit} tokens")
             is_reasoning = 2 * sum(sample.text.lstrip().startswith("<think>") for sample in samples) > len(samples)
             limit = choose_limit(lengths, upper, template == "none") if is_open and not is_reasoning else upper
             is_early = trial_limit < upper and limit == upper and not is_reasoning  # the others will end later

@@ -2,45 +2,82 @@
 
 from __future__ import annotations
 
+import sys
 import time
+from collections.abc import Mapping
 from typing import Literal, TextIO
 
 from rich.console import Console
 from rich.markup import escape
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text
 
 from rlhf_cli.errors import message, visible
 from rlhf_cli.runtime.output.tables import Table
+from rlhf_cli.runtime.process import Terminal
 
 LINE_SECONDS = 10.0  # between two lines when there is no bar
+ROWS_PER_HEAD = 20  # so that a screen of 24 lines shows the names of the columns
+LOG_COLUMNS = 120
+ERASE_LINE = "\r\x1b[K"
 
 
 class Display:
-    """Shows steps, as a progress bar in a terminal and as lines elsewhere, and messages in between. Rank 0 only."""
+    """Shows progress, with a bar in a terminal and as lines elsewhere, and messages in between. Rank 0 only.
 
-    def __init__(self, terminal: TextIO, mode: Literal["auto", "bar", "lines", "none"], title: str):
+    Args:
+        terminal: A stream without a log behind it gets the details too.
+        is_verbose: Show the details that otherwise go only to the log.
+    """
+
+    def __init__(
+        self, terminal: TextIO, mode: Literal["auto", "bar", "lines", "none"], title: str, is_verbose: bool = False
+    ):
         # FORCE_COLOR and the like would put escapes into files that stand for a terminal.
         self.console = Console(file=terminal, force_terminal=terminal.isatty(), highlight=False, soft_wrap=True)
         # rich hides the cursor while there is a bar, and a rank that breaks would leave the user without one.
         self.console.show_cursor = lambda show=True: False  # type: ignore[method-assign]
+        self._details = self.console
+        if isinstance(terminal, Terminal) and not is_verbose:
+            self._details = Console(file=terminal.log, force_terminal=False, width=LOG_COLUMNS, soft_wrap=True)
         if mode == "auto":
             mode = "bar" if terminal.isatty() else "lines"
-        self.mode, self.title = mode, title
+        self.mode = mode
+        self.title = title
         self._bar: Progress | None = None
+        self._bar_values = ""  # which stay beside the name of a phase
+        self._has_open_line = False
         self._last_line = 0.0
         self._announced: set[str] = set()
+        self._widths: dict[str, int] = {}
+        self._rows_since_head = 0
+
+    @property
+    def width(self) -> int:
+        """The columns of the terminal; a file or a pipe has no limit."""
+        return self.console.width if self.console.is_terminal else sys.maxsize
+
+    # --- progress
 
     def start(self, done: int, total: int, unit: str = "step") -> None:
         """Begin at step `done` of `total`; unit: what a step is."""
         self._unit = unit
-        self._started, self._start_step, self._total = time.monotonic(), done, total
+        self._started = time.monotonic()
+        self._start_step = done
+        self._total = total
+        self._bar_values = ""
         if self.mode == "bar":
+            self._erase_open_line()
             self._bar = Progress(
-                *(TextColumn("{task.description}"), BarColumn(bar_width=24), MofNCompleteColumn(), TimeElapsedColumn()),
-                TextColumn("{task.fields[text]}", markup=False),
+                TextColumn("{task.description}"),
+                BarColumn(bar_width=max(6, min(24, self.width - 90))),
+                MofNCompleteColumn(table_column=Column(no_wrap=True)),
+                TimeElapsedColumn(table_column=Column(no_wrap=True)),
+                TextColumn("{task.fields[text]}", markup=False, table_column=Column(no_wrap=True, ratio=1)),
                 console=self.console,
+                expand=True,
                 transient=True,
                 redirect_stdout=False,  # what libraries print belongs into the rank's log
                 redirect_stderr=False,
@@ -52,32 +89,97 @@ class Display:
         """Leave the time since `start`, such as a first evaluation, out of the estimate of the time left."""
         self._started = time.monotonic()
 
-    def step(self, done: int, metrics: dict[str, str]) -> None:
+    def step(self, done: int, metrics: Mapping[str, str]) -> None:
         """Show that `done` steps are finished, with metrics such as {"loss": "3.214"}."""
-        seconds = time.monotonic() - self._started
-        left = int(seconds / max(1, done - self._start_step) * (self._total - done))
-        text = message("  ".join(f"{k} {v}" for k, v in metrics.items()))
-        text = f"{text}  left {left // 3600}:{left // 60 % 60:02d}:{left % 60:02d}"
+        left = {"left": self._time_left(done)}
         if self._bar is not None:
-            self._bar.update(self._task, completed=done, text=text)
+            self._update_bar(done, {**left, **metrics})
         else:
-            at_once = self._unit == "iteration" or done in (self._start_step + 1, self._total)
-            self._line(f"{self.title} {self._unit} {done}/{self._total}  {text}", at_once)
+            text = f"{self.title} {self._unit} {done}/{self._total}  {'  '.join(_labeled({**metrics, **left}))}"
+            self._line(text, at_once=done in (self._start_step + 1, self._total))
+
+    def iteration(self, done: int, metrics: Mapping[str, str], extras: Mapping[str, str]) -> None:
+        """Print the lasting row of a finished iteration. Its last columns, `extras`, are shown if they fit."""
+        self._update_bar(done, dict(list(metrics.items())[:2]))
+        cells = {self._unit: f"{done}/{self._total}", **metrics, "left": self._time_left(done), **extras}
+        # Some slack, since a number that outgrows its column needs a new head.
+        widths = {name: max(len(name), len(cell) + 1) for name, cell in cells.items()}
+        has_grown = any(len(cell) > self._widths.get(name, -1) for name, cell in cells.items())
+        if has_grown:
+            self._widths = {name: max(width, self._widths.get(name, 0)) for name, width in widths.items()}
+        if has_grown or self._rows_since_head >= ROWS_PER_HEAD:
+            self._rows_since_head = 0
+            self._row(self._aligned({name: name for name in cells}))
+        self._row(self._aligned(cells))
+
+    def held_out(self, done: int, metrics: Mapping[str, str]) -> None:
+        """Print an evaluation under the iterations' columns of the same names, followed by its other metrics."""
+        aligned = {name: cell for name, cell in metrics.items() if len(cell) <= self._widths.get(name, -1)}
+        start = self._aligned({self._unit: "held-out", **aligned}) if aligned else f"held-out {done}/{self._total}"
+        self.values(start, {name: cell for name, cell in metrics.items() if name not in aligned})
+        self._rows_since_head += 1
+
+    def values(self, start: str, metrics: Mapping[str, str]) -> None:
+        """Print labeled values after `start`. A line that is too long breaks between two of them."""
+        lines = [start]
+        for pair in _labeled(metrics):
+            if len(lines[-1]) + 2 + len(pair) > self.width:
+                lines.append(" " * 8)
+            lines[-1] += f"  {pair}"
+        self.say("\n".join(lines))
 
     def phase(self, text: str) -> None:
         """Show what goes on inside a long step."""
         if self._bar is not None:
-            self._bar.update(self._task, text=message(text))
+            self._bar.update(self._task, text=message(f"{self._bar_values}  {text}".lstrip()))
+        elif self.mode == "bar":
+            self._open_line(text)
         else:
             self._line(f"{self.title} {text}")
 
     def announce(self, text: str) -> None:
-        """Name a phase that may take long: beside the bar, or else in a line of its own the first time."""
-        if self._bar is not None:
-            self._bar.update(self._task, text=message(text))
-        elif self.mode != "none" and text not in self._announced:
-            self._announced.add(text)
+        """Name a phase that may take long: until the next output, or else in a line of its own the first time."""
+        is_new = text not in self._announced
+        self._announced.add(text)
+        if is_new and self.mode == "lines":
             self.say(f"{text} ...")
+        elif self.mode == "bar":
+            if is_new:
+                self.detail(f"{text} ...")
+            self.phase(text)
+
+    def stop(self) -> None:
+        """Take the bar away."""
+        self._erase_open_line()
+        if self._bar is not None:
+            self._bar.stop()
+            self._bar = None
+
+    def _time_left(self, done: int) -> str:
+        seconds = time.monotonic() - self._started
+        left = int(seconds / max(1, done - self._start_step) * (self._total - done))
+        return f"{left // 3600}:{left // 60 % 60:02d}:{left % 60:02d}"
+
+    def _update_bar(self, done: int, metrics: Mapping[str, str]) -> None:
+        pairs = _labeled(metrics)
+        self._bar_values = "  ".join(pairs[:2])
+        if self._bar is not None:
+            self._bar.update(self._task, completed=done, text="  ".join(pairs))
+
+    def _aligned(self, cells: Mapping[str, str]) -> str:
+        """The cells in their columns, without the last columns if the terminal is too narrow."""
+        row = ""
+        for name, width in self._widths.items():
+            longer = f"{row}  {cells.get(name, ''):>{width}}" if row else cells[name].rjust(width)
+            if len(longer) > self.width:
+                break
+            row = longer
+        return row.rstrip()
+
+    def _row(self, text: str) -> None:
+        self._rows_since_head += 1
+        if self.mode != "none":
+            self.say(text)
 
     def _line(self, text: str, at_once: bool = False) -> None:
         now = time.monotonic()
@@ -85,19 +187,37 @@ class Display:
             self._last_line = now
             self.say(text)
 
-    def say(self, text: str) -> None:
-        self.console.print(Text(message(text)))
+    def _open_line(self, text: str) -> None:
+        """Show a line that the next output replaces. Unlike a bar it is drawn once, so a download can draw its own."""
+        if self.console.is_terminal:
+            self._has_open_line = True
+            self.console.file.write(f"{ERASE_LINE}{message(text)[: self.width - 5]} ...")
+            self.console.file.flush()
 
-    def table(self, title: str, rows: list[tuple[str, str]]) -> None:
+    def _erase_open_line(self) -> None:
+        if self._has_open_line:
+            self._has_open_line = False
+            self.console.file.write(ERASE_LINE)
+
+    # --- messages and tables
+
+    def say(self, text: str) -> None:
+        self._print(Text(message(text)))
+
+    def detail(self, text: str) -> None:
+        """Write a line to the log, and with logging.verbose to the terminal too."""
+        self._print(Text(message(text)), is_detail=True)
+
+    def table(self, title: str, rows: list[tuple[str, str]], is_detail: bool = False) -> None:
         """A two-column summary."""
         table = RichTable(title=escape(message(title)), show_header=False, title_justify="left")
         table.add_column()
         table.add_column(overflow="fold")  # rendered rows and paths have no spaces to break at
         for name, value in rows:
             table.add_row(Text(message(name)), Text(message(value)))
-        self.console.print(table)
+        self._print(table, is_detail)
 
-    def grid(self, table: Table, lines: bool = False) -> None:
+    def grid(self, table: Table, lines: bool = False, is_detail: bool = False) -> None:
         """A table with a head; lines: between its rows, for texts of several lines. Not shown with progress=none."""
         if self.mode == "none":
             return
@@ -105,10 +225,14 @@ class Display:
         shown = RichTable(*heads, title=escape(message(table.caption)), title_justify="left", show_lines=lines)
         for row in table.rows:  # Text: brackets in a response are no markup
             shown.add_row(*(Text("–" if cell is None else visible(cell)) for cell in row))
-        self.console.print(shown)
+        self._print(shown, is_detail)
 
-    def stop(self) -> None:
-        """Take the bar away."""
-        if self._bar is not None:
-            self._bar.stop()
-            self._bar = None
+    def _print(self, shown: Text | RichTable, is_detail: bool = False) -> None:
+        console = self._details if is_detail else self.console
+        if console is self.console:
+            self._erase_open_line()
+        console.print(shown)
+
+
+def _labeled(metrics: Mapping[str, str]) -> list[str]:
+    return [message(f"{name} {value}") for name, value in metrics.items()]

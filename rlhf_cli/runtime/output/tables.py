@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import visible
-from rlhf_cli.stats.means import stderr_from_std
+from rlhf_cli.stats.means import Z_95, Mean, stderr_from_std, t_quantile
 
 Cell = str | None  # None: not known, shown as –
 # What has a win rate: the reward (of several sources each one, as reward/NAME), and the judge.
@@ -142,6 +142,19 @@ def with_error(value: float | None, error: float | None, digits: int = 3) -> Cel
     if value is None or error is None:
         return None if value is None else f"{value:.{digits}f}"
     return f"{value:.{digits}f}\u00a0±\u00a0{error:.{digits}f}"
+
+
+def with_interval(gain: Mean) -> str:
+    """A gain with its 95% interval, where that is known."""
+    if gain.stderr is None:
+        return f"{gain.mean:+.3f}"
+    width = t_quantile(Z_95, gain.num_values) * gain.stderr
+    return f"{gain.mean:+.3f} ({gain.mean - width:.3f} to {gain.mean + width:.3f})".replace(" ", "\u00a0")
+
+
+def measure_name(measure: str) -> str:
+    """The name of a `SelectionPlan.measure` in a sentence."""
+    return "reward after length penalties" if measure == "score" else measure.removeprefix(f"{REWARD}/")
 
 
 def share(found: Mapping[str, float] | None) -> Cell:

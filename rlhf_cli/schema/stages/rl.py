@@ -134,8 +134,8 @@ class EvalConfig(TaxConfig):
 
 @dataclass
 class RlLoggingConfig(LoggingConfig):
-    log_samples_every: int = opt(10, "iterations between tables of sample responses; 0 = never", ge=0)
-    num_log_samples: int = opt(4, "rows of each table in the terminal; samples/ has all responses", ge=1)
+    log_samples_every: int = opt(10, "iterations between tables of sample responses in the log; 0 = never", ge=0)
+    num_log_samples: int = opt(4, "rows of each such table; samples/ has all responses", ge=1)
     max_rollouts_mb: float = opt(
         1000.0, "size limit of rollouts/, which has the responses of every iteration; 0 = store none", ge=0
     )

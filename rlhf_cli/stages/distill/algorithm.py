@@ -143,7 +143,6 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
         "loss": f"{line['loss']:.4f}",
         "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
-        "generate/teacher/train": loop.clock.shares(),
     }
     loop.report(line, shown, check_endings(config, state, samples) if loop.text is None else {})
     if loop.text is None:

@@ -14,7 +14,7 @@ from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
 from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rl.metrics import Clock, reward_metrics, text_metrics
+from rlhf_cli.rl.metrics import reward_metrics, text_metrics
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.runtime.output.tables import with_error
@@ -45,7 +45,7 @@ def report_iteration(
     alarms = due_alarms(symptoms, loop.state, config.ppo.num_iterations) | find_bonus_alarm(scores)
     watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
     alarms |= find_ppo_alarms(batch, watched, line.get(ENGINE_GAP, 0.0))
-    loop.report(line, progress_line(line, bool(config.reward.sources), loop.clock), alarms)
+    loop.report(line, progress_line(line, bool(config.reward.sources)), alarms)
     loop.store_responses(samples, scores, response_columns(batch))
 
 
@@ -124,14 +124,13 @@ def lag_metrics(batch: RolloutBatch, cap: float | None) -> dict[str, float]:
     }
 
 
-def progress_line(line: dict[str, float], has_reward: bool, clock: Clock) -> dict[str, str]:
-    """The metrics that the progress bar shows, by label."""
+def progress_line(line: dict[str, float], has_reward: bool) -> dict[str, str]:
+    """The metrics of the iteration's row, by label."""
     return {
         **({"reward": f"{line['objective/scores']:.3f}"} if has_reward else {}),
         "KL": str(with_error(line["objective/kl"], line.get("objective/kl_stderr"), 2)),
         "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
-        "generate/score/train": clock.shares(),
     }
 
 

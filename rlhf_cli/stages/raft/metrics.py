@@ -38,11 +38,10 @@ def report_iteration(
     loop.monitor.watch(watched_metrics(mean_of(selection.kl.tolist()), text, samples, without_kl), unranked, scores)
     shown = {
         "reward": f"{line['raft/reward_policy']:.3f}",
-        "selected": f"{line['raft/reward_selected']:.3f}",
         "KL": str(with_error(line["raft/kl"], line.get("raft/kl_stderr"), 2)),
+        "selected": f"{line['raft/reward_selected']:.3f}",
         "length": f"{line['raft/length']:.0f}",
         "tokens/s": f"{line['perf/rollout_tokens_per_s']:,.0f}",
-        "generate/score/train": loop.clock.shares(),
     }
     symptoms = find_symptoms(config, samples, scores, loop.models.bundle.template.name)
     alarms = due_alarms(symptoms, loop.state, config.raft.num_iterations) | find_bonus_alarm(scores)

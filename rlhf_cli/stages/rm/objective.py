@@ -128,7 +128,7 @@ class RewardModelObjective(Objective):
         fitted = {"rows": len(rows), "penalty": head.penalty, "loss": head.loss, "accuracy": accuracy}
         self.run.update_manifest(fitted_head=fitted)
         validated = "" if head.loss is None else f", cross-validated loss {head.loss:.4f}"
-        self.run.say(f"score head: fitted to {len(rows):,} rows, L2 penalty {head.penalty:.3g}{validated}")
+        self.run.detail(f"score head: fitted to {len(rows):,} rows, L2 penalty {head.penalty:.3g}{validated}")
 
     def step_data(self, step: int) -> StepData:
         rows = self.schedule.rows(step)

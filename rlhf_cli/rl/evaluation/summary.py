@@ -1,0 +1,65 @@
+"""Evaluations for the terminal: a row for each, and the gain of the result over the initial policy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from rlhf_cli.rl.evaluation.selection import difference, evaluation_at
+from rlhf_cli.rl.state import RlState
+from rlhf_cli.runtime.output.closing import describe_metrics
+from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.runtime.output.tables import measure_name, with_error, with_interval
+from rlhf_cli.schema.stages.rl import SelectionPlan
+from rlhf_cli.stats.means import Mean
+
+OTHERS = {"eval_kl_per_token": "KL/token", "alignment_tax": "tax"}
+
+
+def paired_gain(state: RlState, iteration: int, measure: str | None) -> Mean | None:
+    """The gain of an evaluated policy over the initial one; None if they have no scored prompt in common."""
+    start = evaluation_at(state.evaluations, 0)  # there is none after resume=edited
+    result = evaluation_at(state.evaluations, iteration)
+    if measure is None or start is None or result is None or measure not in start["values"].keys() & result["values"]:
+        return None
+    gain = difference(result, start, measure)
+    return gain if gain.num_values else None
+
+
+def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState, metrics: Mapping[str, float]) -> None:
+    """Print the row of the newest evaluation, and log all of its metrics."""
+    named = {name.removeprefix("eval_"): value for name, value in metrics.items() if name.startswith("eval_")}
+    line = "  ".join(f"{name} {value:.4f}" for name, value in named.items() if not name.endswith("/num_prompts"))
+    display.detail(f"evaluation after iteration {state.iteration}: {line}")
+    cells = {"reward": with_error(named.get("reward"), None)}
+    cells["KL"] = with_error(named.get("kl"), named.get("kl_stderr"), 2)
+    cells["length"] = with_error(named.get("length"), None, 0)
+    if plan and state.iteration and (gain := paired_gain(state, state.iteration, plan.measure)):
+        label = "gain" if plan.measure in ("reward", "score") else f"gain in {measure_name(str(plan.measure))}"
+        cells[label] = with_error(gain.mean, gain.stderr)
+    cells |= {name: with_error(named.get(name), None) for name in _sources(state)}
+    cells |= {label: with_error(metrics.get(name), None, 4) for name, label in OTHERS.items()}
+    display.held_out(state.iteration, {label: cell for label, cell in cells.items() if cell is not None})
+
+
+def describe_gain(
+    plan: SelectionPlan | None, state: RlState, iteration: int, metrics: Mapping[str, float]
+) -> tuple[str, list[str]]:
+    """Return the first closing line for the policy of `iteration`, and a line for the gain in each other source."""
+    measure = plan.measure if plan else None
+    gain = paired_gain(state, iteration, measure)
+    if measure is None or gain is None:
+        return describe_metrics(metrics), []
+    if iteration == 0:
+        return f"no gain in held-out {measure_name(measure)}: the result is the initial policy", []
+    facts = [f"95% interval on {gain.num_values} prompts"] if gain.stderr is not None else []
+    labels = {"eval_kl": "KL", "alignment_tax": "alignment tax"}
+    facts += [f"{label} {metrics[name]:.2f}" for name, label in labels.items() if name in metrics]
+    others = {measure_name(name): paired_gain(state, iteration, name) for name in _sources(state) if name != measure}
+    lines = [f"gain in {name}: {with_interval(other)}" for name, other in others.items() if other]
+    return ", ".join([f"gain in {measure_name(measure)}: {with_interval(gain)}", *facts]), lines
+
+
+def _sources(state: RlState) -> list[str]:
+    """The measures of the reward sources, if there are several."""
+    names = [name for each in state.evaluations[-1:] for name in each["values"] if name.startswith("reward/")]
+    return names if len(names) > 1 else []

@@ -1,0 +1,94 @@
+"""The last lines of a run: its result, the notices that affect it, and the commands to run next."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from rich.cells import cell_len
+
+from rlhf_cli.errors import message
+from rlhf_cli.notices import Notice
+from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.schema.stages.info import REWARD
+
+MAX_LINES = 12
+HELD_OUT = {
+    "eval_reward": "reward",
+    "eval_kl_per_token": "KL to the teacher per token",
+    "eval_accuracy": "accuracy",
+    "eval_rewards/accuracies": "accuracy",
+    "eval_rewards/auc": "AUC",
+    "eval_loss": "loss",
+    "alignment_tax": "alignment tax",
+}
+
+
+def describe_metrics(metrics: Mapping[str, float]) -> str:
+    """A run's main held-out metrics with their initial values, or else its last one in training."""
+
+    def change(name: str) -> str:
+        return " → ".join(f"{metrics[key]:.3f}" for key in (f"{name}_before", name) if key in metrics)
+
+    if held_out := [f"{label} {change(name)}" for name, label in HELD_OUT.items() if name in metrics]:
+        return f"held-out {', '.join(held_out)}"
+    labels = dict.fromkeys(REWARD, "reward") | {"loss": "loss"}
+    in_training = [f"training {label} {change(name)}" for name, label in labels.items() if name in metrics]
+    return f"{', '.join(in_training[:1])}; there is no held-out result".lstrip("; ")
+
+
+def show_closing(
+    display: Display,
+    result: Sequence[str],
+    warnings: Sequence[Notice],
+    extras: Sequence[str],
+    commands: Sequence[str],
+    log: Path,
+) -> None:
+    """Print at most `MAX_LINES` lines, as the terminal counts them. Text that does not fit goes to the log.
+
+    Args:
+        result: Paragraphs, of which the last may be shortened.
+        warnings: If they are too long, they are printed before the closing lines, which then only name them.
+        extras: Paragraphs that are added in this order, as far as they fit. Indented lines are shortened, not wrapped.
+        commands: The first is always shown. They are never wrapped, so that they can be pasted.
+    """
+    width = display.width
+
+    def wrapped(*paragraphs: str) -> list[str]:
+        return [line for text in paragraphs for part in message(text).splitlines() for line in _wrap(part, width)]
+
+    def room(*parts: Sequence[str]) -> int:
+        return MAX_LINES - sum(max(1, math.ceil(cell_len(line) / width)) for lines in parts for line in lines)
+
+    lines = wrapped(*result)
+    recaps = wrapped(*(notice.recap for notice in warnings))
+    ending = [f"details: {log}", f"next: {commands[0]}"]
+    if warnings and room(lines, recaps, ending) < 0:
+        for line in ["", *recaps]:
+            display.say(line)
+        recaps = wrapped(f"see the warnings above: {', '.join(dict.fromkeys(notice.name for notice in warnings))}")
+    if (excess := -room(lines, recaps, ending)) > 0:
+        display.detail(result[-1])
+        kept = max(len(wrapped(*result[:-1])) + 1, len(lines) - excess)
+        lines[kept - 1 :] = [textwrap.shorten(" ".join(lines[kept - 1 :]), width, placeholder=" ...")]
+    for extra in extras:
+        if room(lines, recaps, ending, wrapped(extra)) >= 0:
+            lines += wrapped(extra)
+        else:
+            display.detail(extra)
+    for command in commands[1:]:
+        if room(lines, recaps, ending, [line := f"      {command}"]) >= 0:
+            ending.append(line)
+    for line in ["", *lines, *recaps, *ending]:
+        display.say(line)
+
+
+def _wrap(line: str, width: int) -> list[str]:
+    if len(line) <= width:
+        return [line]
+    if line.startswith(" "):
+        return [f"{line[: width - 4]} ..."]
+    return textwrap.wrap(line, width, break_long_words=False, break_on_hyphens=False)
