@@ -24,6 +24,9 @@ CHECK, EVENT, ALARM = "check", "event", "alarm"
 MAX_EVENTS = 5  # of one code; further ones are only logged
 INBOX = "logs/notices"  # in a run directory
 KEPT = "notices"  # in a folder of reusable results
+# The alarms with which an evaluated policy counts as collapsed.
+COLLAPSE = ("distinct_2_drop", "repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
+DIVERGED = "diverged"
 
 log = logging.getLogger(__name__)
 
@@ -279,6 +282,17 @@ def stored_notices(manifest: Mapping[str, Any]) -> list[Notice]:
         for entry in (entries if isinstance(entries, list) else [])
         if isinstance(entry, dict)
     ]
+
+
+def has_collapsed(manifest: Mapping[str, Any]) -> bool:
+    """Whether a run has diverged, or ended with a collapsed policy. Its result may be an earlier, sound one.
+
+    A finished RL run stores its own decision. For any other run, and for those of earlier releases, its alarms decide.
+    """
+    selection = manifest.get("selection")
+    if isinstance(selection, dict) and "collapsed" in selection:
+        return bool(selection["collapsed"])
+    return any(notice.name in (DIVERGED, *COLLAPSE) for notice in stored_notices(manifest))
 
 
 def lasting(notices: Iterable[Notice]) -> list[Notice]:

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from itertools import groupby
 from statistics import fmean
 
+from rlhf_cli.notices import COLLAPSE, DIVERGED
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
 from rlhf_cli.rl.evaluation.selection import Evaluation, describe, difference
@@ -33,9 +34,6 @@ VERIFIABLE = "verifiable"  # 1 or 0, of the initial policy
 REWARD = "reward"
 REWARD_ERROR = "reward_stderr"
 
-# The alarms with which an evaluated policy counts as collapsed.
-COLLAPSE = ("distinct_2_drop", "repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
-DIVERGED = "diverged"
 DIVERGED_ERRORS = 3.0  # standard errors by which the reward has fallen; it is tested in every iteration
 MAX_GRADES = 5  # different values of a verifier: points for the format and for the answer give four
 SHORT_RESPONSE = 16  # tokens: an answer, without an explanation

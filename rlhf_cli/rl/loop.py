@@ -52,6 +52,7 @@ from rlhf_cli.rl.evaluation.outcome import (
     check_worse_than_start,
     choose_outcome,
     final_metrics,
+    selection_entry,
 )
 from rlhf_cli.rl.evaluation.summary import describe_gain, show_evaluation
 from rlhf_cli.rl.generation import SampleGenerator
@@ -465,7 +466,7 @@ class IterationLoop(Generic[StateT]):
                 findings.append(f"The findings cover all {state.iteration} iterations, also those after model/.")
             for line in findings:
                 run.detail(line)
-        selection = {"iteration": outcome.iteration, "reason": outcome.reason} if outcome.reason else None
+        selection = selection_entry(config, state, outcome)
         output = self.models.writers[POLICY].output()
         keeps_state = config.models.keeps_final_state and not state.halted
         run.close(keeps_best=keeps_state, status="complete", output=output, metrics=metrics, selection=selection)

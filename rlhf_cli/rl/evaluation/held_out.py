@@ -31,12 +31,12 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import RlConfig
+from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.stats.means import mean_of
 from rlhf_cli.supervised.tax import TaxMeter
 from rlhf_cli.supervised.text import TextReader, loss_metrics
 
 EVALUATION = 1 << 62  # evaluations number their samples from here, so that all of them sample with the same noise
-COLUMNS = {"reward": "score", "score": "penalized_score", "kl": "kl"}  # of samples/eval_N.jsonl, by measure
 
 
 class HeldOutPrompts:
@@ -72,7 +72,12 @@ class HeldOutPrompts:
         responses = [Response.of(sample) for sample in samples]
         scores, values, metrics = record_evaluation(self.config, state, state.iteration, by_source, responses, kl)
         if self.passes.run.ranks.is_main:
-            columns: dict[str, Sequence[Any]] = {COLUMNS[name]: values[name] for name in COLUMNS if name in values}
+            columns: dict[str, Sequence[Any]] = {
+                column: values[name] for name, column in EVAL_COLUMNS.items() if name in values
+            }
+            selected_by = self.config.selection and self.config.selection.measure
+            if tiers := state.evaluations[-1]["tiers"].get(selected_by or ""):
+                columns["tier"] = tiers
             rows = response_rows(self.config, self.scorer.format, samples, scores, {**columns, **self.subsets})
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         models = self.passes.models

@@ -6,12 +6,10 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.notices import notify
+from rlhf_cli.notices import COLLAPSE, DIVERGED, notify
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.alarms import (
-    COLLAPSE,
     DISTINCT_2,
-    DIVERGED,
     KL,
     KL_ERROR,
     LENGTH,

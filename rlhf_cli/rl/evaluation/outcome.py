@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from rlhf_cli.notices import notify
-from rlhf_cli.rl.alarms import COLLAPSE, DIVERGED
+from rlhf_cli.notices import COLLAPSE, DIVERGED, notify
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excess
 from rlhf_cli.rl.evaluation.selection import (
     beats_last,
@@ -116,6 +115,20 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     lead = difference(rival, state.evaluations[-1], plan.measure)
     who = "and" if rival is best else f"and iteration {rival['iteration']}"
     return _best(state, f"It has {highest}, {who} is above the last policy by {describe(lead)}", lost)
+
+
+def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[str, Any] | None:
+    """The manifest's `selection`: which policy is the result, by which measure, and whether the run has collapsed."""
+    if config.selection is None:
+        return None
+    is_judged = bool(state.evaluations) and config.defaults_of is None  # otherwise there are no `collapsed_steps`
+    alarms = (DIVERGED,) if is_judged else (DIVERGED, *COLLAPSE)
+    return {
+        "iteration": outcome.iteration,
+        "reason": outcome.reason,
+        "measure": config.selection.measure,
+        "collapsed": state.iteration in state.collapsed_steps or any(name in state.raised for name in alarms),
+    }
 
 
 def _among_scored(state: RlState, measure: str) -> str:

@@ -31,6 +31,7 @@ from rlhf_cli.schema.stages.base import ContextModel, TrainingStageConfig
 UNSCORED = ("normalize", "clip", "batch_size")
 MIN_PROMPTS = 8  # of an evaluation, for a standard error or deviation that a rule relies on
 AUTO_GAIN = 1.0  # for reward_gain=auto. The weakest reward models of arXiv 2210.10760 may never gain 2
+EVAL_COLUMNS = {"reward": "score", "score": "penalized_score", "kl": "kl"}  # of samples/eval_N.jsonl, by measure
 HOLD_OUT = "hold out prompts with data.validation_split_percentage=5 or data.eval_path"
 
 
