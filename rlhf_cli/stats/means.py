@@ -85,6 +85,21 @@ def crossed_mean(gains: Sequence[Sequence[float]]) -> tuple[float, float]:
     return mean, math.sqrt(of_prompts + of_seeds)
 
 
+def mean_over_seeds(gains: Sequence[Sequence[float]]) -> Mean:
+    """Like `crossed_mean`. `num_values` is one more than the degrees of freedom (Satterthwaite 1946), rounded down.
+
+    They are few if the error comes mostly from a few seeds, whose variance is then itself uncertain.
+    """
+    mean, stderr = crossed_mean(gains)
+    num_prompts = len(gains[0])
+    of_prompts = variance(map(fmean, zip(*gains, strict=True))) / num_prompts
+    of_seeds = stderr**2 - of_prompts
+    if of_seeds <= ROUNDING * stderr**2:
+        return Mean(mean, stderr, num_prompts)
+    freedom = stderr**4 / (of_prompts**2 / (num_prompts - 1) + of_seeds**2 / (len(gains) - 1))
+    return Mean(mean, stderr, min(num_prompts, int(freedom + ROUNDING) + 1))
+
+
 def stderr_from_std(std: float, count: int) -> float | None:
     """Return the standard error of a mean from the population standard deviation of its values."""
     return std / math.sqrt(count - 1) if count > 1 else None

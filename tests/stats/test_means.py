@@ -7,7 +7,16 @@ import mpmath
 import numpy as np
 import pytest
 
-from rlhf_cli.stats.means import Z_95, crossed_mean, mean_of, padded_stderr, ratio_of, stderr_from_std, t_quantile
+from rlhf_cli.stats.means import (
+    Z_95,
+    crossed_mean,
+    mean_of,
+    mean_over_seeds,
+    padded_stderr,
+    ratio_of,
+    stderr_from_std,
+    t_quantile,
+)
 
 
 def test_the_standard_error_skips_missing_values():
@@ -56,3 +65,16 @@ def test_the_t_quantile_has_the_tail_of_the_normal_quantile(z, counts):
     for count in counts:
         t = t_quantile(z, count)
         assert tail(1.002 * t, count - 1) < mpmath.erfc(z / mpmath.sqrt(2)) < tail(0.998 * t, count - 1), count
+
+
+@pytest.mark.parametrize(("num_seeds", "seed_std", "most"), [(1, 0, 0.07), (2, 0, 0.07), (2, 3, 0.14), (3, 1, 0.1)])
+def test_an_interval_over_few_seeds_seldom_misses(num_seeds, seed_std, most):
+    """With the normal quantile, two seeds that dominate the error would miss in 30% of the trials."""
+    random = np.random.default_rng(0)
+    num_missed = 0
+    for _ in range(500):
+        gains = random.normal(size=(num_seeds, 16)) + random.normal(size=16)
+        gains += seed_std * random.normal(size=(num_seeds, 1))
+        found = mean_over_seeds(gains.tolist())
+        num_missed += abs(found.mean) > t_quantile(Z_95, found.num_values) * found.stderr
+    assert 0.02 < num_missed / 500 < most
