@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from rlhf_cli.artifacts import find_input, find_parent
+from rlhf_cli.notices import has_collapsed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
+
+BOX_WIDTH = 260
+BOX_HEIGHT = 112
+COLUMN_GAP = 48
+ROW_GAP = 12
 
 
 @dataclass(eq=False)
@@ -31,6 +37,17 @@ class ChainBox:
     parents: list[tuple[str, ChainBox]] = field(default_factory=list)
     depth: int = 0
     is_outdated: bool = False
+    has_collapsed: bool = False
+
+
+class Drawing(NamedTuple):
+    """The chain on the page, in pixels. places: the top left corner of each box; edges: SVG paths."""
+
+    places: dict[ChainBox, tuple[int, int]]
+    edges: list[str]
+    width: int
+    height: int
+    box_size: tuple[int, int] = (BOX_WIDTH, BOX_HEIGHT)
 
 
 def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> list[list[ChainBox]]:
@@ -52,6 +69,7 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
     while waiting:
         box, manifest = waiting.pop()
         box.is_outdated = bool(outdated.reasons(Path(box.key)))
+        box.has_collapsed = has_collapsed(manifest)
         replaced = {str(path) for path in outdated.replaced_parents(Path(box.key))}
         for entry in entries(manifest, "parents"):
             if isinstance(entry.get("run_dir"), str):
@@ -84,6 +102,25 @@ def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> l
             box.depth = max((parent.depth + 1 for _, parent in box.parents if parent is not box), default=0)
     depths = sorted({box.depth for box in boxes.values()})
     return [[box for box in boxes.values() if box.depth == depth] for depth in depths]
+
+
+def draw_chain(steps: Sequence[Sequence[ChainBox]]) -> Drawing:
+    """Place the boxes in a column for each step, and connect each with its parents."""
+    places = {
+        box: (column * (BOX_WIDTH + COLUMN_GAP), row * (BOX_HEIGHT + ROW_GAP))
+        for column, step in enumerate(steps)
+        for row, box in enumerate(step)
+    }
+    edges = []
+    for box, (x, y) in places.items():
+        for parent in dict.fromkeys(parent for _, parent in box.parents):
+            start_x = places[parent][0] + BOX_WIDTH
+            start_y = places[parent][1] + BOX_HEIGHT // 2
+            end_y = y + BOX_HEIGHT // 2
+            # It leaves its row at once, to pass below the boxes of the columns in between.
+            edges.append(f"M{start_x},{start_y} C{start_x + COLUMN_GAP},{end_y} {start_x},{end_y} {x},{end_y}")
+    width = max(x for x, _ in places.values()) + BOX_WIDTH
+    return Drawing(places, edges, width, max(y for _, y in places.values()) + BOX_HEIGHT)
 
 
 def _data_paths(run_dir: Path, manifest: dict[str, Any], outdated: Outdated) -> list[Path]:

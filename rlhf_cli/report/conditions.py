@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import Prompt, RunRecord
 from rlhf_cli.runtime.inputs import code_digests, recorded_inputs
-from rlhf_cli.schema import RewardSourceConfig, to_dict
+from rlhf_cli.schema import RewardSourceConfig, flatten, to_dict
 from rlhf_cli.schema.reward import OWN_MOMENTS, source_labels
 
 SAMPLING = (
@@ -30,6 +33,16 @@ class Conditions(NamedTuple):
     prompts: frozenset[Prompt]
     sampling_options: str
     reward_source: str
+
+
+class GainConditions(NamedTuple):
+    """measure: see `SelectionPlan`."""
+
+    initial_policy: str
+    prompts: frozenset[Prompt]
+    sampling_options: str
+    reward: str
+    measure: str
 
 
 class Source(NamedTuple):
@@ -92,9 +105,49 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     return sources
 
 
+def gain_conditions(run: RunRecord) -> GainConditions:
+    """The conditions of an RL run's own gain. Options count as requested, since derived ones depend on the seed."""
+    run = _as_requested(run)
+    settings = run.settings
+    select_by = settings.get("eval.select_by")
+    selection = run.manifest.get("selection")
+    measure = selection.get("measure") if isinstance(selection, dict) else None
+    measure = str(measure or (f"reward/{select_by}" if select_by else "reward"))
+    sources = reward_sources(run)
+    reward: list[object] = [sources[select_by].identity] if select_by in sources else []
+    if not reward:
+        weights = [source.get("weight", 1) for source in run.sources]
+        pairs = zip(sources.values(), weights, strict=True)
+        reward = [(source.identity, float(weight)) for source, weight in pairs if weight]
+        reward += [settings.get(key) or None for key in ("reward.rules", "reward.clip")]
+        reward += [settings.get(f"{run.stage}.{name}") or None for name in ("missing_eos", "overlong_tokens")]
+        reward += [settings.get("reward.normalize") if measure == "score" else None]
+    branch = run.info.branch_option
+    parent = content_of(run, branch, settings[branch]) if branch and settings.get(branch) else ""
+    prompts = frozenset(run.samples[0][1])
+    return GainConditions(initial_policy(run) + parent, prompts, sampling_options(run), _as_key(reward), measure)
+
+
+def group_by_seed(runs: Sequence[RunRecord]) -> list[list[RunRecord]]:
+    """Group the runs that differ only in their seed. A repeated seed is not another sample, so it starts a group."""
+    groups: dict[object, list[RunRecord]] = {}
+    seen = Counter[object]()
+    for run in runs:
+        key = without_seed(run) if run.config else run.name
+        seed = repr(run.settings.get("train.seed"))
+        groups.setdefault((key, seen[key, seed]), []).append(run)
+        seen[key, seed] += 1
+    return list(groups.values())
+
+
+def _as_requested(run: RunRecord) -> RunRecord:
+    return replace(run, config=run.requested, manifest=run.manifest | {"derived": None})
+
+
 def without_seed(run: RunRecord) -> str:
     """Identify a training run apart from its seed, and from options such as run_dir that do not change its result."""
-    settings = {key: value for key, value in run.settings.items() if not key.startswith((*MAY_DIFFER, "train.seed"))}
+    requested = flatten(run.requested)
+    settings = {key: value for key, value in requested if not key.startswith((*MAY_DIFFER, "train.seed"))}
     inputs = [content_of(run, option, None) for option in recorded_inputs(run.path, run.manifest)]
     return _as_key([settings, inputs])
 

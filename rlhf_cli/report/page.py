@@ -13,11 +13,12 @@ from rlhf_cli.artifacts import describe_code_changes, utc_now
 from rlhf_cli.errors import DataError, visible
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import RESULT, WARNING, Notice, stored_notices
-from rlhf_cli.report.chain import make_chain
+from rlhf_cli.report.chain import draw_chain, make_chain
 from rlhf_cli.report.figures import write_figures
 from rlhf_cli.report.gains import gain_charts
 from rlhf_cli.report.images import Thumbnails
 from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.report.ranking import labeled_settings, rank_settings, ranking_charts
 from rlhf_cli.report.responses import answers, compare_responses
 from rlhf_cli.report.results import duration, phases, provenance, results, time_and_memory, utc_words
 from rlhf_cli.report.runs import RunRecord, entries, find_runs, read_runs
@@ -55,6 +56,8 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     findings = finding_tables(runs)  # it may add problems
     gains, gain_remarks = gain_charts(runs, outdated)  # likewise
     curves = chart_groups(runs)
+    policies = [run for run in runs if run.group == "policies"]
+    ranking = rank_settings(labeled_settings(policies)) if policies else None
     if figures is not None:
         others = [(heading, chart) for heading, _, charts in curves for chart, _ in charts]
         write_figures([*(("", chart) for chart in gains), *others], figures)
@@ -75,7 +78,9 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
             for run in runs
             for text in [*run.problems, *([f"failed with: {run.failure}"] if run.failure else [])]
         ],
-        chain=make_chain(runs, outdated),
+        ranking=ranking,
+        ranking_charts=[(chart, Markup(plots.as_svg(chart))) for chart in ranking_charts(ranking)] if ranking else [],
+        chain=draw_chain(make_chain(runs, outdated)),
         results=results(runs),
         notes={
             "Outdated": [f"{run.name}: {reason}" for run in runs for reason in outdated.reasons(run.path)],
@@ -139,7 +144,7 @@ def describe_notices(run: RunRecord, severity: str) -> list[str]:
     return [f"{run.name}: {notice.details}" for notice in notices if notice.kind.severity == severity]
 
 
-CHART_GROUPS = {"supervised": "Supervised stages", "policies": "Reinforcement learning", "students": "Distillation"}
+CHART_GROUPS = {"policies": "Reinforcement learning", "students": "Distillation", "supervised": "Supervised stages"}
 
 
 def chart_groups(runs: Sequence[RunRecord]) -> list[tuple[str, list[RunRecord], list[tuple[plots.Chart, Markup]]]]:

@@ -18,6 +18,7 @@ from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
+from rlhf_cli.notices import has_collapsed
 from rlhf_cli.report.images import image_key, row_images
 from rlhf_cli.runtime.output.plots import Row, RunMetrics, as_number
 from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
@@ -42,7 +43,7 @@ class RunRecord(RunMetrics):
     wrote them; evaluation: the newest one of a reward model; answers: in runs of generate and evaluate the first
     response of each policy to each prompt; comparison: of an evaluate run; opinion: of people, in a run of annotate;
     case_images: the paths for each of the opinion's cases; problems: what could not be read;
-    failure: the message of the rank that failed first.
+    failure: the message of the rank that failed first; requested: the config without the values that the run derived.
     """
 
     path: Path
@@ -57,6 +58,7 @@ class RunRecord(RunMetrics):
     failure: str
     case_images: Sequence[list[str]] = ()
     score_summary: Row = field(default_factory=dict)
+    requested: Row = field(default_factory=dict)
 
     @cached_property
     def settings(self) -> Row:
@@ -105,6 +107,17 @@ class RunRecord(RunMetrics):
         """The iteration of a finished run's model/, if that is not its last one."""
         best = self.final_metrics.get("best_iteration")
         return None if best is None or best == self.final_metrics.get("iterations") else int(best)
+
+    @property
+    def delivered(self) -> int:
+        """The iteration of a finished run's model/."""
+        if self.earlier_result is not None:
+            return self.earlier_result
+        return int(self.lines[-1]["step"]) if self.lines else 0
+
+    @property
+    def has_collapsed(self) -> bool:
+        return has_collapsed(self.manifest)
 
     @property
     def selection(self) -> str | None:
@@ -214,6 +227,7 @@ def read_run(path: Path, name: str) -> RunRecord:
         path=path,
         manifest=manifest,
         config=with_derived_values(config, manifest),
+        requested=config,
         samples=[(step, _by_prompt(_rows(file, problems, is_sample), path)) for step, file in ends],
         evaluation=content(evaluation, lambda found: found, {}) if evaluation else {},
         answers={policy: _by_prompt(rows, path) for policy, rows in answers.items()},

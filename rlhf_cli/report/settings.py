@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rlhf_cli.config.recipes import default_values
+from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import RunRecord
 from rlhf_cli.runtime.output.tables import Cell, Table, cut
 from rlhf_cli.schema import STAGES, flatten, known_keys, to_dict
@@ -21,6 +22,7 @@ SHARED = (
 
 
 VALUE_CHARS = 300  # of a setting
+LABEL_CHARS = 70
 
 
 def differences(runs: Sequence[RunRecord]) -> list[str]:
@@ -41,6 +43,21 @@ def differences(runs: Sequence[RunRecord]) -> list[str]:
         elif len(names) > 1:
             found.append(f"{key} is " + "; ".join(f"{value} in {', '.join(those)}" for value, those in names.items()))
     return found
+
+
+def differing_options(runs: Sequence[RunRecord]) -> list[str]:
+    """For each run, the options that tell it from the other runs of its algorithm; "" if they make no short label."""
+    labels = []
+    for run in runs:
+        peers = [dict(flatten(other.requested)) for other in runs if other.algorithm == run.algorithm]
+        words = []
+        for key, value in flatten(run.requested):
+            num_equal = sum(peer.get(key, value) == value for peer in peers)
+            if 2 * num_equal <= len(peers) and not key.startswith((*MAY_DIFFER, "train.seed")):
+                words.append(f"{key}={as_typed(value)}")
+        label = " ".join([run.algorithm] * (len(peers) < len(runs)) + words)
+        labels.append(label if words and len(label) <= LABEL_CHARS else "")
+    return labels
 
 
 def settings(stage: str, runs: Sequence[RunRecord]) -> Table:

@@ -45,7 +45,8 @@ def main(words: list[str]) -> int:
     for run in runs:
         box = boxes[str(run.path)]
         is_missing = is_result_missing(run.path, run.manifest)
-        state = ", ".join([run.status, *["result missing"] * is_missing, *["outdated"] * box.is_outdated])
+        marks = {"collapsed": box.has_collapsed, "result missing": is_missing, "outdated": box.is_outdated}
+        state = ", ".join([run.status, *(name for name, is_set in marks.items() if is_set)])
         parents = ", ".join(dict.fromkeys(parent.name for _, parent in box.parents))
         size = _size(run.path)
         result = box.metric or _other_result(run)
@@ -56,6 +57,7 @@ def main(words: list[str]) -> int:
                 "path": str(run.path),
                 "stage": run.algorithm,
                 "status": run.status,
+                "collapsed": box.has_collapsed,
                 "result_missing": is_missing,
                 "outdated": outdated.reasons(run.path),
                 "metrics": run.final_metrics,

@@ -108,8 +108,8 @@ def test_the_page_needs_nothing_beside_it_and_runs_nothing(tmp_path: Path) -> No
     seen = "<script>alert('x')</script>\\x1b]0;x\\x07\\u202e\\ud800 {{ 7 * 7 }}"
     assert any(seen in text for text in texts(document, "div"))
     assert texts(document, "h2") == [
-        "Lineage", "Results", "Curves", "Responses", "Time and memory", "Settings that differ from the defaults",
-        "Provenance",
+        "Results", "Curves", "Notes and warnings", "Responses", "Lineage", "Time and memory",
+        "Settings that differ from the defaults", "Provenance",
     ]  # fmt: skip
 
 

@@ -81,11 +81,12 @@ class RunMetrics:
 
 
 class Curve(NamedTuple):
-    """slot: place of the run among those shown, which decides its colour and marker; path, gain: x is not time."""
+    """slot: place of the run among those shown, which decides its colour and marker; path, gain: x is not time;
+    seed: one of several runs that share a slot."""
 
     slot: int
     name: str
-    kind: Literal["training", "held-out", "path", "gain"]
+    kind: Literal["training", "held-out", "path", "gain", "seed"]
     points: list[Point]
 
 
@@ -99,7 +100,7 @@ class Alarm(NamedTuple):
 
 
 class Chart(NamedTuple):
-    """diagonal: with a line where y is x; note: shown under the title."""
+    """diagonal: with a line where y is x; note: shown under the title; is_logarithmic: y is, beyond ±1."""
 
     title: str
     x_label: str
@@ -108,6 +109,7 @@ class Chart(NamedTuple):
     alarms: Sequence[Alarm] = ()
     diagonal: bool = False
     note: str = ""
+    is_logarithmic: bool = False
 
 
 def as_number(value: object) -> float | None:
@@ -297,6 +299,9 @@ def _draw(axes: Any, chart: Chart) -> None:
     axes.spines[["top", "right"]].set_visible(False)
     if chart.x_label in ("step", "iteration", "n"):
         axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
+    if chart.is_logarithmic and any(point.y > 10 for curve in chart.curves for point in curve.points):
+        axes.set_yscale("symlog", linthresh=1)
+        axes.yaxis.set_major_formatter("{x:g}")
     if chart.diagonal:
         start = min((point.x for curve in chart.curves for point in curve.points), default=0.0)
         axes.plot([start, 1], [start, 1], ":", color="black", linewidth=0.8)
@@ -313,8 +318,9 @@ def _draw(axes: Any, chart: Chart) -> None:
             line = axes.errorbar(x, y, errors if any(errors) else None, marker=marker, markersize=4, **style)[0]
         elif curve.kind == "gain":
             line = _draw_gain(axes, curve.points, marker=marker, **style)
-        elif curve.kind == "path":
-            (line,) = axes.plot(x, y, marker=marker, markersize=3, linewidth=0.4, **style)
+        elif curve.kind in ("path", "seed"):
+            width = 0.4 if curve.kind == "path" else 1.2
+            (line,) = axes.plot(x, y, marker=marker, markersize=3, linewidth=width, **style)
         else:
             (line,) = axes.plot(x, y, linewidth=1, alpha=0.8, marker="." if len(x) == 1 else None, **style)
             if len(parts) < len(curve.points):

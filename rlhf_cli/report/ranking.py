@@ -1,0 +1,245 @@
+"""Which setting won: the paired held-out gain of each over its seeds, for a sweep's table and the top of the report.
+
+A setting is a group of runs that differ only in their seed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from statistics import fmean
+from typing import NamedTuple
+
+from rlhf_cli.notices import affecting_result, stored_notices
+from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed
+from rlhf_cli.report.runs import Prompt, Responses, RunRecord
+from rlhf_cli.report.settings import differing_options
+from rlhf_cli.runtime.output.plots import Chart, Curve, as_number
+from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, with_error, with_interval
+from rlhf_cli.schema.stages.info import EVAL_REWARD, KL, REWARD
+from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
+from rlhf_cli.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
+
+Gains = dict[object, dict[Prompt, float]]  # by seed
+
+
+@dataclass(eq=False)
+class Setting:
+    """gains: of the finished runs that have them."""
+
+    label: str
+    runs: Sequence[RunRecord]
+    gains: Gains
+
+    @cached_property
+    def gain(self) -> Mean | None:
+        return _over_seeds(self.gains)
+
+    @property
+    def is_sound(self) -> bool:
+        return not any(run.has_collapsed or run.status == "failed" for run in self.runs)
+
+
+class Ranking(NamedTuple):
+    """The settings in the order of the table's rows, and the sentences that say which one is best."""
+
+    settings: list[Setting]
+    table: Table
+    verdicts: list[str]
+    winners: list[Setting]
+
+
+def labeled_settings(runs: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
+    """Group runs by setting, under labels that name the options in which the settings differ."""
+    groups = group_by_seed(runs)
+    labels = differing_options([group[0] for group in groups])
+    repeated = {label for label, count in Counter(labels).items() if count > 1}
+    return {
+        group[0].name if not label or label in repeated else label: group
+        for label, group in zip(labels, groups, strict=True)
+    }
+
+
+def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
+    """Rank the settings whose gains can be compared; None if no run has a gain. Unsound settings come last."""
+    settings = [Setting(label, runs, {}) for label, runs in groups.items()]
+    comparable: dict[GainConditions, list[Setting]] = {}
+    for setting in settings:
+        if measured := [run for run in setting.runs if _evaluations(run)]:
+            comparable.setdefault(gain_conditions(measured[0]), []).append(setting)
+    for conditions, members in comparable.items():
+        _measure(members, EVAL_COLUMNS.get(conditions.measure, conditions.measure))
+        members[:] = sorted((each for each in members if each.gain), key=_merit, reverse=True)
+    ranked = sorted(((key, members) for key, members in comparable.items() if members), key=lambda pair: -len(pair[1]))
+    if not ranked:
+        return None
+
+    verdicts = []
+    winners = []
+    rows = []
+    for number, (conditions, members) in enumerate(ranked, start=1):
+        prefix = f"({number}) " if len(ranked) > 1 else ""
+        rows += [_row(prefix, setting) for setting in members]
+        if len(members) > 1:
+            verdict, winner = _verdict(members, measure_name(conditions.measure))
+            verdicts.append(prefix + verdict)
+            winners += [winner] if winner else []
+    if len(ranked) > 1:
+        columns = zip(GainConditions._fields, *(conditions for conditions, _ in ranked), strict=True)
+        differing = " and ".join(name.replace("_", " ") for name, *values in columns if len(set(values)) > 1)
+        verdicts.append(
+            f"Rows with different numbers are not ranked against each other, because of a difference in the"
+            f" {differing}. `rlhf evaluate` compares them under the same conditions."
+        )
+    ordered = [setting for _, members in ranked for setting in members]
+    others = [setting for setting in settings if setting not in ordered]
+    caption = "Held-out gain of the delivered policy ± standard error; KL in nats"
+    head = ["setting", "seeds", "gain", "KL", "max KL", "delivered", "notices"]
+    table = Table(caption, head, [*rows, *(_row("", setting) for setting in others)])
+    return Ranking([*ordered, *others], table, verdicts, winners)
+
+
+def ranking_charts(ranking: Ranking) -> list[Chart]:
+    """The rewards and the KL of all runs, in the colors of their settings."""
+    charts = []
+    for title, unit, names in (
+        ("Held-out reward", "reward", EVAL_REWARD),
+        ("Reward in training", "reward", REWARD),
+        ("KL to the reference", "nats per response", KL),
+    ):
+        curves = [
+            Curve(slot, run.name, "seed", [point._replace(error=0.0) for point in points])
+            for slot, setting in enumerate(ranking.settings)
+            for run in setting.runs
+            if (points := run.series(*names))
+        ]
+        charts += [Chart(title, "iteration", unit, curves, is_logarithmic=names == KL)] if curves else []
+    return charts
+
+
+def describe_notices(runs: Sequence[RunRecord]) -> str:
+    """The state of a setting's runs and the codes of their notices. A collapse stands for its symptoms."""
+    counts = Counter[str]()
+    for run in runs:
+        codes = [notice.name for notice in affecting_result(stored_notices(run.manifest))]
+        state = [] if run.status == "complete" else [run.status]
+        counts.update([*state, *(["COLLAPSED"] if run.has_collapsed else dict.fromkeys(codes))])
+    return ", ".join(name if count == len(runs) else f"{name} ({count})" for name, count in counts.items())
+
+
+# --- gains
+
+
+def _evaluations(run: RunRecord) -> tuple[Responses, Responses] | None:
+    """The held-out responses of the initial policy and of the delivered one, if one reward has scored both."""
+    if run.status != "complete" or not run.is_rl or run.manifest.get("code_changes"):
+        return None
+    samples = dict(run.samples)
+    if 0 not in samples or run.delivered not in samples or not any(map(run.series, EVAL_REWARD)):
+        return None
+    return samples[0], samples[run.delivered]
+
+
+def _measure(settings: Sequence[Setting], column: str) -> None:
+    """Fill in the gains of settings that are compared with each other."""
+    found = [(setting, run, pair) for setting in settings for run in setting.runs if (pair := _evaluations(run))]
+    values = iter(_on_one_floor([responses for _, _, pair in found for responses in pair], column))
+    for setting, run, _ in found:
+        before = next(values)
+        after = next(values)
+        gains = {prompt: value - before[prompt] for prompt, value in after.items() if prompt in before}
+        setting.gains[run.settings.get("train.seed")] = gains
+
+
+def _on_one_floor(evaluations: Sequence[Responses], column: str) -> list[dict[Prompt, float]]:
+    """Return the scores of each evaluation, with the responses that rank last lowered to the lowest floor of any.
+
+    A run puts them just below its own worst response. Two runs would thus pay differently for the same truncation.
+    """
+    scores = []
+    for rows in evaluations:
+        values = {prompt: as_number(row.get(column)) for prompt, row in rows.items()}
+        scores.append({key: (rows[key].get("tier", 0), value) for key, value in values.items() if value is not None})
+    lowest = min((value for each in scores for tier, value in each.values() if not tier), default=float("inf"))
+    floors: dict[int, float] = {}
+    for each in scores:
+        for tier, highest in dict(sorted(each.values())).items():
+            floors[tier] = min(highest, floors.get(tier, lowest))
+    return [
+        {prompt: min(value, floors[tier]) if tier else value for prompt, (tier, value) in each.items()}
+        for each in scores
+    ]
+
+
+def _over_seeds(gains: Gains) -> Mean | None:
+    """The mean on the prompts that every seed has; None if there are fewer than two."""
+    by_seed = list(gains.values())
+    prompts = [prompt for first in by_seed[:1] for prompt in first if all(prompt in each for each in by_seed)]
+    return mean_over_seeds([[each[prompt] for prompt in prompts] for each in by_seed]) if len(prompts) > 1 else None
+
+
+def _lead(first: Setting, second: Setting) -> Mean | None:
+    """The difference of two gains, prompt by prompt. Equal seeds are paired, and the others in their order."""
+    shared = [seed for seed in first.gains if seed in second.gains]
+    ours, theirs = ([each.gains[seed] for seed in dict.fromkeys([*shared, *each.gains])] for each in (first, second))
+    pairs = enumerate(zip(ours, theirs, strict=False))
+    return _over_seeds({i: {prompt: a[prompt] - b[prompt] for prompt in a if prompt in b} for i, (a, b) in pairs})
+
+
+# --- words
+
+
+def _merit(setting: Setting) -> tuple[bool, float]:
+    assert setting.gain is not None
+    return setting.is_sound, setting.gain.mean
+
+
+def _is_positive(mean: Mean | None) -> bool:
+    return mean is not None and mean.exceeds(t_quantile(Z_95, mean.num_values))
+
+
+def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | None]:
+    """Say whether the first of some ranked settings is the best. Also returns it, unless it has not gained."""
+    best, *others = settings
+    assert best.gain is not None
+    if not best.is_sound:
+        return "No winner: every setting has a run that collapsed or failed.", None
+    higher = [other.label for other in others if _merit(other)[1] > max(best.gain.mean, 0.0)]
+    passed_over = f" {', '.join(higher)} delivered more, but collapsed or failed." if higher else ""
+    if best.gain.mean <= 0:
+        return f"No winner: no stable setting has raised the held-out {measure}.{passed_over}", None
+    gain = f"gains {with_interval(best.gain)} in {measure}"
+    leads = {other.label: _lead(best, other) for other in others if other.is_sound}
+    close = [label for label, lead in leads.items() if not _is_positive(lead)]
+    if close:
+        verdict = f"No clear winner: {best.label} {gain}, but its lead over {', '.join(close)} may be noise."
+    elif not _is_positive(best.gain):
+        verdict = f"No clear winner: {best.label} {gain}, which may be noise."
+    else:
+        rivals = "is ahead of every other stable setting" if leads else "is the only stable setting"
+        verdict = f"Clear winner: {best.label} {gain}, and {rivals}."
+    has_seeds = all(len(setting.gains) > 1 for setting in settings if setting.is_sound)
+    caveat = "Intervals are 95%" + ("." if has_seeds else "; with one seed, they omit the variation between seeds.")
+    return f"{verdict}{passed_over} {caveat}", best
+
+
+def _row(prefix: str, setting: Setting) -> list[Cell]:
+    finished = [run for run in setting.runs if run.status == "complete"]
+
+    def mean(values: Sequence[float | None]) -> Cell:
+        known = [value for value in values if value is not None]
+        return f"{fmean(known):.2f}" if known else None
+
+    steps = ", ".join(dict.fromkeys(str(run.delivered) for run in finished))
+    totals = "/".join(dict.fromkeys(str(run.lines[-1]["step"]) for run in finished if run.lines))
+    return [
+        prefix + setting.label,
+        str(len(setting.gains)),
+        setting.gain and with_error(setting.gain.mean, setting.gain.stderr),
+        mean([run.final_metrics.get("eval_kl") for run in finished]),
+        mean([max((point.y for run in setting.runs for point in run.series("eval_kl")), default=None)]),
+        f"{steps} of {totals}" if totals else None,
+        describe_notices(setting.runs),
+    ]
