@@ -25,6 +25,7 @@ from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import assigned, read_stored, restore, with_reward_of_run
 from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.run.steps import with_sweep_runs
 from rlhf_cli.schema import STAGES, RewardConfig, RlConfig, StageInfo, flatten, to_dict
 from rlhf_cli.schema import written as as_written
 from rlhf_cli.schema.options import collect, nested
@@ -140,6 +141,8 @@ def compose_stage(
         unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
         if _names_a_run(config):
             config, _, unmet = collect(stage.config, with_reward_of_run(to_dict(config), origin.given))
+        config, unmet, sweep_notes = _with_sweep_runs(config, unmet)
+        notes += sweep_notes
         is_set = partial(is_set_by_user, sources=merged.sources, origin=origin)
         chosen, line = choose_protections(config, is_set)
         if parent:
@@ -261,6 +264,8 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     if not unfit and _names_a_run(edited):
         origin = origin._replace(given=copy.deepcopy(origin.given))
         edited, unfit, unmet = collect(schema, with_reward_of_run(to_dict(edited), origin.given))
+    edited, unmet, sweep_notes = _with_sweep_runs(edited, unmet)
+    notes = [*notes, *sweep_notes]
     if not unfit and resumes and (resumed := _resumed_run(edited, None)):
         values, more_notes = restore(to_dict(edited), origin, resumed, spelling.shown)
         edited, unfit, unmet = collect(schema, values)
@@ -287,6 +292,15 @@ def _protected_again(config: Any, values: dict[str, Any], source: Composed) -> t
     plain = with_options(values, {key: value for key, value in (source.unprotected or {}).items() if not is_set(key)})
     chosen, line = choose_protections(collect(type(config), plain)[0], is_set)
     return with_options(plain, chosen), line
+
+
+def _with_sweep_runs(config: Any, unmet: list[Problem]) -> tuple[Any, list[Problem], list[str]]:
+    """Expand the sweeps among an evaluation's policies. Returns the config, its unmet conditions, and notes."""
+    named = getattr(getattr(config, "evaluate", None), "policies", [])
+    policies, notes = with_sweep_runs(named)
+    if policies != named:
+        config, _, unmet = collect(type(config), with_options(to_dict(config), {"evaluate.policies": policies}))
+    return config, unmet, notes
 
 
 def _names_a_run(config: Any) -> bool:

@@ -16,9 +16,9 @@ from pathlib import Path
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem, masked
 from rlhf_cli.launch.sweep_words import Combination
+from rlhf_cli.run.steps import SWEEP_NAMES
 from rlhf_cli.schema import StageInfo
 
-RECORD = ".sweep_names.json"
 LONGEST_NAME = 200  # bytes; file systems take 255
 
 
@@ -26,9 +26,9 @@ def name_runs(stage: StageInfo, base: Path, runs: list[Combination]) -> tuple[li
     """Choose the directories of the runs in `base`, without writing anything.
 
     Returns:
-        The directories, and the new content of `base / RECORD`: names by the digest of a run's swept values.
+        The directories, and the new content of `base / SWEEP_NAMES`: names by the digest of a run's swept values.
     """
-    record = _read_record(base / RECORD)
+    record = _read_record(base / SWEEP_NAMES)
     repeats: Counter[str] = Counter()
     directories = []
     for run, preferred in zip(runs, _preferred_names(stage, base, runs), strict=True):

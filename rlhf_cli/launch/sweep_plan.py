@@ -12,12 +12,11 @@ from hydra.core.override_parser.types import Quote, QuotedString
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.run_dir import default_run_dir
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.launch.sweep_dirs import RECORD, name_runs
+from rlhf_cli.launch.sweep_dirs import name_runs
 from rlhf_cli.launch.sweep_words import Combination, combinations
 from rlhf_cli.notices import notify
+from rlhf_cli.run.steps import SWEEP_NAMES, SWEEP_TABLE
 from rlhf_cli.schema import STAGES
-
-TABLE = "sweep.jsonl"
 
 
 class Run(NamedTuple):
@@ -79,7 +78,7 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
             planned.append(Run(number, runs[number].label, run_words, where, composed))
     _note_equal_runs(planned)
     first = next(iter(bases.values()), default)
-    table = (first if len(set(bases.values())) == 1 else first.parent) / TABLE
+    table = (first if len(set(bases.values())) == 1 else first.parent) / SWEEP_TABLE
     labels = [run.label for run in runs.values()]
     return Plan(labels, planned, problems, table, records, default not in bases.values())
 
@@ -95,14 +94,14 @@ def _directories(
     records: dict[Path, dict[str, str]] = {}
     for numbers in groups.values():
         base = bases[numbers[0]]
-        if len(numbers) == 1 and len(runs) > 1 and base != default and not (base / RECORD).exists():
+        if len(numbers) == 1 and len(runs) > 1 and base != default and not (base / SWEEP_NAMES).exists():
             directories[numbers[0]] = base
         else:
             if (base / "config.yaml").is_file():
                 notify(
                     "sweep", f"{base} holds a run, which hides the sweep's runs from reports; consider another run_dir"
                 )
-            named, records[base / RECORD] = name_runs(STAGES[stage], base, [runs[number] for number in numbers])
+            named, records[base / SWEEP_NAMES] = name_runs(STAGES[stage], base, [runs[number] for number in numbers])
             directories |= zip(numbers, named, strict=True)
     return directories, records
 
@@ -110,7 +109,7 @@ def _directories(
 def _literal_base(words: list[str]) -> Path | None:
     """The directory of a sweep that release 0.4.0 or earlier started: it did not expand `~` or `${...}` in run_dir."""
     typed = [word.removeprefix("run_dir=") for word in words if word.startswith("run_dir=")]
-    if typed and (typed[-1].startswith("~") or "${" in typed[-1]) and os.path.isfile(f"{typed[-1]}/{TABLE}"):
+    if typed and (typed[-1].startswith("~") or "${" in typed[-1]) and os.path.isfile(f"{typed[-1]}/{SWEEP_TABLE}"):
         return Path(typed[-1]).absolute()
     return None
 

@@ -1,15 +1,21 @@
-"""The policies that a training run has stored along its way, for `evaluate.checkpoints`. Without torch."""
+"""The policies that an entry of `evaluate.policies` stands for: a sweep's runs, a run's checkpoints. Without torch."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import is_checkpoint, read_manifest, run_of
-from rlhf_cli.errors import ModelError
+from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.files import read_rows
+from rlhf_cli.notices import has_collapsed
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.stored_heads import read_object
+
+SWEEP_TABLE = "sweep.jsonl"
+SWEEP_NAMES = ".sweep_names.json"
 
 
 class Origin(NamedTuple):
@@ -34,6 +40,44 @@ def origin_of(policy: str | Path) -> Origin | None:
     metrics = (read_manifest(run_dir).get("metrics") or {}) if run_dir else {}
     steps = [metrics[name] for name in ("best_iteration", "iterations", "best_step", "steps") if name in metrics]
     return Origin(run_dir.resolve(), int(steps[0])) if run_dir and steps else None
+
+
+def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Replace each sweep's directory by its finished runs. Returns the policies, and notes for the user.
+
+    Raises:
+        ConfigError: A sweep has no finished run.
+    """
+    named = {Path(policy).expanduser().resolve() for policy in policies}
+    found: list[str] = []
+    notes = []
+    for policy in policies:
+        folder = Path(policy).expanduser()
+        is_sweep = any((folder / name).is_file() for name in (SWEEP_TABLE, SWEEP_NAMES))
+        if not is_sweep or (folder / "config.yaml").is_file():
+            found.append(policy)
+            continue
+        manifests = {str(Path(policy, name)): read_manifest(folder / name) for name in _run_names(folder)}
+        finished = [path for path, manifest in manifests.items() if manifest.get("status") == "complete"]
+        if not finished:
+            raise ConfigError(Problem("evaluate.policies", f"the sweep {policy} has no finished run; resume it first"))
+        notes += [f"{path} is skipped, because it has not finished" for path in manifests if path not in finished]
+        collapsed = [path for path in finished if has_collapsed(manifests[path])]
+        notes += [f"{path} has collapsed; its model/ may be an early policy, or the initial one" for path in collapsed]
+        if not found:
+            notes.append(f"the baseline is {finished[0]}; to measure gains, name the initial policy before {policy}")
+            found.append(finished.pop(0))
+        found += [path for path in finished if Path(path).expanduser().resolve() not in named]
+    return found, notes
+
+
+def _run_names(sweep: Path) -> list[str]:
+    """The runs in a sweep's directory. Its table has only those of its last command, and older sweeps have no names."""
+    names = [*read_object(sweep / SWEEP_NAMES).values()]
+    if (sweep / SWEEP_TABLE).is_file():
+        rows, _ = read_rows(sweep / SWEEP_TABLE, lambda row: isinstance(row.get("run_dir"), str))
+        names += [Path(row["run_dir"]).name for row in rows]
+    return [name for name in dict.fromkeys(map(str, names)) if (sweep / name).is_dir()]
 
 
 def checkpoints_of(policy: str) -> list[str] | None:
