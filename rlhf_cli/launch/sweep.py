@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import os
+import shutil
+import sys
 from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
@@ -26,18 +28,17 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import gpu_names, layout
 from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
 from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
+from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.launch.sweep_words import combinations, num_parallel
-from rlhf_cli.notices import affecting_result, stored_notices
+from rlhf_cli.notices import affecting_result, has_collapsed, stored_notices
 from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.schema import LaunchConfig
-
-TABLE_METRICS = ("eval_reward", "objective/kl", "eval_loss", "loss", "eval_accuracy", "eval_perplexity")
 
 
 def run_sweep(stage: str, words: list[str]) -> int:
     """Check every combination, then run them. A failed run does not stop the others, but a stop signal does.
 
-    Returns 0, 1 if a run failed, or 128 + the signal. The table is printed, and written to sweep.jsonl.
+    Returns 0, 1 if a run failed, or 128 + the signal. Each run gets a row in sweep.jsonl.
     """
     at_a_time = num_parallel(words)
     plan = plan_sweep(stage, words)
@@ -62,7 +63,8 @@ def run_sweep(stage: str, words: list[str]) -> int:
     if stop_code:
         return stop_code
     rows = [results[index] for index in sorted(results)]
-    for line in table(rows):  # each a message, whose length has a limit
+    width = shutil.get_terminal_size().columns if sys.stderr.isatty() else sys.maxsize
+    for line in summary(rows, plan.table.parent, width):  # each a message, whose length has a limit
         tell(line)
     return EXIT_FAILED if any(row["exit_code"] for row in rows) else EXIT_DONE
 
@@ -192,20 +194,10 @@ def _manifest(run_dir: Path) -> dict[str, Any]:
 
 
 def _result(run: Run, exit_code: int) -> dict[str, Any]:
-    """A row of the table. A rejected run has no metrics: those in its directory belong to another config."""
+    """A row of sweep.jsonl. A rejected run has no metrics: those in its directory belong to another config."""
     manifest = {} if exit_code == EXIT_BAD_REQUEST else _manifest(run.run_dir)
     metrics = manifest.get("metrics") or {}
     numbers = {name: value for name, value in metrics.items() if isinstance(value, int | float)}
     codes = list(dict.fromkeys(notice.name for notice in affecting_result(stored_notices(manifest))))
-    return {"run": run.label, "run_dir": str(run.run_dir), "exit_code": exit_code, "metrics": numbers, "notices": codes}
-
-
-def table(rows: list[dict[str, Any]]) -> list[str]:
-    """A line for each run, with the metrics that some run has and the notices that affect its result."""
-    names = [name for name in TABLE_METRICS if any(name in row["metrics"] for row in rows)]
-    width = max(len(row["run"]) for row in rows)
-    lines = [" ".join([f"{'run':<{width}}", *(f"{name:>16}" for name in names), "  exit"])]
-    for row in rows:
-        cells = [f"{row['metrics'][name]:>16.4f}" if name in row["metrics"] else f"{'-':>16}" for name in names]
-        lines.append(" ".join([f"{row['run']:<{width}}", *cells, f"{row['exit_code']:>6}", *row.get("notices", ())]))
-    return lines
+    row = {"run": run.label, "run_dir": str(run.run_dir), "exit_code": exit_code, "metrics": numbers, "notices": codes}
+    return row | {"collapsed": has_collapsed(manifest)}

@@ -11,6 +11,7 @@ import yaml
 
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.config.show import show_config
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
@@ -174,21 +175,25 @@ def test_the_inputs_of_finished_runs_are_left_to_the_runs(sweep):
 
 def test_a_sweep_runs_every_combination_and_prints_a_table(monkeypatch, capsys):
     def run(composed, run_dir):
-        """The second one is rejected, in a directory with the metrics of another config."""
-        write_json(run_dir / "manifest.json", {"metrics": {"loss": 0.5, "eval_accuracy": 0.75}})
+        """The second rate is rejected, in a directory with the metrics of another config."""
+        metrics = {"loss": 0.5 + composed.config.train.seed, "eval_accuracy": 0.75}
+        write_json(run_dir / "manifest.json", {"status": "complete", "metrics": metrics})
+        freeze(run_dir, composed.values)
         return job.Outcome(2 * (composed.config.optim.lr == 0.001), run_dir)
 
     monkeypatch.setattr(job, "run_composed", run)
-    assert run_sweep("sft", [*INPUTS, "run_dir=sweep", "optim.lr=0.01,1e-3"]) == 1
+    assert run_sweep("sft", [*INPUTS, "run_dir=sweep", "optim.lr=0.01,1e-3", "train.seed=0,1"]) == 1
     rows = [json.loads(line) for line in Path("sweep/sweep.jsonl").read_text().splitlines()]
-    assert [(row["run_dir"], row["exit_code"]) for row in rows] == [
-        ("sweep/optim.lr=0.01", 0),
-        ("sweep/optim.lr=0.001", 2),
+    assert [(row["run_dir"], row["exit_code"]) for row in rows[::2]] == [
+        ("sweep/optim.lr=0.01_train.seed=0", 0),
+        ("sweep/optim.lr=0.001_train.seed=0", 2),
     ]
-    assert [line.split() for line in capsys.readouterr().err.splitlines()[-3:]] == [
-        ["run", "loss", "eval_accuracy", "exit"],
-        ["optim.lr=0.01", "0.5000", "0.7500", "0"],
-        ["optim.lr=0.001", "-", "-", "2"],
+    assert [" ".join(line.split()) for line in capsys.readouterr().err.splitlines()[-5:]] == [
+        "setting seeds loss eval_accuracy notices",
+        "optim.lr=0.01 2 1.0000 ± 0.5000 0.7500 ± 0.0000",
+        "failed with exit code 2: optim.lr=0.001 train.seed=0",
+        "failed with exit code 2: optim.lr=0.001 train.seed=1",
+        "next: rlhf report sweep",
     ]
 
 
