@@ -14,8 +14,18 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from _compare import Variants, add_common, add_numbers, check, compare, environment, finish, local_model, work_directory
 from grpo import table, write_prompts
+from harness.compare import (
+    Variants,
+    add_common,
+    add_numbers,
+    check,
+    compare,
+    environment,
+    finish,
+    local_model,
+    work_directory,
+)
 
 VARIANTS: Variants = {"ours": ("ours", {}), "trl": ("distill_trl", {})}
 NUMBERS = {"prompts": 8, "response": 48, "micro-batch": 8, "steps": 3, "skip": 1, "runs": 1, "threads": 1}

@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from _compare import ROOT, add_numbers, markdown
+from harness.compare import ROOT, add_numbers, markdown
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import sys
 
-from _training import main
+from harness.training import main
 
 VARIANTS = {
     "ours": ("ours", {}),
     "ours-apart": ("ours", {"dpo.share_prompts": "never"}),
-    "trl": ("trl", {}),
+    "trl": ("training_trl", {}),
 }
 
 if __name__ == "__main__":

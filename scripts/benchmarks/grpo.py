@@ -29,8 +29,8 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-from _compare import (
-    HERE,
+from harness.compare import (
+    HARNESS,
     Variants,
     add_common,
     add_numbers,
@@ -43,7 +43,7 @@ from _compare import (
     seconds,
     work_directory,
 )
-from _probe import Probe
+from harness.probe import Probe
 
 VARIANTS: Variants = {
     "ours": ("ours", {}),
@@ -113,7 +113,7 @@ def write_prompts(options: argparse.Namespace, path: Path) -> None:
 def settings_of(job: dict[str, Any]) -> dict[str, Any]:
     """Of `rlhf grpo`; everything else is the program's default."""
     num_responses = job["prompts"] * GROUP_SIZE
-    reward = HERE / ("_grpo_heavy_tail.py" if job["heavy_tail"] else "_grpo_reward.py")
+    reward = HARNESS / ("grpo_heavy_tail.py" if job["heavy_tail"] else "grpo_reward.py")
     return {
         "run_dir": "run",
         "resume": "never",

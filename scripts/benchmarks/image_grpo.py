@@ -15,7 +15,7 @@ from pathlib import Path
 
 import _shapes
 import grpo
-from _compare import add_common, add_numbers, check, compare, environment, finish, local_model, work_directory
+from harness.compare import add_common, add_numbers, check, compare, environment, finish, local_model, work_directory
 from transformers import AutoProcessor
 
 VARIANTS = {name: grpo.VARIANTS[name] for name in ("ours", "trl")}

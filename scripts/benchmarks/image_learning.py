@@ -22,7 +22,7 @@ from typing import Any
 import _shapes
 import numpy as np
 import torch
-from _compare import HERE, add_numbers, markdown
+from harness.compare import BENCHMARKS, add_numbers, markdown
 from transformers import AutoModelForImageTextToText, AutoProcessor
 
 GRPO_SEEDS = 1000
@@ -64,7 +64,7 @@ def grpo(options: argparse.Namespace, start: Path) -> Path:
     settings = {
         "model.path": start,
         "data.path": _shapes.write_rows(options.out / "grpo.jsonl", range(GRPO_SEEDS, GRPO_SEEDS + options.images)),
-        "reward.sources": f"[{{type: function, path: {HERE / '_shapes.py'}, function: is_correct}}]",
+        "reward.sources": f"[{{type: function, path: {BENCHMARKS / '_shapes.py'}, function: is_correct}}]",
         "optim.lr": 3e-5,
         "ppo.num_iterations": options.iterations,
         "ppo.rollout_batch_size": 64,

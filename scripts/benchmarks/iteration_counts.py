@@ -31,7 +31,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the model's shape and its files belong to the tests
 
-from _compare import markdown
+from harness.compare import markdown
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule

@@ -20,7 +20,7 @@ import sys
 from pathlib import Path
 
 import numpy as np
-from _compare import run
+from harness.compare import run
 from label_efficiency import Row, read_rows
 from matplotlib.figure import Figure
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import mean, median, stdev
 from typing import Any
 
-from _compare import markdown
+from harness.compare import markdown
 
 BATCH_SIZE = 32
 NUM_HELD_OUT = 128

@@ -24,7 +24,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from _compare import add_numbers, environment, finish, imports_mib, markdown, rlhf, run_script, work_directory
+from harness.compare import add_numbers, environment, finish, imports_mib, markdown, rlhf, run_script, work_directory
 
 FOLDERS = {"rlhf merge-lora": "ours/model", "merge_and_unload": "peft"}
 Runs = list[tuple[float, float]]  # (seconds, peak MiB above imports) of each
@@ -48,7 +48,7 @@ def main() -> int:
         for number in range(options.runs):
             print(f"run {number + 1}", file=sys.stderr, flush=True)
             found["rlhf merge-lora"].append(run_ours(options, env, work, imports))
-            run_script("peft", {"shard": options.shard}, env, work)
+            run_script("peers/merge_peft", {"shard": options.shard}, env, work)
             peft = json.loads((work / "peft.json").read_text(encoding="utf-8"))
             seconds = peft["times"][1] - peft["times"][0]
             found["merge_and_unload"].append((seconds, peft["peak_mib"] - peft["imports_mib"]))

@@ -29,7 +29,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from _compare import (
+from harness.compare import (
     add_common,
     add_numbers,
     check,
@@ -46,7 +46,7 @@ from _compare import (
     spread,
     work_directory,
 )  # fmt: skip
-from _probe import Probe
+from harness.probe import Probe
 
 VARIANTS: dict[str, tuple[str, dict[str, Any]]] = {
     "ours": ("ours", {}),
@@ -112,7 +112,7 @@ def parse() -> argparse.Namespace:
 
 
 def pretrained_job(options: argparse.Namespace) -> dict[str, Any]:
-    """What _material.py needs for --model and --data."""
+    """What harness/material.py needs for --model and --data."""
     return {
         "pretrained": local_model(options.model),
         "pairs": str(options.data.resolve()),

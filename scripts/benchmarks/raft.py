@@ -17,7 +17,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-from _compare import (
+from harness.compare import (
     Variants,
     add_common,
     add_numbers,
@@ -32,7 +32,7 @@ from _compare import (
     spread,
     work_directory,
 )
-from _probe import Probe
+from harness.probe import Probe
 from ppo import common_settings, make_reward_model, pretrained_job
 
 VARIANTS: Variants = {"ours": ("ours", {}), "plain": ("raft_plain", {})}

@@ -22,7 +22,7 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the server and the tiny model belong to the tests
 
-from _compare import markdown
+from harness.compare import markdown
 
 from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.support.http_server import Server

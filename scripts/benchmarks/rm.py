@@ -17,15 +17,15 @@ from __future__ import annotations
 
 import sys
 
-from _training import main
+from harness.training import main
 
 VARIANTS = {
     "ours": ("ours", {}),
     "ours-apart": ("ours", {"rm.share_prompts": "never"}),
     "ours+checkpointing": ("ours", {"model.gradient_checkpointing": "true"}),
-    "trl": ("trl", {}),
-    "trl-defaults": ("trl", {"defaults": True}),  # gradient checkpointing, bf16 autocast
-    "plain": ("plain", {}),
+    "trl": ("training_trl", {}),
+    "trl-defaults": ("training_trl", {"defaults": True}),  # gradient checkpointing, bf16 autocast
+    "plain": ("training_plain", {}),
 }
 
 if __name__ == "__main__":

@@ -40,8 +40,8 @@ import numpy as np
 import psutil
 import torch
 import transformers
-from _compare import ROOT, add_numbers, finish, gated_width, load, markdown, spread
-from _material import llama_config, word_tokenizer
+from harness.compare import ROOT, add_numbers, finish, gated_width, load, markdown, spread
+from harness.material import llama_config, word_tokenizer
 from transformers import (
     AutoModelForCausalLM,
     AutoTokenizer,

@@ -16,17 +16,17 @@ from __future__ import annotations
 
 import sys
 
-from _training import main
+from harness.training import main
 
 VARIANTS = {
     "ours": ("ours", {}),
     "ours+packing": ("ours", {"data.packing": "true"}),
     "ours+checkpointing": ("ours", {"model.gradient_checkpointing": "true"}),
     "ours-bf16": ("ours", {"model.dtype": "bf16"}),
-    "trl": ("trl", {}),
-    "trl+packing": ("trl", {"packing": True}),
-    "trl-defaults": ("trl", {"defaults": True}),  # gradient checkpointing, bf16 autocast
-    "plain": ("plain", {}),
+    "trl": ("training_trl", {}),
+    "trl+packing": ("training_trl", {"packing": True}),
+    "trl-defaults": ("training_trl", {"defaults": True}),  # gradient checkpointing, bf16 autocast
+    "plain": ("training_plain", {}),
 }
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from _styles import HELD_OUT, STYLES, questions
+from harness.styles import HELD_OUT, STYLES, questions
 
 
 def write_rows(path: Path, rows: list[dict[str, str]]) -> None:

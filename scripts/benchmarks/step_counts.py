@@ -3,9 +3,9 @@
     python scripts/benchmarks/step_counts.py [sft dpo long grpo window]      all by default; minutes each
 
 The stages' own code runs with DeepSpeed, on tensors without values and on rows of log-normal lengths. Pairs, calls and
-bytes are counts. Times and MFU are estimates from the rates in _counter.py, which assume that the host keeps up, that
-ZeRO-3's collectives overlap with computation, and that a compiled function reads and writes each tensor once. cuDNN is
-counted at the rate of flash attention. MFU includes attention and excludes recomputation.
+bytes are counts. Times and MFU are estimates from the rates in harness/counter.py, which assume that the host keeps up,
+that ZeRO-3's collectives overlap with computation, and that a compiled function reads and writes each tensor once.
+cuDNN is counted at the rate of flash attention. MFU includes attention and excludes recomputation.
 
 iteration_counts.py counts whole iterations of PPO and RAFT.
 """
@@ -28,8 +28,7 @@ from transformers import PretrainedConfig
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the simulated GPU belongs to the tests
 
-import _counter
-from _counter import StepCounter
+from harness.counter import LINK_BYTES, PEAK_FLOPS, StepCounter
 
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
@@ -162,7 +161,7 @@ def table_row(label: str, model: PretrainedConfig, totals: Counter[str]) -> str:
         6 * multiplied_parameters(meta_model(model)).total * totals["tokens"] + 12 * model.head_dim * needed_head_pairs
     )
     parts = [totals[f"{part}_seconds"] for part in ("product", "attention", "elementwise")]
-    link_seconds = totals["link_bytes"] / _counter.LINK_BYTES
+    link_seconds = totals["link_bytes"] / LINK_BYTES
     seconds = max(sum(parts), link_seconds) if totals["zero_stage"] == 3 else sum(parts) + link_seconds
     cells = [
         label,
@@ -172,7 +171,7 @@ def table_row(label: str, model: PretrainedConfig, totals: Counter[str]) -> str:
         f"{totals['link_bytes'] / 1e9:.0f}",
         " + ".join(f"{part:.2f}" for part in parts),
         f"{totals['tokens'] / seconds:,.0f}",
-        f"{flops / seconds / _counter.PEAK_FLOPS:.0%}",
+        f"{flops / seconds / PEAK_FLOPS:.0%}",
     ]
     return f"| {' | '.join(cells)} |"
 

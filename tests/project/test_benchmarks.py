@@ -71,7 +71,7 @@ def benchmark(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, forked_rank: None
     monkeypatch.syspath_prepend(str(BENCHMARKS))
 
     def benchmark(name: str, *words: str) -> list[dict[str, str]]:
-        with mock.patch("_compare.run", run):
+        with mock.patch("harness.compare.run", run):
             return rows(printed([str(BENCHMARKS / f"{name}.py"), *words, "--work", "."], {}, tmp_path))
 
     return benchmark
@@ -94,7 +94,7 @@ def test_label_curve(tmp_path):
     rankings = [{"prompt": f"Q{i}", "responses": ["yes", "no"], "scores": [3, 1]} for i in range(16)]
     (tmp_path / "ranked.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rankings))
     words = [str(BENCHMARKS / "label_curve.py"), "ranked.jsonl", "ranked.jsonl", "--out", "runs", "--labels", "16"]
-    with mock.patch("_compare.run", run):
+    with mock.patch("harness.compare.run", run):
         table = rows(printed([*words, "--seeds", "1", "model.path=model", "train.max_steps=1"], {}, tmp_path))
     assert [(row["accuracy"][:5], row["gain in gold, best of 2"][:5]) for row in table] == [("1.000", "1.000")] * 2
     assert (tmp_path / "runs/labels.png").read_bytes().startswith(b"\x89PNG")
@@ -197,7 +197,7 @@ def test_distill(benchmark: Any, tmp_path: Path) -> None:
 
 
 def test_grpo_with_heavy_tailed_lengths(benchmark: Any, tmp_path: Path) -> None:
-    from _grpo_lengths import forced_lengths
+    from harness.grpo_lengths import forced_lengths
 
     lengths = forced_lengths(0, 16, 64)
     assert max(lengths) == 64 >= 6 * median(lengths)
@@ -222,15 +222,15 @@ def test_rollout(tmp_path: Path) -> None:
 
 
 def test_a_program_that_fails_ends_the_benchmark_with_its_last_words(tmp_path: Path) -> None:
-    from _compare import run
+    from harness.compare import run
 
     with pytest.raises(SystemExit, match=r"ended with 1:\nno room"):
         run([sys.executable, "-S", "-c", "raise SystemExit('no room')"], os.environ, tmp_path)
 
 
 def test_speed_and_memory_by_hand() -> None:
-    from _compare import memory_mib, speeds, spread
-    from _probe import Probe
+    from harness.compare import memory_mib, speeds, spread
+    from harness.probe import Probe
 
     # Step ends at 10, 30, 31, 33 s. Without two steps: 40 + 60 tokens between 30 and 33 s.
     runs = [

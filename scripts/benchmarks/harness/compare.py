@@ -20,15 +20,17 @@ from statistics import median
 from typing import Any
 
 import psutil
-from _probe import Probe
 
-HERE = Path(__file__).resolve().parent
-ROOT = HERE.parents[1]
+from harness.probe import Probe
+
+HARNESS = Path(__file__).resolve().parent
+BENCHMARKS = HARNESS.parent
+ROOT = BENCHMARKS.parents[1]
 TORCH = "2.13.0"  # the same in both environments, so that kernels do not differ
 SHOWN_CHARACTERS = 4000
 POLL_SECONDS = 0.02
 
-# name -> (program, what differs). program: ours, whose settings differ, or NAME of _NAME.py, whose job does.
+# name -> (program, what differs). program: ours, whose settings differ, or NAME of peers/NAME.py, whose job does.
 Variants = Mapping[str, tuple[str, dict[str, Any]]]
 
 
@@ -85,7 +87,7 @@ def environment(threads: int, work: Path, gpu: bool = False) -> dict[str, str]:
         "HF_HUB_OFFLINE": "1",
         "HF_HOME": str(work / "hf"),
         "RLHF_CACHE": str(work / "cache"),
-        "PYTHONPATH": f"{ROOT}{os.pathsep}{HERE}",
+        "PYTHONPATH": f"{ROOT}{os.pathsep}{BENCHMARKS}",
         **({} if gpu else {"CUDA_VISIBLE_DEVICES": ""}),
     }
 
@@ -102,8 +104,8 @@ def run(argv: Sequence[str | Path], env: Mapping[str, str], work: Path) -> str:
 
 
 def run_script(name: str, job: dict[str, Any], env: Mapping[str, str], work: Path, python: Path | None = None) -> None:
-    """_NAME.py of this directory with a job."""
-    run([python or sys.executable, HERE / f"_{name}.py", json.dumps(job)], env, work)
+    """Run harness/NAME.py with a job. `env` is from `environment`, so that the script can import the harness."""
+    run([python or sys.executable, HARNESS / f"{name}.py", json.dumps(job)], env, work)
 
 
 def rlhf(stage: str, settings: Mapping[str, Any], env: Mapping[str, str], work: Path) -> None:
@@ -116,8 +118,9 @@ def rlhf(stage: str, settings: Mapping[str, Any], env: Mapping[str, str], work: 
 def imports_mib(modules: str, env: Mapping[str, str], work: Path, measure: str = "high_water_mib") -> float:
     """Memory of a rank that has imported these modules and done nothing."""
     # The model's module would be imported later, by the work itself.
-    modules = f"_probe, rlhf_cli.launch.worker, transformers.models.llama.modeling_llama, {modules}"
-    return float(run([sys.executable, "-c", f"import {modules}; print(_probe.{measure}())"], env, work).split()[-1])
+    modules = f"harness.probe, rlhf_cli.launch.worker, transformers.models.llama.modeling_llama, {modules}"
+    program = f"import {modules}; print(harness.probe.{measure}())"
+    return float(run([sys.executable, "-c", program], env, work).split()[-1])
 
 
 def training_imports_mib(stage: str, env: Mapping[str, str], work: Path) -> float:
@@ -186,8 +189,8 @@ def _own_cpu_seconds(process: psutil.Process) -> float:
 
 
 def _is_peer(process: psutil.Process) -> bool:
-    """Whether a process is one of the programs that `run_script` starts."""
-    return any(word.startswith(str(HERE / "_")) for word in process.cmdline())
+    """Whether a process is one of the programs in peers/."""
+    return any(word.startswith(str(HARNESS / "peers")) for word in process.cmdline())
 
 
 def local_model(name: str) -> str:
@@ -236,7 +239,7 @@ def compare(
                 probe.cpu_times = cpu_seconds
                 probe.imports_mib = imports
             else:
-                run_script(program, job | changes, env, work, python if "trl" in program else None)
+                run_script(f"peers/{program}", job | changes, env, work, python if "trl" in program else None)
                 probe = Probe(**json.loads((work / job["result"]).read_text(encoding="utf-8")))
             if options.cpu_time:
                 probe.times = probe.cpu_times

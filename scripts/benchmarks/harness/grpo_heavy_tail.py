@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from unittest import mock
 
-import _grpo_reward
 import torch
-from _grpo_lengths import force_ends, forced_lengths
 from torch import Tensor
 
+from harness import grpo_reward
+from harness.grpo_lengths import force_ends, forced_lengths
 from rlhf_cli.ops.sampling import draw_tokens
 from rlhf_cli.rollout.builtin import rows, sampler
 from rlhf_cli.rollout.request import Request
@@ -38,7 +38,7 @@ class ForcedRows(rows.RunningRows):
 
 
 def score(prompts: list[str], responses: list[str]) -> list[float]:
-    return _grpo_reward.score(prompts, responses)
+    return grpo_reward.score(prompts, responses)
 
 
 sampler.RunningRows = ForcedRows

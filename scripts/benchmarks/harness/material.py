@@ -1,6 +1,6 @@
 """The random Llama and the ragged texts that all compared programs work on; the same bytes for a seed.
 
-python _material.py '{"stage": "sft", "rows": 256, ...}'      in the directory where they are to lie; see _training, ppo
+`compare.run_script` starts it in the output directory, with a job such as {"stage": "sft", "rows": 256, ...}.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ from typing import Any
 
 import numpy as np
 import torch
-from _compare import gated_width
-from _probe import job_from_argv
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import (
     AutoModelForCausalLM,
@@ -24,6 +22,8 @@ from transformers import (
     PreTrainedTokenizerFast,
 )
 
+from harness.compare import gated_width
+from harness.probe import job_from_argv
 from rlhf_cli.data.batches import epoch_order
 
 LENGTH_SIGMA = 0.8  # of the log-normal lengths: the middle 80 % span a factor of eight, as in instruction data

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from _compare import finish, markdown, read_run, rlhf, run, run_script, speeds
+from harness.compare import finish, markdown, read_run, rlhf, run, run_script, speeds
 
 
 class Shape(NamedTuple):

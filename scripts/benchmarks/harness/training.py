@@ -10,8 +10,8 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import _mfu
-from _compare import (
+from harness import mfu
+from harness.compare import (
     Variants,
     add_common,
     add_numbers,
@@ -32,7 +32,7 @@ from _compare import (
     training_imports_mib,
     work_directory,
 )  # fmt: skip
-from _probe import Probe
+from harness.probe import Probe
 
 SHAPE = {"hidden": 512, "layers": 8, "heads": 8, "vocab": 16384, "max-length": 512}
 PAIRS = {"mean-prompt": 120, "mean-answer": 60}
@@ -45,7 +45,7 @@ def main(stage: str, about: str, variants: Variants) -> int:
     with work_directory(options.work) as work:
         env = environment(options.threads, work, gpu=options.gpu is not None)
         if options.gpu is not None:
-            return _mfu.main(stage, options, settings_of(stage, options), env, work)
+            return mfu.main(stage, options, settings_of(stage, options), env, work)
         job = {name: value for name, value in vars(options).items() if isinstance(value, int | float | str)}
         job |= {"stage": stage, "model": "model", "data": "in_order.jsonl", "result": "result.json", "packing": False,
                 "defaults": False}  # fmt: skip
@@ -79,7 +79,7 @@ def parse(stage: str, about: str, variants: Variants) -> argparse.Namespace:
     add_common(parser, variants, ",".join(variants), "trl")
     parser.add_argument("--no-scaling", dest="scaling", action="store_false", help="leave 1 -> 2 ranks out")
     parser.add_argument(
-        "--gpu", nargs="*", metavar="SHAPE", choices=list(_mfu.SHAPES), help="1b 7b, or tiny (any machine)"
+        "--gpu", nargs="*", metavar="SHAPE", choices=list(mfu.SHAPES), help="1b 7b, or tiny (any machine)"
     )
     options = parser.parse_args()
     check(parser, options, variants)

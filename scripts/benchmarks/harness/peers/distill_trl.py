@@ -9,9 +9,10 @@ import peft
 import torch
 import transformers
 import trl
-from _grpo_trl import Watch
-from _probe import Probe, high_water_mib, job_from_argv
 from datasets import load_dataset
+
+from harness.peers.grpo_trl import Watch
+from harness.probe import Probe, high_water_mib, job_from_argv
 
 
 def settings(job: dict[str, Any], scratch: str) -> trl.DistillationConfig:

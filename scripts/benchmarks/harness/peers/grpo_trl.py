@@ -10,10 +10,11 @@ import peft
 import torch
 import transformers
 import trl
-from _grpo_lengths import force_ends, forced_lengths
-from _grpo_reward import score
-from _probe import Probe, high_water_mib, job_from_argv
 from datasets import Image, List, load_dataset
+
+from harness.grpo_lengths import force_ends, forced_lengths
+from harness.grpo_reward import score
+from harness.probe import Probe, high_water_mib, job_from_argv
 
 
 class Watch(transformers.TrainerCallback):

@@ -8,10 +8,11 @@ from typing import Any
 import peft
 import torch
 import transformers
-from _probe import Probe, job_from_argv, private_mib
 from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from transformers.models.llama import modeling_llama  # noqa: F401  before memory is read: the import is lazy
+
+from harness.probe import Probe, job_from_argv, private_mib
 
 
 def main(job: dict[str, Any]) -> None:

@@ -17,12 +17,13 @@ import torch
 import torch.nn.functional as F
 import transformers
 import trl
-from _probe import Probe, high_water_mib, job_from_argv
 from datasets import Dataset
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, TrainerCallback
 from transformers.models.llama import modeling_llama  # noqa: F401  before memory is read: the import is lazy
 from trl.experimental.ppo import PPOConfig, PPOTrainer, ppo_trainer
+
+from harness.probe import Probe, high_water_mib, job_from_argv
 
 
 class Watch(TrainerCallback):

@@ -10,9 +10,10 @@ from typing import Any
 
 import torch
 import transformers
-from _probe import Probe, high_water_mib, job_from_argv
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 from transformers.models.llama import modeling_llama  # noqa: F401  before memory is read: the import is lazy
+
+from harness.probe import Probe, high_water_mib, job_from_argv
 
 Exchange = tuple[list[int], list[int]]  # the tokens of a prompt and of its response
 

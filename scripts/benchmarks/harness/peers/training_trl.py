@@ -8,11 +8,12 @@ from typing import Any
 import torch
 import transformers
 import trl
-from _probe import Probe, high_water_mib, job_from_argv
 from datasets import Dataset, load_dataset
 from transformers import AutoTokenizer, TrainerCallback
 from transformers.models.llama import modeling_llama  # noqa: F401  before memory is read: the import is lazy
 from trl import DPOConfig, DPOTrainer, RewardConfig, RewardTrainer, SFTConfig, SFTTrainer
+
+from harness.probe import Probe, high_water_mib, job_from_argv
 
 STAGES: dict[str, tuple[Any, Any]] = {
     "sft": (SFTConfig, SFTTrainer), "rm": (RewardConfig, RewardTrainer), "dpo": (DPOConfig, DPOTrainer),

@@ -1,0 +1,1 @@
+"""Code that the benchmarks share. The commands are in the folder above."""
