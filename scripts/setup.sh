@@ -1,7 +1,7 @@
 # Sourced by the scripts that need a virtual environment with the package in it.
 # setup EXTRA...   installs the package from this checkout with the named extras, unless that is done already.
 setup() {
-    local root extras stamp want python options versions index packages
+    local root extras stamp want python options versions index packages torch
     [[ "$(uname -s)" == Linux ]] ||
         { echo "error: rlhf runs only on Linux, and this is $(uname -s); use a Linux host, a container or WSL 2" >&2; return 2; }
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
@@ -31,6 +31,11 @@ setup() {
             versions="$VIRTUAL_ENV/tested-versions.txt"
             if python -c 'import torch' 2>/dev/null; then
                 grep -v '^torch==' "$root/scripts/tested-versions.txt" > "$versions"
+                # Another torch may need other dependencies than the locked ones, and pip would then replace it.
+                torch="$(python -c 'import torch; print(torch.__version__)')"
+                if ! grep -qxF "torch==${torch%%+*}" "$root/scripts/tested-versions.txt"; then
+                    sed -i '/^# Everything else/,$d' "$versions"
+                fi
             else
                 cp "$root/scripts/tested-versions.txt" "$versions"
                 # The default torch needs CUDA 13. Ask the driver before downloading gigabytes that cannot run.
