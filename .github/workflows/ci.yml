@@ -1,0 +1,42 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: ${{ github.event_name == 'pull_request' }}
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120 # the tests take about 50 minutes on two cores
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11" # the Python of scripts/tested-versions.txt
+      # .ci/run installs system packages only as root. The Slurm tests need root themselves, so they are skipped here,
+      # and so are the browser tests if the runner's image has no Chromium.
+      - name: Install the sandbox of the code reward
+        run: |
+          sudo apt-get update -qq
+          sudo apt-get install -qq --no-install-recommends bubblewrap
+          # Ubuntu 24.04 restricts the user namespaces that bubblewrap needs.
+          sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+      # The default build brings gigabytes of CUDA libraries. .ci/run uses this .venv, keeps its torch, and installs
+      # the locked versions of torch's dependencies.
+      - name: Install the CPU build of torch
+        run: |
+          python -m venv .venv
+          index="$(python -c 'from rlhf_cli.install.system import TORCH_INDEX; print(TORCH_INDEX)')"
+          .venv/bin/pip install --index-url "$index/cpu" "$(grep '^torch==' scripts/tested-versions.txt)"
+      - run: .ci/run
