@@ -1,43 +1,52 @@
-# SFT, a LoRA reward model, and PPO and RAFT against it, on the bundled data. Run it with ../run.sh.
+# SFT, a LoRA reward model, and PPO and RAFT against it. Run it with ../run.sh.
+#
+# This file has what all sizes share: the data, the reward and the inputs of each stage. The model, lengths, learning
+# rates, batch sizes and the directory of the runs are only in size/. Keep each option in one of the two places:
+# one that you add here overrides every size.
 defaults:
-  - base
-  - data: hh
   - lora@stages.rm.lora: r16
-  - size: small
+  - size: small # tiny, small, smollm2 or gpus8
   - _self_
 
-generation:
-  max_new_tokens: 32
-
 vars:
+  # Your data goes here: files, directories or Hub datasets.
+  demonstrations: data/quickstart/sft.jsonl
+  pairs: data/quickstart/pairs.jsonl
+  prompts: data/quickstart/prompts.jsonl
+  held_out_prompts: data/quickstart/prompts_held_out.jsonl
+
   reward:
     - path: ${stages.merge-lora.run_dir}
+  project: . # the directory of reward.py; run.sh sets it
+
+train:
+  seed: 1
 
 stages:
   sft:
     run_dir: ${vars.runs}/sft
-    model:
-      init: scratch
-      tokenizer: {train: bpe, vocab_size: 768}
-    data: {path: data/quickstart/sft.jsonl, max_length: 96}
-    optim: {lr: 3.0e-3}
+    data: {path: "${vars.demonstrations}"}
   rm:
     run_dir: ${vars.runs}/rm
     model: {path: "${stages.sft.run_dir}"}
-    data: {path: data/quickstart/pairs.jsonl, max_length: 256, validation_split_percentage: 15}
-    optim: {lr: 2.0e-3}
+    data: {path: "${vars.pairs}"}
   merge-lora:
     run_dir: ${vars.runs}/rm_merged
     merge: {adapter: "${stages.rm.run_dir}"}
   ppo:
     run_dir: ${vars.runs}/ppo
     model: {path: "${stages.sft.run_dir}"}
-    data: {path: data/quickstart/prompts.jsonl}
-    reward: {sources: "${vars.reward}", normalize: true}
-    optim: {lr: 3.0e-4}
+    data: {path: "${vars.prompts}"}
+    reward: {sources: "${vars.reward}"}
   raft:
     run_dir: ${vars.runs}/raft
     model: {path: "${stages.sft.run_dir}"}
-    data: {path: data/quickstart/prompts.jsonl}
-    reward: {sources: "${vars.reward}", normalize: true}
-    optim: {lr: 3.0e-4}
+    data: {path: "${vars.prompts}"}
+    reward: {sources: "${vars.reward}"}
+  evaluate: # not in run.sh: rlhf evaluate conf=conf/chain.yaml
+    run_dir: ${vars.runs}/evaluation
+    resume: redo
+    evaluate:
+      policies: ["${stages.sft.run_dir}", "${stages.ppo.run_dir}", "${stages.raft.run_dir}"]
+    data: {path: "${vars.held_out_prompts}"}
+    reward: {sources: "${vars.reward}"}

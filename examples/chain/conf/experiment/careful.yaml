@@ -1,6 +1,9 @@
 # @package _global_
 # A stronger KL penalty. It has its own directory, and reuses the SFT model and the reward model.
+# With the sizes smollm2 and gpus8, setting kl_coef also turns off the default normalization of the reward.
 stages:
   ppo:
     run_dir: ${vars.runs}/ppo_careful
     ppo: {kl_coef: 0.2}
+  evaluate:
+    run_dir: ${vars.runs}/evaluation_careful

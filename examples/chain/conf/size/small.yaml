@@ -1,5 +1,10 @@
 # @package stages
 # A model of a million parameters, for a few minutes on a CPU.
+# The other options that depend on size are in shared/toy.yaml. The data and the reward are only in ../chain.yaml.
+defaults:
+  - shared/toy
+  - _self_
+
 sft:
   model:
     arch: {hidden_size: 128, num_layers: 4, num_heads: 4}

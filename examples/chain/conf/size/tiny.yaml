@@ -1,5 +1,10 @@
 # @package stages
 # One step of each stage, to try the chain.
+# The other options that depend on size are in shared/toy.yaml. The data and the reward are only in ../chain.yaml.
+defaults:
+  - shared/toy
+  - _self_
+
 sft:
   model:
     arch: {hidden_size: 32, num_layers: 1, num_heads: 2}

@@ -1,0 +1,32 @@
+# @package _global_
+# Qwen3-8B on one node with 8 GPUs of 80 GB (estimated), with the sizes of the recipes `conf=qwen3_8b`.
+# The data and the reward are only in ../chain.yaml. Name your data there first: these sizes suit about 60,000 prompts.
+defaults:
+  - /launch: gpus8
+
+vars:
+  runs: runs/gpus8
+
+stages:
+  sft:
+    model: {path: Qwen/Qwen3-8B-Base}
+    data: {template: chatml, max_length: 4096, validation_split_percentage: 1}
+    optim: {lr: 5.0e-6}
+    train: {epochs: 1, global_batch_size: 256, eval_every: 200}
+  rm:
+    data: {max_length: 4096}
+    optim: {lr: 5.0e-5} # for LoRA
+    train: {epochs: 1, global_batch_size: 256}
+  ppo:
+    data: {max_prompt_length: 1024}
+    generation: {max_new_tokens: 1024, engine: auto}
+    ppo: {num_iterations: 60, rollout_batch_size: 1024, num_mini_batches: 8, ppo_epochs: 1}
+    eval: {num_prompts: 256}
+  raft:
+    data: {max_prompt_length: 1024}
+    generation: {max_new_tokens: 1024, engine: auto}
+    raft: {num_iterations: 20, batch_size: 1024, top_fraction: 0.125, epochs: 4}
+    eval: {num_prompts: 256}
+  evaluate:
+    data: {max_prompt_length: 1024}
+    generation: {max_new_tokens: 1024, engine: auto}

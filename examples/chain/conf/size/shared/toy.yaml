@@ -1,0 +1,30 @@
+# @package _global_
+# What the sizes tiny and small share: a model and a tokenizer from scratch, for short conversations.
+defaults:
+  - /data: hh
+
+vars:
+  runs: runs/chain
+
+launch:
+  num_processes: 1
+
+generation:
+  max_new_tokens: 32
+
+stages:
+  sft:
+    model:
+      init: scratch
+      tokenizer: {train: bpe, vocab_size: 768}
+    data: {max_length: 96}
+    optim: {lr: 3.0e-3}
+  rm:
+    data: {max_length: 256, validation_split_percentage: 15}
+    optim: {lr: 2.0e-3}
+  ppo:
+    reward: {normalize: true}
+    optim: {lr: 3.0e-4}
+  raft:
+    reward: {normalize: true}
+    optim: {lr: 3.0e-4}
