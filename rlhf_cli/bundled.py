@@ -1,4 +1,4 @@
-"""Files that ship inside the package: the configs, and the data that recipes name as `data/quickstart/FILE`."""
+"""Files that ship inside the package: the configs, the example project, and the data named `data/quickstart/FILE`."""
 
 from __future__ import annotations
 
@@ -23,6 +23,13 @@ def quickstart_dir() -> Path:
     package = Path(__file__).resolve().parent
     installed = package / "quickstart_data"
     return installed if installed.is_dir() else package.parent / QUICKSTART_DATA
+
+
+def project_dir() -> Path:
+    """Return the directory that `rlhf init` copies: inside the installed package, or next to it in a checkout."""
+    package = Path(__file__).resolve().parent
+    installed = package / "example_project"
+    return installed if installed.is_dir() else package.parent / "examples/chain"
 
 
 def or_bundled(path: Path) -> Path:

@@ -50,6 +50,7 @@ TOOLS = {
     "status": "rlhf_cli.report.status",
     "clean": "rlhf_cli.report.clean",
     "quickstart": "rlhf_cli.quickstart",
+    "init": "rlhf_cli.init",
     "download": "rlhf_cli.download.command",
     "install-vllm": "rlhf_cli.install.vllm",
     "check-gpu": "rlhf_cli.gpu_check",

@@ -31,6 +31,7 @@ COMMANDS = {
     "status": "list runs with their state, result, parents and size, and whether they are outdated",
     "clean": "list the checkpoints and replaced weights that can be deleted; --delete deletes them",
     "quickstart": "run the whole pipeline on a tiny model and bundled data",
+    "init": "write a first project: configs, a reward function, a script and sample data",
     "download": "download a dataset by name; --list shows them",
     "install-vllm": "create the separate Python environment for generation.engine=vllm",
     "check-gpu": "test this node's GPUs, and compare their speed and memory with the estimates",

@@ -54,7 +54,7 @@ def installed(tmp_path_factory):
     """The bin/ of an environment with the wheel in it. It borrows the dependencies of this one."""
     folder = tmp_path_factory.mktemp("wheel")
     source = folder / "source"  # a copy, because a build writes into the source tree
-    for name in ("rlhf_cli", "conf", "data/quickstart"):
+    for name in ("rlhf_cli", "conf", "data/quickstart", "examples/chain"):
         shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
     for name in ("pyproject.toml", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, source)
@@ -86,6 +86,20 @@ def test_tools_and_recipes_work_in_an_empty_directory(installed, tmp_path):
     code = "from rlhf_cli import api; print(api.job.request_problems(api.compose('sft', ['conf=quickstart'])))"
     assert run(installed / "python", "-c", code, cwd=tmp_path) == "[]\n"
     assert not any(tmp_path.iterdir())
+
+
+def test_init_writes_the_example_project_from_the_wheel(installed, tmp_path):
+    def contents(folder):
+        files = [path for path in folder.rglob("*") if path.is_file()]
+        return {path.relative_to(folder): path.read_bytes() for path in files}
+
+    run(installed / "rlhf", "init", "project", cwd=tmp_path)
+    data = {"data/quickstart" / name: content for name, content in contents(ROOT / "data/quickstart").items()}
+    sources = contents(ROOT / "examples/chain") | data
+    assert contents(tmp_path / "project") == {name: sources[name] for name in sources if name.suffix != ".pyc"}
+    for options in (["+experiment=brief"], ["size=gpus8"]):
+        shown = run("./run.sh", *options, "--cfg=job", cwd=tmp_path / "project", PATH=f"{installed}:/usr/bin:/bin")
+        assert "data/quickstart/prompts.jsonl" in shown
 
 
 @pytest.mark.slow

@@ -1,17 +1,24 @@
-"""examples/chain: its script trains five stages, and afterwards only those that a change affects."""
+"""examples/chain and `rlhf init`, which copies it: the script trains five stages, and later only those that changed."""
 
+import os
+import runpy
 import subprocess
+from pathlib import Path
 
 import pytest
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.files import read_yaml
+from rlhf_cli.schema import flatten
 from tests.support import ROOT
 from tests.support.pipeline_scripts import write_tool
 
 EXAMPLE = ROOT / "examples" / "chain"
 RUNS = ("sft", "rm", "rm_merged", "ppo", "raft")
+CHAIN = f"conf={EXAMPLE}/conf/chain.yaml"
+STAGES = ("sft", "rm", "merge-lora", "ppo", "raft")
 
 
 @pytest.mark.slow
@@ -39,9 +46,134 @@ def test_a_changed_option_repeats_exactly_the_stages_that_depend_on_it(tmp_path,
     assert capsys.readouterr().out.count(" complete ") == len(RUNS)
 
 
-def test_the_experiment_changes_only_ppo():
-    for stage in ("sft", "rm", "merge-lora", "ppo", "raft"):
-        usual = compose_stage(stage, [f"conf={EXAMPLE}/conf/chain.yaml"])
-        careful = compose_stage(stage, [f"conf={EXAMPLE}/conf/chain.yaml", "+experiment=careful"])
-        assert careful.problems + careful.unmet == []
-        assert (careful.values != usual.values) == (stage == "ppo")
+def options(stage, *words):
+    composed = compose_stage(stage, list(words))
+    assert composed.problems + composed.unmet == []
+    return dict(flatten(composed.values))
+
+
+@pytest.mark.parametrize("experiment", ["careful", "brief"])
+def test_an_experiment_changes_only_ppo_and_has_its_own_directories(experiment):
+    for stage in (*STAGES, "evaluate"):
+        usual = options(stage, CHAIN)
+        changed = options(stage, CHAIN, f"+experiment={experiment}")
+        assert (changed != usual) == (changed["run_dir"] != usual["run_dir"]) == (stage in ("ppo", "evaluate"))
+
+
+# --- sizes
+
+
+def test_the_toy_sizes_keep_their_released_options():
+    released = {"launch.num_processes": 1, "train.seed": 1}
+    policy = released | {"generation.max_new_tokens": 32, "reward.normalize": True, "optim.lr": 3e-4}
+    expected = {
+        "sft": released | {"run_dir": "runs/chain/sft", "data.template": "hh", "data.max_length": 96, "optim.lr": 3e-3},
+        "rm": released | {"lora.enabled": True, "data.template": "hh", "data.max_length": 256, "optim.lr": 2e-3},
+        "ppo": policy,
+        "raft": policy,
+    }
+    for size in ("tiny", "small"):
+        for stage, values in expected.items():
+            actual = options(stage, CHAIN, f"size={size}")
+            assert {key: actual[key] for key in values} == values
+
+
+@pytest.mark.parametrize("stage", ["sft", "rm", "ppo", "raft"])
+def test_the_size_for_8_gpus_equals_the_recipes_so_nothing_of_the_toy_is_in_it(stage):
+    actual = options(stage, CHAIN, "size=gpus8")
+    policy = ["model.path=runs/gpus8/sft", "reward.sources=[{path: runs/gpus8/rm_merged}]"]
+    inputs = {
+        "sft": ["model.path=Qwen/Qwen3-8B-Base"],
+        "rm": ["model.path=runs/gpus8/sft", "lora=r16", "optim.lr=5e-5"],  # the recipe's own override for LoRA
+    }
+    shared = [f"data.path={actual['data.path']}", f"run_dir=runs/gpus8/{stage}", "train.seed=1"]
+    assert actual == options(stage, "conf=qwen3_8b", *inputs.get(stage, policy), *shared)
+    assert actual["launch.num_processes"] == 8
+
+
+def test_every_size_composes_and_only_the_toys_share_their_runs():
+    directories = {}
+    for size in (EXAMPLE / "conf/size").glob("*.yaml"):
+        runs = [options(stage, CHAIN, f"size={size.stem}")["run_dir"] for stage in (*STAGES, "evaluate")]
+        (directories[size.stem],) = {Path(run).parent.name for run in runs}
+    assert directories == {"tiny": "chain", "small": "chain", "smollm2": "smollm2", "gpus8": "gpus8"}
+
+
+def test_no_option_is_both_in_the_chain_and_in_a_size():
+    def keys(path):
+        """The options of a file, once for each stage to which they apply."""
+        prefix = "stages." if path.read_text().startswith("# @package stages") else ""
+        written = [prefix + key for key, _ in flatten(read_yaml(path)) if key != "defaults"]
+        stages = (*STAGES, "evaluate")
+        return {key if key.startswith("stages.") else f"stages.{stage}.{key}" for key in written for stage in stages}
+
+    conf = EXAMPLE / "conf"
+    for size in (conf / "size").rglob("*.yaml"):
+        assert keys(size) & keys(conf / "chain.yaml") == set(), size
+    for size in ("tiny", "small"):
+        assert keys(conf / f"size/{size}.yaml") & keys(conf / "size/shared/toy.yaml") == set()
+
+
+# --- the reward file
+
+
+@pytest.mark.parametrize("place", ["checkout", "project", "beside the project"])
+def test_the_script_finds_the_reward_and_the_data_in_a_checkout_and_in_a_moved_project(place, tmp_path, monkeypatch):
+    assert main(["init", str(tmp_path / "first")]) == 0
+    project = (tmp_path / "first").rename(tmp_path / "it's moved")
+    script, start, home, source = {
+        "checkout": ("examples/chain/run.sh", ROOT, ROOT, EXAMPLE),
+        "project": ("./run.sh", project, project, project),
+        "beside the project": (project / "run.sh", tmp_path, project, project),
+    }[place]
+    write_tool(tmp_path / "tools" / "rlhf", '#!/bin/bash\nprintf "%s\\t" "$PWD" "$@"\necho')
+    variables = {"PATH": f"{tmp_path}/tools:/usr/bin:/bin"}
+    printed = subprocess.check_output([script, "+experiment=brief"], cwd=start, env=variables, text=True)
+    calls = [line.strip().split("\t") for line in printed.splitlines()]
+    assert [(Path(directory), stage) for directory, stage, *_ in calls] == [(home, stage) for stage in STAGES]
+
+    monkeypatch.chdir(home)
+    config = compose_stage("ppo", calls[3][2:]).config
+    assert Path(config.data.path).is_file()
+    function = config.reward.sources[1]
+    assert Path(function.path).resolve() == source / "reward.py"
+    assert not Path(function.path).is_absolute()
+    assert runpy.run_path(function.path)[function.function](["?", "?"], ["Yes.", "It is so."]) == [-1, -2]
+
+
+# --- rlhf init
+
+
+def test_init_keeps_other_files_and_prints_the_next_commands(tmp_path, capsys):
+    project = tmp_path / "my project"
+    (project / "conf").mkdir(parents=True)
+    (project / "conf/mine.yaml").write_text("mine")
+    assert main(["init", str(project)]) == 0
+    assert (project / "conf/mine.yaml").read_text() == "mine"
+    assert f"  cd '{project}'\n  ./run.sh " in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("kind", ["file", "dangling link"])
+@pytest.mark.parametrize("name", ["project", "project/run.sh", "project/data", "project/data/quickstart/sft.jsonl"])
+def test_init_writes_nothing_if_something_is_in_the_way(name, kind, tmp_path, capsys):
+    obstacle = tmp_path / name
+    obstacle.parent.mkdir(parents=True, exist_ok=True)
+    if kind == "file":
+        obstacle.write_text("mine")
+    else:
+        obstacle.symlink_to(tmp_path / "nowhere")
+    before = sorted(tmp_path.rglob("*"))
+    assert main(["init", str(tmp_path / "project")]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert error.startswith(f"error: {obstacle} ")
+    assert sorted(tmp_path.rglob("*")) == before
+    assert obstacle.is_symlink() or obstacle.read_text() == "mine"
+
+
+def test_init_writes_nothing_if_a_directory_is_not_writable(tmp_path, monkeypatch, capsys):
+    locked = tmp_path / "data"
+    locked.mkdir()
+    monkeypatch.setattr(os, "access", lambda path, mode: path != locked)  # permissions do not bind root
+    assert main(["init", str(tmp_path)]) == 2
+    assert capsys.readouterr().err.startswith(f"error: {locked} ")
+    assert list(tmp_path.rglob("*")) == [locked]

@@ -20,7 +20,7 @@ LAYERS = [
     *("sandbox", "user_code", "serving", "stats"),
     *("ops", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
     *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages", "terminal", "chat"),
-    *("config", "report", "launch", "browse", "help", "quickstart", "gpu_check", "api", "cli", "__main__"),
+    *("config", "report", "launch", "browse", "help", "quickstart", "init", "gpu_check", "api", "cli", "__main__"),
 ]
 
 
