@@ -13,7 +13,7 @@ import pytest
 import yaml
 from PIL import Image
 
-from rlhf_cli.cli import _split_flags
+from rlhf_cli.cli import _split_flags, main
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import examples as shown_on_help_page
@@ -112,6 +112,10 @@ def commands() -> Iterator[tuple[str, str]]:
             found = COMMAND.match(line)
             if found:
                 yield f"{page.name}:{number}", re.split(r"\s+# ", found[1])[0]
+            elif line.startswith("./run.sh"):  # of `rlhf init`
+                arguments = re.split(r"\s+# ", line)[0].removeprefix("./run.sh")
+                for name in ("sft", "rm", "merge-lora", "ppo", "raft"):
+                    yield f"{page.name}:{number}", f"rlhf {name} conf=conf/chain.yaml{arguments}"
     for stage in STAGES.values():
         yield from ((f"help of {stage.name}", example) for example in shown_on_help_page(stage))
 
@@ -134,9 +138,11 @@ def code_lines(page: Path) -> Iterator[tuple[int, str]]:
 
 
 def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
+    project = tmp_path / "project"
+    assert main(["init", str(project)]) == 0
     wrong = []
     for command, where in {command: where for where, command in commands()}.items():
+        monkeypatch.chdir(project if where.startswith("pipeline.md:") else tmp_path)
         _, stage, *words = [word for word in shlex.split(command) if word != "..."]
         flags, words = _split_flags(words)
         for own in re.findall(r" conf=(\S+\.yaml)", command):  # the user's own file, or that of an earlier run
