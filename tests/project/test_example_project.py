@@ -86,7 +86,7 @@ def test_the_size_for_8_gpus_equals_the_recipes_so_nothing_of_the_toy_is_in_it(s
         "sft": ["model.path=Qwen/Qwen3-8B-Base"],
         "rm": ["model.path=runs/gpus8/sft", "lora=r16", "optim.lr=5e-5"],  # the recipe's own override for LoRA
     }
-    shared = [f"data.path={actual['data.path']}", f"run_dir=runs/gpus8/{stage}", "train.seed=1"]
+    shared = [f"data.path={actual['data.path']}", f"run_dir=runs/gpus8/{stage}"]
     assert actual == options(stage, "conf=qwen3_8b", *inputs.get(stage, policy), *shared)
     assert actual["launch.num_processes"] == 8
 

@@ -19,9 +19,6 @@ vars:
     - path: ${stages.merge-lora.run_dir}
   project: . # the directory of reward.py; run.sh sets it
 
-train:
-  seed: 1
-
 stages:
   sft:
     run_dir: ${vars.runs}/sft

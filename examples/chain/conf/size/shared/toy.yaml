@@ -1,13 +1,8 @@
 # @package _global_
 # What the sizes tiny and small share: a model and a tokenizer from scratch, for short conversations.
 defaults:
+  - /base@_global_
   - /data: hh
-
-vars:
-  runs: runs/chain
-
-launch:
-  num_processes: 1
 
 generation:
   max_new_tokens: 32
