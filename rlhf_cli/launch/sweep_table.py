@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ from rlhf_cli.runtime.output.tables import Cell, Table, with_error
 from rlhf_cli.schema.stages.info import KL, REWARD
 from rlhf_cli.stats.means import mean_of
 
+SEED = re.compile(r"\bseed=\d+")
 METRICS = (
     "eval_reward",
     "eval_kl_per_token",
@@ -26,29 +29,49 @@ METRICS = (
     "eval_accuracy",
     "eval_rewards/accuracies",
     "eval_perplexity",
+    "accuracy",
+    "mean",
 )
 
 
 def summary(rows: Sequence[Mapping[str, Any]], directory: Path, width: int) -> list[str]:
     """Describe the rows of sweep.jsonl in lines for a terminal of `width` columns."""
-    # The directory of a rejected run may belong to another config.
-    runs = [read_run(Path(row["run_dir"]), row["run"]) for row in rows if row["exit_code"] != EXIT_BAD_REQUEST]
-    groups = group_by_seed(runs)
+    failures = [f"failed with exit code {row['exit_code']}: {row['run']}" for row in rows if row["exit_code"]]
+    groups = _group_runs([_as_record(row) for row in rows])
     labels = [_common_words(group) or "all runs" for group in groups]
     if len(set(labels)) < len(labels):
         labels = [f"{number}: {label}" for number, label in enumerate(labels, start=1)]
     settings = dict(zip(labels, groups, strict=True))
     ranking = rank_settings(settings)
-    lines = list(_as_text(ranking.table if ranking else _means(settings), width)) if runs else []
-    lines += [f"failed with exit code {row['exit_code']}: {row['run']}" for row in rows if row["exit_code"]]
+    lines = [*_as_text(ranking.table if ranking else _means(settings), width), *failures]
     verdicts = ranking.verdicts if ranking else []
-    if ranking is None and any(run.group == "policies" and not run.samples for run in runs):
+    if ranking is None and any(run.group == "policies" and run.lines and not run.samples for run, *_ in groups):
         verdicts = ["Settings are ranked by their gain on held-out prompts; set data.num_held_out or data.eval_path."]
     for verdict in verdicts:
         lines += textwrap.wrap(verdict, width, break_long_words=False, break_on_hyphens=False)
-    for winner in ranking.winners if ranking else ():
-        lines += [f"  {run.path}" for run in winner.runs]
+    if ranking and ranking.settings[0].is_sound:
+        lines += ["the runs of the first row:", *(f"  {run.path}" for run in ranking.settings[0].runs)]
     return ["", *lines, f"next: {shlex.join(['rlhf', 'report', str(directory)])}"]
+
+
+def _as_record(row: Mapping[str, Any]) -> RunRecord:
+    """A run with an exit code has failed, whatever its directory says: that may even belong to another config."""
+    run = read_run(Path(row["run_dir"]), row["run"])
+    if row["exit_code"] == EXIT_BAD_REQUEST:
+        run = replace(run, lines=[], manifest={})
+    return replace(run, manifest=run.manifest | {"status": "failed"}) if row["exit_code"] else run
+
+
+def _group_runs(runs: Sequence[RunRecord]) -> list[list[RunRecord]]:
+    """Group runs by setting. A failed run may have no config, so its label says to which it belongs."""
+    groups = group_by_seed([run for run in runs if run.status != "failed"])
+    for run in (run for run in runs if run.status == "failed"):
+        group = next((group for group in groups if SEED.sub("", group[0].name) == SEED.sub("", run.name)), None)
+        if group is None:
+            groups.append([run])
+        else:
+            group.append(run)
+    return groups
 
 
 def _common_words(runs: Sequence[RunRecord]) -> str:

@@ -6,11 +6,12 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.run_dir import MAY_DIFFER
-from rlhf_cli.report.runs import Prompt, RunRecord
+from rlhf_cli.report.runs import Prompt, RunRecord, attempt
 from rlhf_cli.runtime.inputs import code_digests, recorded_inputs
 from rlhf_cli.schema import RewardSourceConfig, flatten, to_dict
 from rlhf_cli.schema.reward import OWN_MOMENTS, source_labels
@@ -133,7 +134,7 @@ def group_by_seed(runs: Sequence[RunRecord]) -> list[list[RunRecord]]:
     groups: dict[object, list[RunRecord]] = {}
     seen = Counter[object]()
     for run in runs:
-        key = without_seed(run) if run.config else run.name
+        key = attempt(partial(without_seed, run), run.name, run.path, run.problems) if run.config else run.name
         seed = repr(run.settings.get("train.seed"))
         groups.setdefault((key, seen[key, seed]), []).append(run)
         seen[key, seed] += 1

@@ -5,16 +5,18 @@ A setting is a group of runs that differ only in their seed.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from itertools import cycle, islice
 from statistics import fmean
 from typing import NamedTuple
 
 from rlhf_cli.notices import affecting_result, stored_notices
 from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed
-from rlhf_cli.report.runs import Prompt, Responses, RunRecord
+from rlhf_cli.report.runs import Prompt, Responses, RunRecord, attempt
 from rlhf_cli.report.settings import differing_options
 from rlhf_cli.runtime.output.plots import Chart, Curve, as_number
 from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, with_error, with_interval
@@ -22,20 +24,20 @@ from rlhf_cli.schema.stages.info import EVAL_REWARD, KL, REWARD
 from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
 
-Gains = dict[object, dict[Prompt, float]]  # by seed
+Scores = dict[Prompt, tuple[float, float]]  # of an evaluation: each response's `Tier` and score
 
 
 @dataclass(eq=False)
 class Setting:
-    """gains: of the finished runs that have them."""
+    """scores: those of the initial and the delivered policy, by the seed of each run that has them."""
 
     label: str
     runs: Sequence[RunRecord]
-    gains: Gains
+    scores: dict[object, tuple[Scores, Scores]] = field(default_factory=dict)
 
     @cached_property
     def gain(self) -> Mean | None:
-        return _over_seeds(self.gains)
+        return _over_seeds([_difference(*_on_one_floor(after, before)) for before, after in self.scores.values()])
 
     @property
     def is_sound(self) -> bool:
@@ -64,17 +66,15 @@ def labeled_settings(runs: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
 
 def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
     """Rank the settings whose gains can be compared; None if no run has a gain. Unsound settings come last."""
-    settings = [Setting(label, runs, {}) for label, runs in groups.items()]
+    settings = [Setting(label, runs) for label, runs in groups.items()]
     comparable: dict[GainConditions, list[Setting]] = {}
     for setting in settings:
-        if measured := [run for run in setting.runs if _evaluations(run)]:
-            comparable.setdefault(gain_conditions(measured[0]), []).append(setting)
-    for conditions, members in comparable.items():
-        _measure(members, EVAL_COLUMNS.get(conditions.measure, conditions.measure))
-        members[:] = sorted((each for each in members if each.gain), key=_merit, reverse=True)
-    ranked = sorted(((key, members) for key, members in comparable.items() if members), key=lambda pair: -len(pair[1]))
-    if not ranked:
+        if (conditions := _read_scores(setting)) and setting.gain:
+            comparable.setdefault(conditions, []).append(setting)
+    if not comparable:
         return None
+    ranked = [(conditions, sorted(members, key=_merit, reverse=True)) for conditions, members in comparable.items()]
+    ranked.sort(key=lambda pair: -len(pair[1]))
 
     verdicts = []
     winners = []
@@ -95,6 +95,8 @@ def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
         )
     ordered = [setting for _, members in ranked for setting in members]
     others = [setting for setting in settings if setting not in ordered]
+    if others:
+        verdicts.append(f"Not ranked, for lack of a gain: {', '.join(setting.label for setting in others)}.")
     caption = "Held-out gain of the delivered policy ± standard error; KL in nats"
     head = ["setting", "seeds", "gain", "KL", "max KL", "delivered", "notices"]
     table = Table(caption, head, [*rows, *(_row("", setting) for setting in others)])
@@ -125,6 +127,8 @@ def describe_notices(runs: Sequence[RunRecord]) -> str:
     for run in runs:
         codes = [notice.name for notice in affecting_result(stored_notices(run.manifest))]
         state = [] if run.status == "complete" else [run.status]
+        state += ["edited code"] if run.manifest.get("code_changes") else []
+        state += ["average not evaluated"] if run.settings.get("ppo.ema") and run.earlier_result is None else []
         counts.update([*state, *(["COLLAPSED"] if run.has_collapsed else dict.fromkeys(codes))])
     return ", ".join(name if count == len(runs) else f"{name} ({count})" for name, count in counts.items())
 
@@ -132,60 +136,63 @@ def describe_notices(runs: Sequence[RunRecord]) -> str:
 # --- gains
 
 
-def _evaluations(run: RunRecord) -> tuple[Responses, Responses] | None:
-    """The held-out responses of the initial policy and of the delivered one, if one reward has scored both."""
-    if run.status != "complete" or not run.is_rl or run.manifest.get("code_changes"):
-        return None
-    samples = dict(run.samples)
-    if 0 not in samples or run.delivered not in samples or not any(map(run.series, EVAL_REWARD)):
-        return None
-    return samples[0], samples[run.delivered]
+def _read_scores(setting: Setting) -> GainConditions | None:
+    """Fill in the scores of the finished runs that one reward has scored throughout, and return their conditions."""
+    conditions = None
+    for run in setting.runs:
+        samples = dict(run.samples)
+        is_scored = samples.get(0) and samples.get(run.delivered) and run.series(*EVAL_REWARD)
+        if run.status != "complete" or run.manifest.get("code_changes") or not is_scored:
+            continue
+        own = attempt(partial(gain_conditions, run), None, run.path, run.problems, "; it is not ranked")
+        conditions = conditions or own
+        if own is not None and own == conditions:
+            column = EVAL_COLUMNS.get(own.measure, own.measure)
+            pair = _scores(samples[0], column), _scores(samples[run.delivered], column)
+            setting.scores[repr(run.settings.get("train.seed"))] = pair
+    return conditions
 
 
-def _measure(settings: Sequence[Setting], column: str) -> None:
-    """Fill in the gains of settings that are compared with each other."""
-    found = [(setting, run, pair) for setting in settings for run in setting.runs if (pair := _evaluations(run))]
-    values = iter(_on_one_floor([responses for _, _, pair in found for responses in pair], column))
-    for setting, run, _ in found:
-        before = next(values)
-        after = next(values)
-        gains = {prompt: value - before[prompt] for prompt, value in after.items() if prompt in before}
-        setting.gains[run.settings.get("train.seed")] = gains
+def _scores(responses: Responses, column: str) -> Scores:
+    known = ((prompt, row) for prompt, row in responses.items() if as_number(row.get(column)) is not None)
+    return {prompt: (as_number(row.get("tier")) or 0, row[column]) for prompt, row in known}
 
 
-def _on_one_floor(evaluations: Sequence[Responses], column: str) -> list[dict[Prompt, float]]:
+def _on_one_floor(*evaluations: Scores) -> list[dict[Prompt, float]]:
     """Return the scores of each evaluation, with the responses that rank last lowered to the lowest floor of any.
 
-    A run puts them just below its own worst response. Two runs would thus pay differently for the same truncation.
+    An evaluation puts them just below its own worst response, so two would pay differently for the same truncation.
     """
-    scores = []
-    for rows in evaluations:
-        values = {prompt: as_number(row.get(column)) for prompt, row in rows.items()}
-        scores.append({key: (rows[key].get("tier", 0), value) for key, value in values.items() if value is not None})
-    lowest = min((value for each in scores for tier, value in each.values() if not tier), default=float("inf"))
-    floors: dict[int, float] = {}
-    for each in scores:
+    lowest = min((value for each in evaluations for tier, value in each.values() if not tier), default=math.inf)
+    floors: dict[float, float] = {}
+    for each in evaluations:
         for tier, highest in dict(sorted(each.values())).items():
             floors[tier] = min(highest, floors.get(tier, lowest))
     return [
         {prompt: min(value, floors[tier]) if tier else value for prompt, (tier, value) in each.items()}
-        for each in scores
+        for each in evaluations
     ]
 
 
-def _over_seeds(gains: Gains) -> Mean | None:
+def _difference(first: Mapping[Prompt, float], second: Mapping[Prompt, float]) -> dict[Prompt, float]:
+    return {prompt: value - second[prompt] for prompt, value in first.items() if prompt in second}
+
+
+def _over_seeds(by_seed: Sequence[Mapping[Prompt, float]]) -> Mean | None:
     """The mean on the prompts that every seed has; None if there are fewer than two."""
-    by_seed = list(gains.values())
     prompts = [prompt for first in by_seed[:1] for prompt in first if all(prompt in each for each in by_seed)]
     return mean_over_seeds([[each[prompt] for prompt in prompts] for each in by_seed]) if len(prompts) > 1 else None
 
 
 def _lead(first: Setting, second: Setting) -> Mean | None:
-    """The difference of two gains, prompt by prompt. Equal seeds are paired, and the others in their order."""
-    shared = [seed for seed in first.gains if seed in second.gains]
-    ours, theirs = ([each.gains[seed] for seed in dict.fromkeys([*shared, *each.gains])] for each in (first, second))
-    pairs = enumerate(zip(ours, theirs, strict=False))
-    return _over_seeds({i: {prompt: a[prompt] - b[prompt] for prompt in a if prompt in b} for i, (a, b) in pairs})
+    """The difference of two gains, prompt by prompt. Equal seeds are paired; a setting with fewer repeats its runs."""
+    shared = [seed for seed in first.scores if seed in second.scores]
+    runs = [[each.scores[seed] for seed in dict.fromkeys([*shared, *each.scores])] for each in (first, second)]
+    leads = []
+    for ours, theirs in islice(zip(*map(cycle, runs), strict=False), max(map(len, runs))):
+        before, after, their_before, their_after = _on_one_floor(*ours, *theirs)
+        leads.append(_difference(_difference(after, before), _difference(their_after, their_before)))
+    return _over_seeds(leads)
 
 
 # --- words
@@ -201,7 +208,7 @@ def _is_positive(mean: Mean | None) -> bool:
 
 
 def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | None]:
-    """Say whether the first of some ranked settings is the best. Also returns it, unless it has not gained."""
+    """Say whether the first of some ranked settings is the best. Also returns it, if it clearly is."""
     best, *others = settings
     assert best.gain is not None
     if not best.is_sound:
@@ -213,16 +220,24 @@ def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | 
     gain = f"gains {with_interval(best.gain)} in {measure}"
     leads = {other.label: _lead(best, other) for other in others if other.is_sound}
     close = [label for label, lead in leads.items() if not _is_positive(lead)]
+    is_clear = not close and _is_positive(best.gain)
     if close:
         verdict = f"No clear winner: {best.label} {gain}, but its lead over {', '.join(close)} may be noise."
-    elif not _is_positive(best.gain):
+    elif not is_clear:
         verdict = f"No clear winner: {best.label} {gain}, which may be noise."
     else:
         rivals = "is ahead of every other stable setting" if leads else "is the only stable setting"
         verdict = f"Clear winner: {best.label} {gain}, and {rivals}."
-    has_seeds = all(len(setting.gains) > 1 for setting in settings if setting.is_sound)
+    has_seeds = all(len(setting.scores) > 1 for setting in settings if setting.is_sound)
     caveat = "Intervals are 95%" + ("." if has_seeds else "; with one seed, they omit the variation between seeds.")
-    return f"{verdict}{passed_over} {caveat}", best
+    measured = {repr(_measured_limits(run)) for setting in settings for run in setting.runs if run.status == "complete"}
+    if len(measured) > 1:
+        caveat += " The runs measured different response limits or treat truncation differently."
+    return f"{verdict}{passed_over} {caveat}", best if is_clear else None
+
+
+def _measured_limits(run: RunRecord) -> tuple[object, object]:
+    return run.settings.get("generation.max_new_tokens"), run.settings.get(f"{run.stage}.missing_eos")
 
 
 def _row(prefix: str, setting: Setting) -> list[Cell]:
@@ -233,10 +248,10 @@ def _row(prefix: str, setting: Setting) -> list[Cell]:
         return f"{fmean(known):.2f}" if known else None
 
     steps = ", ".join(dict.fromkeys(str(run.delivered) for run in finished))
-    totals = "/".join(dict.fromkeys(str(run.lines[-1]["step"]) for run in finished if run.lines))
+    totals = "/".join(dict.fromkeys(str(run.num_iterations) for run in finished))
     return [
         prefix + setting.label,
-        str(len(setting.gains)),
+        str(len(setting.scores)),
         setting.gain and with_error(setting.gain.mean, setting.gain.stderr),
         mean([run.final_metrics.get("eval_kl") for run in finished]),
         mean([max((point.y for run in setting.runs for point in run.series("eval_kl")), default=None)]),

@@ -109,11 +109,13 @@ class RunRecord(RunMetrics):
         return None if best is None or best == self.final_metrics.get("iterations") else int(best)
 
     @property
+    def num_iterations(self) -> int:
+        return int(self.final_metrics.get("iterations", self.lines[-1]["step"] if self.lines else 0))
+
+    @property
     def delivered(self) -> int:
         """The iteration of a finished run's model/."""
-        if self.earlier_result is not None:
-            return self.earlier_result
-        return int(self.lines[-1]["step"]) if self.lines else 0
+        return self.num_iterations if self.earlier_result is None else self.earlier_result
 
     @property
     def has_collapsed(self) -> bool:

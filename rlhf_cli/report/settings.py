@@ -47,16 +47,22 @@ def differences(runs: Sequence[RunRecord]) -> list[str]:
 
 def differing_options(runs: Sequence[RunRecord]) -> list[str]:
     """For each run, the options that tell it from the other runs of its algorithm; "" if they make no short label."""
+    by_algorithm: dict[str, list[dict[str, Any]]] = {}
+    for run in runs:
+        by_algorithm.setdefault(run.algorithm, []).append(dict(flatten(run.requested)))
     labels = []
     for run in runs:
-        peers = [dict(flatten(other.requested)) for other in runs if other.algorithm == run.algorithm]
-        words = []
-        for key, value in flatten(run.requested):
-            num_equal = sum(peer.get(key, value) == value for peer in peers)
-            if 2 * num_equal <= len(peers) and not key.startswith((*MAY_DIFFER, "train.seed")):
-                words.append(f"{key}={as_typed(value)}")
-        label = " ".join([run.algorithm] * (len(peers) < len(runs)) + words)
-        labels.append(label if words and len(label) <= LABEL_CHARS else "")
+        peers = by_algorithm[run.algorithm]
+        fractions = {  # of the peers that share each option's value
+            f"{key}={as_typed(value)}": sum(peer.get(key, value) == value for peer in peers) / len(peers)
+            for key, value in flatten(run.requested)
+            if not key.startswith((*MAY_DIFFER, "train.seed"))
+        }
+        differing = [word for word, fraction in fractions.items() if fraction < 1]
+        unusual = [word for word in differing if fractions[word] <= 0.5]
+        algorithm = [run.algorithm] if len(peers) < len(runs) else []
+        candidates = [" ".join([*algorithm, *words]) for words in (differing, unusual) if words]
+        labels.append(next((label for label in candidates if len(label) <= LABEL_CHARS), ""))
     return labels
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.artifacts import is_checkpoint, read_manifest, run_of
+from rlhf_cli.artifacts import MANIFEST, is_checkpoint, read_manifest, run_of
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.files import read_rows
 from rlhf_cli.notices import has_collapsed
@@ -48,16 +49,16 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
     Raises:
         ConfigError: A sweep has no finished run.
     """
-    named = {Path(policy).expanduser().resolve() for policy in policies}
+    named = {os.path.realpath(os.path.expanduser(policy)).removesuffix("/model") for policy in policies}
     found: list[str] = []
     notes = []
     for policy in policies:
-        folder = Path(policy).expanduser()
-        is_sweep = any((folder / name).is_file() for name in (SWEEP_TABLE, SWEEP_NAMES))
+        folder = Path(os.path.expanduser(policy))
+        is_sweep = any(os.path.isfile(folder / name) for name in (SWEEP_TABLE, SWEEP_NAMES))
         if not is_sweep or (folder / "config.yaml").is_file():
             found.append(policy)
             continue
-        manifests = {str(Path(policy, name)): read_manifest(folder / name) for name in _run_names(folder)}
+        manifests = {str(Path(policy, name)): read_object(folder / name / MANIFEST) for name in _run_names(folder)}
         finished = [path for path, manifest in manifests.items() if manifest.get("status") == "complete"]
         if not finished:
             raise ConfigError(Problem("evaluate.policies", f"the sweep {policy} has no finished run; resume it first"))
@@ -67,7 +68,7 @@ def with_sweep_runs(policies: Sequence[str]) -> tuple[list[str], list[str]]:
         if not found:
             notes.append(f"the baseline is {finished[0]}; to measure gains, name the initial policy before {policy}")
             found.append(finished.pop(0))
-        found += [path for path in finished if Path(path).expanduser().resolve() not in named]
+        found += [path for path in finished if os.path.realpath(os.path.expanduser(path)) not in named]
     return found, notes
 
 

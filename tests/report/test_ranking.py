@@ -80,6 +80,7 @@ def test_a_setting_has_the_paired_gain_of_its_delivered_policies(sweep):
         ([[3, 4, 5, 4], [5, 6, 7, 6]], [SMALL, SMALL], "No clear winner"),  # two seeds say little about their spread
         ([[1, -1, 1, -0.9]], [[0, -2, 0, -1.9]], "No clear winner"),  # it is ahead, but has not gained
         ([[-0.1] * 4], [[-2] * 4], "No winner"),
+        ([[2] * 4], [[0.5] * 4, [3] * 4], "No clear winner"),  # the rival's second seed is better
         ([LARGE], [SMALL], "Clear winner"),
     ],
 )
@@ -159,6 +160,22 @@ def test_a_truncation_costs_every_run_the_same(tmp_path):
     assert list(gains(ranked(tmp_path)).values()) == [0, -1]
 
 
+def test_another_run_does_not_change_a_gain(tmp_path):
+    trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"tier": 1, "score": -9.1} if step and i == 3 else {})
+    alone = gains(ranked(tmp_path)).popitem()[1]
+    trained(tmp_path, 0.2, [0, 0, 0, -100], collapsed=True)
+    assert gains(ranked(tmp_path))["optim.lr=0.1"] == alone
+
+
+def test_corrupt_files_neither_raise_nor_change_a_gain(tmp_path):
+    run = trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"tier": None})
+    write_rows(run / "metrics.jsonl", [{"step": 0, "eval_reward": 0.0}])
+    trained(tmp_path, 0.2, SMALL, reward={"sources": [{"path": "rm", "weight": "x"}]})
+    trained(tmp_path, 0.3, SMALL, more={"made_from": {"inputs": [{}]}})
+    assert list(gains(ranked(tmp_path)).values()) == [1.2, None, None]
+    assert "Not ranked" in render(read_runs(find_runs([tmp_path])))
+
+
 def test_unscored_prompts_and_unfinished_runs_enter_no_gain(tmp_path):
     trained(tmp_path, 0.1, [None, 1, 2, 3])
     trained(tmp_path, 0.2, LARGE, more={"status": "running"})
@@ -184,7 +201,16 @@ def test_a_sweep_ends_with_a_row_for_each_setting(sweep, width):
     assert "optim.lr=0.001 2 1.200 ± 0.071 1.50 2.00 2, 4 of 4 optim.lr=0.0001 2 -0.200" in text
     assert "132.00 0 of 4 COLLAPSED Clear winner: optim.lr=0.001 " in text
     assert [line.strip() for line in lines[-3:-1]] == [str(run) for run in sorted(sweep.glob("optim.lr=0.001_*"))]
-    assert max(len(line) for line in lines[2:-3]) <= width
+    assert max(len(line) for line in lines[2:-4]) <= width
+
+
+@pytest.mark.parametrize("exit_code", [1, 2])
+def test_a_setting_with_a_failed_seed_does_not_win_a_sweep(sweep, exit_code):
+    rows = [json.loads(line) for line in (sweep / "sweep.jsonl").read_text().splitlines()]
+    next(row for row in rows if row["run"] == "optim.lr=0.001 train.seed=1")["exit_code"] = exit_code
+    text = " ".join(summary(rows, sweep, 200))
+    assert "No winner" in text
+    assert "optim.lr=0.001 delivered more, but collapsed or failed" in text
 
 
 def test_the_report_leads_with_the_comparison_and_marks_collapsed_runs(sweep, capsys):

@@ -121,13 +121,14 @@ def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[
     """The manifest's `selection`: which policy is the result, by which measure, and whether the run has collapsed."""
     if config.selection is None:
         return None
-    is_judged = bool(state.evaluations) and config.defaults_of is None  # otherwise there are no `collapsed_steps`
-    alarms = (DIVERGED,) if is_judged else (DIVERGED, *COLLAPSE)
+    has_collapsed = state.iteration in state.collapsed_steps or DIVERGED in state.raised
+    if config.defaults_of is not None and config.eval.select_by is None:  # such a run has no `collapsed_steps`
+        has_collapsed |= any(f"alarm/{name}" in state.last_eval for name in COLLAPSE)
     return {
         "iteration": outcome.iteration,
         "reason": outcome.reason,
         "measure": config.selection.measure,
-        "collapsed": state.iteration in state.collapsed_steps or any(name in state.raised for name in alarms),
+        "collapsed": has_collapsed,
     }
 
 
