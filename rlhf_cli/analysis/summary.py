@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from rlhf_cli.analysis.advice import rules_override
-from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, read_findings, write_findings
+from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, write_findings
 from rlhf_cli.notices import notify
 
-NUM_FAVORED = 3  # in the terminal, of each source
-NUM_CHANGED = 3  # in the terminal, of each kind
+NUM_FAVORED = 3  # in a summary, of each source
+NUM_CHANGED = 3  # in a summary, of each kind
 COMPARISONS = {
     "groups": "within groups",
     "prompts": "among the responses to each prompt",
@@ -19,23 +19,22 @@ COMPARISONS = {
 }
 
 
-def record_findings(run_dir: Path, analyze: Callable[[], Sequence[Analysis]]) -> list[str]:
-    """Analyze a run, store its findings, and return lines for the terminal. Any failure is only a warning."""
+def record_findings(run_dir: Path, analyze: Callable[[], Sequence[Analysis]]) -> Sequence[Analysis]:
+    """Analyze a run, and store and return its findings. Any failure is only a warning."""
     try:
         (run_dir / FINDINGS).unlink(missing_ok=True)  # of the run before it was extended
         analyses = analyze()
         if analyses:
             write_findings(run_dir, analyses)
-        return [line for analysis in analyses for line in summary_lines(analysis)]
+        return analyses
     except Exception as error:  # the run's results are worth more than their analysis
         notify("write_failed", f"could not analyze the responses: {error!r}", subject=FINDINGS)
         return []
 
 
-def brief_findings(run_dir: Path) -> list[str]:
-    """A closing line for each source, with the strongest of the findings that a run has stored."""
-    favored = [finding for analysis in read_findings(run_dir) for finding in strongest(analysis.favored, 1)]
-    return [f"finding: {describe_preference(finding)} ({describe_change(finding)})" for finding in favored]
+def brief_lines(analysis: Analysis) -> list[str]:
+    """A closing line for the strongest finding of each source. Its rates are omitted, since they need caveats."""
+    return [f"finding: {describe_preference(finding)}" for finding in strongest(analysis.favored, 1)]
 
 
 def summary_lines(analysis: Analysis) -> Iterator[str]:

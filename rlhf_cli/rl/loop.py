@@ -19,7 +19,7 @@ from torch import Tensor
 from rlhf_cli.analysis.findings import analyze_run
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
-from rlhf_cli.analysis.summary import brief_findings, record_findings
+from rlhf_cli.analysis.summary import brief_lines, record_findings, summary_lines
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.agent.terms import Terms
@@ -454,6 +454,7 @@ class IterationLoop(Generic[StateT]):
         policies = self._policies(outcome)
         with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
             self.models.save(run.run_dir, policies)
+        findings = []
         if run.ranks.is_main:
             for name in {LAST, BEST, SOUND, AVERAGED} - policies.keys():  # from before the run was extended
                 shutil.rmtree(run.run_dir / name, ignore_errors=True)
@@ -461,11 +462,7 @@ class IterationLoop(Generic[StateT]):
             if config.selection and config.selection.rule == "paired":
                 kept_step = max(1, outcome.iteration)  # the responses of iteration 1 are the initial policy's
             run.show_results(metrics, summary, kept_step=kept_step)
-            findings = record_findings(run.run_dir, partial(analyze_run, run.run_dir))
-            if findings and outcome.iteration != state.iteration:
-                findings.append(f"The findings cover all {state.iteration} iterations, also those after model/.")
-            for line in findings:
-                run.detail(line)
+            findings = self._record_findings(outcome)
         selection = selection_entry(config, state, outcome)
         output = self.models.writers[POLICY].output()
         keeps_state = config.models.keeps_final_state and not state.halted
@@ -473,17 +470,28 @@ class IterationLoop(Generic[StateT]):
         if keeps_state:
             self._save_final_state()
         if run.ranks.is_main:
-            model = f"{run.run_dir / MODEL} is {outcome.reason or f'the policy from iteration {state.iteration}.'}"
-            result, by_source = describe_gain(config.selection, state, outcome.iteration, metrics)
-            extras = [*by_source, *self._describe(outcome, policies), *brief_findings(run.run_dir)]
-            run.show_closing_lines([result, model], extras)
+            reason = outcome.reason or f"the policy from iteration {state.iteration}."
+            model = f"{run.run_dir / MODEL} is {reason} {outcome.advice}".rstrip()
+            result = [*describe_gain(config, state, outcome, metrics), model]
+            run.show_closing_lines(result, [*self._describe(outcome, policies), *findings])
         return metrics
+
+    def _record_findings(self, outcome: Outcome) -> list[str]:
+        """Store and log the findings, and return their closing lines. Rank 0 only."""
+        run = self.run
+        analyses = record_findings(run.run_dir, partial(analyze_run, run.run_dir))
+        lines = [line for analysis in analyses for line in summary_lines(analysis)]
+        if lines and outcome.iteration != self.state.iteration:
+            lines.append(f"The findings cover all {self.state.iteration} iterations, also those after model/.")
+        for line in lines:
+            run.detail(line)
+        return [line for analysis in analyses for line in brief_lines(analysis)]
 
     def _save_final_state(self) -> None:
         """Try to save a checkpoint. The run is complete already, so neither a full disk nor a kill can lose it."""
         run = self.run
         size = f"{sum(part.num_bytes for part in self.parts.values()) / 1e9:.3g} GB"
-        run.detail(f"keeping the final state ({size}), from which more iterations continue; `rlhf clean` deletes it")
+        run.say(f"keeping the final state ({size}) to train longer; `rlhf clean` deletes it")
         consequence = "the results are saved, and ppo.continue_from can branch from them with a new optimizer"
         run.autosave(self._save, "final state", consequence)
         if run.ranks.is_main:
@@ -508,8 +516,8 @@ class IterationLoop(Generic[StateT]):
         return policies
 
     def _describe(self, outcome: Outcome, directories: Collection[str]) -> list[str]:
-        """The closing lines about the saved policies, the most important first."""
-        lines = [outcome.advice] if outcome.advice else []
+        """The closing lines about the saved policies, other than model/."""
+        lines = []
         if self.models.average is not None and AVERAGED not in directories:
             lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
         if others := [f"{name}/" for name in directories if name != MODEL]:

@@ -1,4 +1,4 @@
-"""The responses of an iteration, for the terminal, TensorBoard, samples/ and rollouts/."""
+"""The responses of an iteration, for the log, TensorBoard, samples/ and rollouts/."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 from rlhf_cli.analysis.findings import Analysis, compare_policies
 from rlhf_cli.analysis.stored import StoredResponse
-from rlhf_cli.analysis.summary import record_findings
+from rlhf_cli.analysis.summary import record_findings, summary_lines
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.shown_images import prompt_end
@@ -23,7 +23,7 @@ from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.runtime.output.tables import Table, for_tensorboard, short_names
 from rlhf_cli.schema import RlConfig
 
-SHOWN_CHARS = 240  # of a prompt's end and a response in the terminal
+SHOWN_CHARS = 240  # of a prompt's end and a response in a table
 SHOWN = {"score": "score", "rank": "rank", "kl": "KL"}
 
 
@@ -89,5 +89,6 @@ def show_changes(run: Run[Any], policies: Mapping[str, Sequence[Sample]]) -> Non
         ]
         return compare_policies(list(zip(names, responses, strict=True)))
 
-    for line in record_findings(run.run_dir, analyze):
-        run.say(line)
+    for analysis in record_findings(run.run_dir, analyze):
+        for line in summary_lines(analysis):
+            run.say(line)

@@ -36,10 +36,11 @@ def next_commands(config: StageConfig, run_dir: Path, manifest: Mapping[str, Any
         merged = run_dir.resolve() if run_dir.name in ("", "..") else run_dir
         merges.append(["merge-lora", f"merge.adapter={_value(place)}", f"run_dir={_value(f'{merged}_merged')}"])
     if output["task"] == "sequence_classification":
-        reward = _as_reward(place, manifest)
-        commands = merges or [["ppo", "model.path=POLICY", PROMPTS, reward]]
+        labels = (manifest.get("reward") or {}).get("labels") or [None]
+        # Only the user knows which label a policy should maximize.
+        commands = merges or [["ppo", "model.path=POLICY", PROMPTS, _as_reward(place, labels[-1] and "LABEL")]]
         if isinstance(config, SupervisedConfig):
-            commands.append(["score", reward, *_own_data(config)])
+            commands.append(["score", _as_reward(place, labels[-1]), *_own_data(config)])
     else:
         reading = ["browse" if training_files(run_dir) else "chat", place]
         commands = [*_after_policy(config, place), reading, *merges]
@@ -52,16 +53,21 @@ def _after_policy(config: StageConfig, place: str) -> list[list[str]]:
         return []
     if isinstance(config, SupervisedConfig) and not config.HAS_REFERENCE:
         return [["rm", f"model.path={_value(place)}", "data.path=PAIRS.jsonl"]]
-    has_reward = isinstance(config, RlConfig) and config.selection is not None
-    policies = f"evaluate.policies={_list([str(config.model.path), place])}"
-    return [["evaluate", policies, PROMPTS, *[f"reward.run={_value(place)}"] * has_reward]]
+    baseline = str(config.model.path)
+    reward = [_as_reward("REWARD_MODEL", None)]
+    if isinstance(config, RlConfig):
+        baseline = config.models.continued_run or baseline
+        if any(source.mode == "rank" for source in config.reward.sources):
+            reward = ["evaluate.judge.url=URL", "evaluate.judge.model=MODEL"]
+        elif config.selection is not None and config.reward.sources:
+            reward = [f"reward.run={_value(place)}"]
+    return [["evaluate", f"evaluate.policies={_list([baseline, place])}", PROMPTS, *reward]]
 
 
-def _as_reward(place: str, manifest: Mapping[str, Any]) -> str:
-    labels = (manifest.get("reward") or {}).get("labels")
+def _as_reward(place: str, label: str | None) -> str:
     source = f"path: {_value(place)}"
-    if labels:
-        source = f"type: classifier, {source}, label: {_value(labels[-1])}"
+    if label is not None:
+        source = f"type: classifier, {source}, label: {_value(label)}"
     return f"reward.sources=[{{{source}}}]"
 
 

@@ -36,7 +36,7 @@ class RewardEvaluation(NamedTuple):
 
     Attributes:
         report: The JSON file in evaluation/. `figures` holds the metrics without the prefix `eval_`. It may also have
-            `reward` (the manifest's entry), `reliability`, `histogram`, and `tables` for the terminal.
+            `reward` (the manifest's entry), `reliability`, `histogram`, and `tables` for the log.
         scores: One JSON line per row.
         worst: The rows with the largest errors, with arrays of token ids in place of text.
     """

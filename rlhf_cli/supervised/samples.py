@@ -223,7 +223,7 @@ def _first_prompts(
 
 def _shown_response(row: Row) -> str:
     text = _on_one_line(row["response"]) or "(empty)"
-    return f"{text} (truncated at {row['tokens']} tokens)" if row.get("ending") == "length" else text
+    return f"(truncated at {row['tokens']} tokens) {text}" if row.get("ending") == "length" else text
 
 
 def _on_one_line(text: str) -> str:

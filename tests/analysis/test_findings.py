@@ -9,7 +9,7 @@ import yaml
 from rlhf_cli.analysis import sampling
 from rlhf_cli.analysis.findings import FINDINGS, analyze_run, compare_policies, read_findings
 from rlhf_cli.analysis.stored import StoredResponse, training_files
-from rlhf_cli.analysis.summary import publishable, record_findings
+from rlhf_cli.analysis.summary import publishable, record_findings, summary_lines
 from rlhf_cli.files import write_json
 from rlhf_cli.report.page import write_report
 from tests.support.planted import english, planted_rows, write_rollouts
@@ -28,8 +28,13 @@ def spreading_run(run_dir):
     return write_rollouts(run_dir, iterations)
 
 
+def recorded_lines(run_dir):
+    analyses = record_findings(run_dir, lambda: analyze_run(spreading_run(run_dir)))
+    return [line for analysis in analyses for line in summary_lines(analysis)]
+
+
 def test_a_run_has_rates_examples_and_a_rule(tmp_path):
-    lines = record_findings(tmp_path, lambda: analyze_run(spreading_run(tmp_path)))
+    lines = recorded_lines(tmp_path)
     (analysis,) = read_findings(tmp_path)
     (finding,) = analysis.favored
     assert (analysis.before, analysis.after, analysis.num_responses) == ("iterations 1–3", "iterations 8–10", 640)
@@ -57,7 +62,7 @@ def test_a_negative_weight_turns_a_bonus_into_a_penalty_also_beside_an_unlisted_
 
 def test_a_source_of_weight_0_gets_no_rule(tmp_path):
     (tmp_path / "config.yaml").write_text("reward: {sources: [{name: a, weight: 0}]}")
-    lines = record_findings(tmp_path, lambda: analyze_run(spreading_run(tmp_path)))
+    lines = recorded_lines(tmp_path)
     (finding,) = read_findings(tmp_path)[0].favored
     assert (finding.effect, finding.rule) == (pytest.approx(3), None)
     assert not any("reward.rules" in line for line in lines)
@@ -74,7 +79,7 @@ def test_a_source_of_weight_0_gets_no_rule(tmp_path):
 def test_rates_are_labelled_if_responses_were_replaced(tmp_path, config, filters):
     (tmp_path / "config.yaml").write_text(config)
     write_json(tmp_path / "manifest.json", {"stage": "ppo", "status": "complete"})
-    lines = record_findings(tmp_path, lambda: analyze_run(spreading_run(tmp_path)))
+    lines = recorded_lines(tmp_path)
     assert read_findings(tmp_path)[0].filters == filters
     write_report([tmp_path], tmp_path / "report.html")
     for text in (lines[-1], (tmp_path / "report.html").read_text()):

@@ -25,7 +25,7 @@ def test_a_run_ends_with_the_paired_gain_of_its_result(stage, num_ranks, run_on_
         gains = np.array([ours[column] - theirs[column] for ours, theirs in zip(after, before, strict=True)])
         width = t_quantile(Z_95, len(gains)) * gains.std(ddof=1) / np.sqrt(len(gains))
         expected = gains.mean() + np.array([0, -width, width])
-        printed = re.search(rf"(?m)^gain in {name}: (\S+) \((\S+) to (\S+)\)", shown).groups()
+        printed = re.search(rf"gain in {name}: (\S+) \((\S+) to ([^ )]+)\)", shown).groups()
         assert list(map(float, printed)) == pytest.approx(expected, abs=2e-3, rel=5e-3)
     assert len(shown.rpartition("\n\n")[2].splitlines()) <= 12
     assert read_manifest(run_dir)["selection"]["measure"] == "reward"

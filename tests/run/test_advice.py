@@ -163,6 +163,8 @@ def test_the_first_command_is_the_next_stage():
     words = shlex.split(next_commands(RmConfig(), Path("a b"), manifest("reward", "sequence_classification"))[0])
     assert words[1] == "ppo"
     assert compose_stage("ppo", words[2:]).config.reward.sources[0].path == "a b"
+    classifier = manifest("reward", "sequence_classification", reward={"labels": ["harmless", "toxic"]})
+    assert "toxic" not in next_commands(RmConfig(), Path("rm"), classifier)[0]
     dpo = DpoConfig()
     dpo.model.path = "runs/sft"
     words = shlex.split(next_commands(dpo, Path("a b"), policy)[0])
@@ -170,6 +172,8 @@ def test_the_first_command_is_the_next_stage():
     ppo = next_commands(composed("ppo", [REWARD]), Path("runs/ppo"), policy)[0]
     assert ppo.startswith("rlhf evaluate ")
     assert ppo.endswith(" reward.run=runs/ppo")
+    judged = composed("grpo", ["reward.sources=[{type: judge, url: 'http://localhost/v1', model: m, mode: rank}]"])
+    assert "reward.run" not in next_commands(judged, Path("runs/grpo"), policy)[0]
 
 
 def test_grpo_has_its_own_name_but_is_stored_as_ppo():

@@ -77,6 +77,14 @@ def test_wide_numbers_get_a_new_head_and_never_wrap():
     assert "".join(screen.lines).count("0.500") == 9
 
 
+def test_without_progress_an_evaluation_has_labels():
+    display, screen = opened("none")
+    display.start(0, 9, "iteration")
+    display.iteration(1, ROW, TIMES)
+    display.held_out(1, {"reward": "0.500"})
+    assert screen.lines == ["held-out 1/9  reward 0.500"]
+
+
 def test_the_bar_keeps_reward_and_kl_through_the_phases():
     display, screen = opened()
     display.start(0, 200, "iteration")
@@ -132,8 +140,8 @@ def test_a_run_ends_with_at_most_12_lines_and_loses_no_word(reason, warnings, ex
     assert f"next: {commands[0]}" in closing
     assert all(notice.name in "".join(closing) for notice in notices)
     assert all(set(notice.message.split()) <= set(screen.sent.split()) for notice in notices)
-    kept = set(f"{screen.sent} {screen.log.getvalue()}".split())
-    assert set(" ".join([sentence("why", reason), *paragraphs]).split()) <= kept
+    assert set(sentence("why", reason).split()) <= set(screen.sent.split())
+    assert set(" ".join(paragraphs).split()) <= set(f"{screen.sent} {screen.log.getvalue()}".split())
 
 
 def test_the_main_metrics_say_whether_they_are_held_out():

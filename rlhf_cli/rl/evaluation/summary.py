@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from rlhf_cli.rl.evaluation.outcome import Outcome
 from rlhf_cli.rl.evaluation.selection import difference, evaluation_at
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import measure_name, with_error, with_interval
+from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import SelectionPlan
 from rlhf_cli.stats.means import Mean
 
@@ -41,22 +43,27 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
     display.held_out(state.iteration, {label: cell for label, cell in cells.items() if cell is not None})
 
 
-def describe_gain(
-    plan: SelectionPlan | None, state: RlState, iteration: int, metrics: Mapping[str, float]
-) -> tuple[str, list[str]]:
-    """Return the first closing line for the policy of `iteration`, and a line for the gain in each other source."""
-    measure = plan.measure if plan else None
-    gain = paired_gain(state, iteration, measure)
+def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: Mapping[str, float]) -> list[str]:
+    """Return the first closing lines: the result's gain, and its gains in the other reward sources."""
+    measure = config.selection.measure if config.selection else None
+    gain = paired_gain(state, outcome.iteration, measure)
+    whose = "last_policy/ (not the average): " if config.models.ema_decay is not None and not outcome.is_best else ""
     if measure is None or gain is None:
-        return describe_metrics(metrics), []
-    if iteration == 0:
-        return f"no gain in held-out {measure_name(measure)}: the result is the initial policy", []
+        line = whose + describe_metrics(metrics)
+        if config.eval.select_by and (value := metrics.get(f"eval_{measure}")) is not None:
+            line += f", {config.eval.select_by} {value:.3f}"
+        return [f"{line}; the gain is unknown, since code was edited" if state.num_code_changes else line]
+    if outcome.iteration == 0:
+        return [f"no gain in held-out {measure_name(measure)}: the result is the initial policy"]
     facts = [f"95% interval on {gain.num_values} prompts"] if gain.stderr is not None else []
     labels = {"eval_kl": "KL", "alignment_tax": "alignment tax"}
     facts += [f"{label} {metrics[name]:.2f}" for name, label in labels.items() if name in metrics]
-    others = {measure_name(name): paired_gain(state, iteration, name) for name in _sources(state) if name != measure}
-    lines = [f"gain in {name}: {with_interval(other)}" for name, other in others.items() if other]
-    return ", ".join([f"gain in {measure_name(measure)}: {with_interval(gain)}", *facts]), lines
+    if parent := config.models.continued_run:
+        facts.append(f"with the gain over {parent} and the KL to the reference")
+    lines = [", ".join([f"{whose}gain in {measure_name(measure)}: {with_interval(gain)}", *facts])]
+    others = {name: paired_gain(state, outcome.iteration, name) for name in _sources(state) if name != measure}
+    by_source = [f"gain in {measure_name(name)}: {with_interval(other)}" for name, other in others.items() if other]
+    return [*lines, "; ".join(by_source)] if by_source else lines
 
 
 def _sources(state: RlState) -> list[str]:

@@ -47,12 +47,13 @@ def show_closing(
     commands: Sequence[str],
     log: Path,
 ) -> None:
-    """Print at most `MAX_LINES` lines, as the terminal counts them. Text that does not fit goes to the log.
+    """Print at most `MAX_LINES` lines, as the terminal counts them, after any text that they must shorten.
 
     Args:
         result: Paragraphs, of which the last may be shortened.
-        warnings: If they are too long, they are printed before the closing lines, which then only name them.
-        extras: Paragraphs that are added in this order, as far as they fit. Indented lines are shortened, not wrapped.
+        warnings: If they are too long, the closing lines only name them.
+        extras: Paragraphs that are added in this order, as far as they fit, and otherwise logged. Indented lines are
+            cut, not wrapped.
         commands: The first is always shown. They are never wrapped, so that they can be pasted.
     """
     width = display.width
@@ -66,12 +67,12 @@ def show_closing(
     lines = wrapped(*result)
     recaps = wrapped(*(notice.recap for notice in warnings))
     ending = [f"details: {log}", f"next: {commands[0]}"]
+    above = []
     if warnings and room(lines, recaps, ending) < 0:
-        for line in ["", *recaps]:
-            display.say(line)
+        above = recaps
         recaps = wrapped(f"see the warnings above: {', '.join(dict.fromkeys(notice.name for notice in warnings))}")
     if (excess := -room(lines, recaps, ending)) > 0:
-        display.detail(result[-1])
+        above = [*wrapped(result[-1]), *above]
         kept = max(len(wrapped(*result[:-1])) + 1, len(lines) - excess)
         lines[kept - 1 :] = [textwrap.shorten(" ".join(lines[kept - 1 :]), width, placeholder=" ...")]
     for extra in extras:
@@ -82,7 +83,7 @@ def show_closing(
     for command in commands[1:]:
         if room(lines, recaps, ending, [line := f"      {command}"]) >= 0:
             ending.append(line)
-    for line in ["", *lines, *recaps, *ending]:
+    for line in [*[""] * bool(above), *above, "", *lines, *recaps, *ending]:
         display.say(line)
 
 

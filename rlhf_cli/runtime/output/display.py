@@ -9,7 +9,7 @@ from typing import Literal, TextIO
 
 from rich.console import Console
 from rich.markup import escape
-from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeElapsedColumn
+from rich.progress import BarColumn, MofNCompleteColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
 from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text
@@ -74,7 +74,7 @@ class Display:
                 TextColumn("{task.description}"),
                 BarColumn(bar_width=max(6, min(24, self.width - 90))),
                 MofNCompleteColumn(table_column=Column(no_wrap=True)),
-                TimeElapsedColumn(table_column=Column(no_wrap=True)),
+                TimeElapsedColumn(table_column=Column(no_wrap=True)) if self.width >= 100 else SpinnerColumn(),
                 TextColumn("{task.fields[text]}", markup=False, table_column=Column(no_wrap=True, ratio=1)),
                 console=self.console,
                 expand=True,
@@ -114,7 +114,8 @@ class Display:
 
     def held_out(self, done: int, metrics: Mapping[str, str]) -> None:
         """Print an evaluation under the iterations' columns of the same names, followed by its other metrics."""
-        aligned = {name: cell for name, cell in metrics.items() if len(cell) <= self._widths.get(name, -1)}
+        widths = {} if self.mode == "none" else self._widths
+        aligned = {name: cell for name, cell in metrics.items() if len(cell) <= widths.get(name, -1)}
         start = self._aligned({self._unit: "held-out", **aligned}) if aligned else f"held-out {done}/{self._total}"
         self.values(start, {name: cell for name, cell in metrics.items() if name not in aligned})
         self._rows_since_head += 1
@@ -219,7 +220,7 @@ class Display:
 
     def grid(self, table: Table, lines: bool = False, is_detail: bool = False) -> None:
         """A table with a head; lines: between its rows, for texts of several lines. Not shown with progress=none."""
-        if self.mode == "none":
+        if self.mode == "none" and not is_detail:
             return
         heads = (escape(visible(name)) for name in table.head)
         shown = RichTable(*heads, title=escape(message(table.caption)), title_justify="left", show_lines=lines)

@@ -149,7 +149,9 @@ def with_interval(gain: Mean) -> str:
     if gain.stderr is None:
         return f"{gain.mean:+.3f}"
     width = t_quantile(Z_95, gain.num_values) * gain.stderr
-    return f"{gain.mean:+.3f} ({gain.mean - width:.3f} to {gain.mean + width:.3f})".replace(" ", "\u00a0")
+    digits = max(3, min(8, 1 - math.floor(math.log10(width or 1))))
+    interval = f"{gain.mean - width:.{digits}f} to {gain.mean + width:.{digits}f}"
+    return f"{gain.mean:+.{digits}f} ({interval})".replace(" ", "\u00a0")
 
 
 def measure_name(measure: str) -> str:
