@@ -26,6 +26,7 @@ List the runs in or below the directories (default: runs), with their state, mai
 A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Repeat its
 command with resume=redo to run it again, or with resume=keep to accept it."""
 COLUMNS = ("run", "stage", "state", "result", "parents", "size")
+MAX_PARENTS = 4  # in a row; the evaluation of a sweep has one for each run
 
 
 def main(words: list[str]) -> int:
@@ -47,7 +48,8 @@ def main(words: list[str]) -> int:
         is_missing = is_result_missing(run.path, run.manifest)
         marks = {"collapsed": box.has_collapsed, "result missing": is_missing, "outdated": box.is_outdated}
         state = ", ".join([run.status, *(name for name, is_set in marks.items() if is_set)])
-        parents = ", ".join(dict.fromkeys(parent.name for _, parent in box.parents))
+        names = list(dict.fromkeys(parent.name for _, parent in box.parents))
+        parents = ", ".join(names) if len(names) <= MAX_PARENTS else f"{', '.join(names[:2])} and {len(names) - 2} more"
         size = _size(run.path)
         result = box.metric or _other_result(run)
         rows.append((run.name, run.algorithm, state, result, parents or "-", format_size(size)))

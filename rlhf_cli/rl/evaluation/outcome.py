@@ -91,6 +91,8 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     if state.iteration in state.collapsed_steps:
         alarms = [name for name in COLLAPSE if f"alarm/{name}" in state.last_eval]
         outcome = _best(state, f"It has {highest}. The last policy has collapsed ({', '.join(alarms)})", lost)
+        if DIVERGED in state.raised:  # its reward has fallen, so its responses are not as intended
+            return outcome
         options = " ".join(f"{config.stage}.alarms.{name}=0" for name in alarms)
         return outcome._replace(advice=f"If the responses of last_policy/ are as intended, use it, and set {options}.")
     excess = excess_of(config, state)

@@ -56,11 +56,11 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
     if outcome.iteration == 0:
         return [f"no gain in held-out {measure_name(measure)}: the result is the initial policy"]
     facts = [f"95% interval on {gain.num_values} prompts"] if gain.stderr is not None else []
-    labels = {"eval_kl": "KL", "alignment_tax": "alignment tax"}
+    parent = config.models.continued_run
+    labels = {"eval_kl": "KL to the reference" if parent else "KL", "alignment_tax": "alignment tax"}
     facts += [f"{label} {metrics[name]:.2f}" for name, label in labels.items() if name in metrics]
-    if parent := config.models.continued_run:
-        facts.append(f"with the gain over {parent} and the KL to the reference")
-    lines = [", ".join([f"{whose}gain in {measure_name(measure)}: {with_interval(gain)}", *facts])]
+    subject = f"{whose}gain in {measure_name(measure)}" + (f" over {parent}" if parent else "")
+    lines = [", ".join([f"{subject}: {with_interval(gain)}", *facts])]
     others = {name: paired_gain(state, outcome.iteration, name) for name in _sources(state) if name != measure}
     by_source = [f"gain in {measure_name(name)}: {with_interval(other)}" for name, other in others.items() if other]
     return [*lines, "; ".join(by_source)] if by_source else lines

@@ -71,10 +71,10 @@ def show_closing(
     if warnings and room(lines, recaps, ending) < 0:
         above = recaps
         recaps = wrapped(f"see the warnings above: {', '.join(dict.fromkeys(notice.name for notice in warnings))}")
-    if (excess := -room(lines, recaps, ending)) > 0:
+    if room(lines, recaps, ending) < 0:
         above = [*wrapped(result[-1]), *above]
-        kept = max(len(wrapped(*result[:-1])) + 1, len(lines) - excess)
-        lines[kept - 1 :] = [textwrap.shorten(" ".join(lines[kept - 1 :]), width, placeholder=" ...")]
+        start = textwrap.shorten(result[-1].partition(". ")[0], 2 * min(width, 80), placeholder="")
+        lines = wrapped(*result[:-1], f"{start} (see above)")
     for extra in extras:
         if room(lines, recaps, ending, wrapped(extra)) >= 0:
             lines += wrapped(extra)
