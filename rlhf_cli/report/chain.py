@@ -14,7 +14,7 @@ from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
 
 BOX_WIDTH = 260
-BOX_HEIGHT = 112
+BOX_HEIGHT = 92
 COLUMN_GAP = 48
 ROW_GAP = 12
 
@@ -117,7 +117,6 @@ def draw_chain(steps: Sequence[Sequence[ChainBox]]) -> Drawing:
             start_x = places[parent][0] + BOX_WIDTH
             start_y = places[parent][1] + BOX_HEIGHT // 2
             end_y = y + BOX_HEIGHT // 2
-            # It leaves its row at once, to pass below the boxes of the columns in between.
             edges.append(f"M{start_x},{start_y} C{start_x + COLUMN_GAP},{end_y} {start_x},{end_y} {x},{end_y}")
     width = max(x for x, _ in places.values()) + BOX_WIDTH
     return Drawing(places, edges, width, max(y for _, y in places.values()) + BOX_HEIGHT)

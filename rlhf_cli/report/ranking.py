@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import cycle, islice
+from itertools import count, cycle, islice
 from statistics import fmean
 from typing import NamedTuple
 
@@ -18,12 +18,13 @@ from rlhf_cli.notices import affecting_result, stored_notices
 from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord, attempt
 from rlhf_cli.report.settings import differing_options
-from rlhf_cli.runtime.output.plots import Chart, Curve, as_number
+from rlhf_cli.runtime.output.plots import COLOURS, Chart, Curve, as_number
 from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, with_error, with_interval
 from rlhf_cli.schema.stages.info import EVAL_REWARD, KL, REWARD
 from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
 
+GRAY = 6  # in COLOURS
 Scores = dict[Prompt, tuple[float, float]]  # of an evaluation: each response's `Tier` and score
 
 
@@ -52,12 +53,18 @@ class Ranking(NamedTuple):
     verdicts: list[str]
     winners: list[Setting]
 
+    @property
+    def slots(self) -> list[int]:
+        """The `Curve.slot` of each setting. Unsound ones are gray."""
+        colored = (slot for slot in count() if slot % len(COLOURS) != GRAY)
+        return [next(colored) if setting.is_sound else GRAY for setting in self.settings]
+
 
 def labeled_settings(runs: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
     """Group runs by setting, under labels that name the options in which the settings differ."""
     groups = group_by_seed(runs)
     labels = differing_options([group[0] for group in groups])
-    repeated = {label for label, count in Counter(labels).items() if count > 1}
+    repeated = {label for label, number in Counter(labels).items() if number > 1}
     return {
         group[0].name if not label or label in repeated else label: group
         for label, group in zip(labels, groups, strict=True)
@@ -113,7 +120,7 @@ def ranking_charts(ranking: Ranking) -> list[Chart]:
     ):
         curves = [
             Curve(slot, run.name, "seed", [point._replace(error=0.0) for point in points])
-            for slot, setting in enumerate(ranking.settings)
+            for slot, setting in zip(ranking.slots, ranking.settings, strict=True)
             for run in setting.runs
             if (points := run.series(*names))
         ]
@@ -130,7 +137,7 @@ def describe_notices(runs: Sequence[RunRecord]) -> str:
         state += ["edited code"] if run.manifest.get("code_changes") else []
         state += ["average not evaluated"] if run.settings.get("ppo.ema") and run.earlier_result is None else []
         counts.update([*state, *(["COLLAPSED"] if run.has_collapsed else dict.fromkeys(codes))])
-    return ", ".join(name if count == len(runs) else f"{name} ({count})" for name, count in counts.items())
+    return ", ".join(name if number == len(runs) else f"{name} ({number})" for name, number in counts.items())
 
 
 # --- gains

@@ -56,7 +56,7 @@ def differing_options(runs: Sequence[RunRecord]) -> list[str]:
         fractions = {  # of the peers that share each option's value
             f"{key}={as_typed(value)}": sum(peer.get(key, value) == value for peer in peers) / len(peers)
             for key, value in flatten(run.requested)
-            if not key.startswith((*MAY_DIFFER, "train.seed"))
+            if value is not None and not key.startswith((*MAY_DIFFER, "train.seed"))
         }
         differing = [word for word, fraction in fractions.items() if fraction < 1]
         unusual = [word for word in differing if fractions[word] <= 0.5]
