@@ -47,6 +47,7 @@ nav:
       - guides/export.md
       - guides/runs.md
       - guides/configs.md
+      - guides/sweep.md
       - guides/python.md
   - Topics:
       - topics/data.md

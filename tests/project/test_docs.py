@@ -142,7 +142,7 @@ def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.Monkey
     assert main(["init", str(project)]) == 0
     wrong = []
     for command, where in {command: where for where, command in commands()}.items():
-        monkeypatch.chdir(project if where.startswith("pipeline.md:") else tmp_path)
+        monkeypatch.chdir(project if where.startswith(("pipeline.md:", "sweep.md:")) else tmp_path)
         _, stage, *words = [word for word in shlex.split(command) if word != "..."]
         flags, words = _split_flags(words)
         for own in re.findall(r" conf=(\S+\.yaml)", command):  # the user's own file, or that of an earlier run
