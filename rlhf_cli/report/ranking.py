@@ -5,7 +5,6 @@ A setting is a group of runs that differ only in their seed.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,23 +21,23 @@ from rlhf_cli.runtime.output.plots import COLOURS, Chart, Curve, as_number
 from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, with_error, with_interval
 from rlhf_cli.schema.stages.info import EVAL_REWARD, KL, REWARD
 from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
+from rlhf_cli.stats.gains import prompt_gains
 from rlhf_cli.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
 
 GRAY = 6  # in COLOURS
-Scores = dict[Prompt, tuple[float, float]]  # of an evaluation: each response's `Tier` and score
 
 
 @dataclass(eq=False)
 class Setting:
-    """scores: those of the initial and the delivered policy, by the seed of each run that has them."""
+    """gains: of the delivered policy on each prompt, by the seed of each run that has them."""
 
     label: str
     runs: Sequence[RunRecord]
-    scores: dict[object, tuple[Scores, Scores]] = field(default_factory=dict)
+    gains: dict[object, dict[Prompt, float]] = field(default_factory=dict)
 
     @cached_property
     def gain(self) -> Mean | None:
-        return _over_seeds([_difference(*_on_one_floor(after, before)) for before, after in self.scores.values()])
+        return _over_seeds(list(self.gains.values()))
 
     @property
     def is_sound(self) -> bool:
@@ -76,7 +75,7 @@ def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
     settings = [Setting(label, runs) for label, runs in groups.items()]
     comparable: dict[GainConditions, list[Setting]] = {}
     for setting in settings:
-        if (conditions := _read_scores(setting)) and setting.gain:
+        if (conditions := _read_gains(setting)) and setting.gain:
             comparable.setdefault(conditions, []).append(setting)
     if not comparable:
         return None
@@ -143,8 +142,8 @@ def describe_notices(runs: Sequence[RunRecord]) -> str:
 # --- gains
 
 
-def _read_scores(setting: Setting) -> GainConditions | None:
-    """Fill in the scores of the finished runs that one reward has scored throughout, and return their conditions."""
+def _read_gains(setting: Setting) -> GainConditions | None:
+    """Fill in the gains of the finished runs that one reward has scored throughout, and return their conditions."""
     conditions = None
     for run in setting.runs:
         samples = dict(run.samples)
@@ -155,34 +154,14 @@ def _read_scores(setting: Setting) -> GainConditions | None:
         conditions = conditions or own
         if own is not None and own == conditions:
             column = EVAL_COLUMNS.get(own.measure, own.measure)
-            pair = _scores(samples[0], column), _scores(samples[run.delivered], column)
-            setting.scores[repr(run.settings.get("train.seed"))] = pair
+            gains = prompt_gains(_scores(samples[0], column), _scores(samples[run.delivered], column))
+            setting.gains[repr(run.settings.get("train.seed"))] = gains
     return conditions
 
 
-def _scores(responses: Responses, column: str) -> Scores:
+def _scores(responses: Responses, column: str) -> dict[Prompt, tuple[float, float]]:
     known = ((prompt, row) for prompt, row in responses.items() if as_number(row.get(column)) is not None)
     return {prompt: (as_number(row.get("tier")) or 0, row[column]) for prompt, row in known}
-
-
-def _on_one_floor(*evaluations: Scores) -> list[dict[Prompt, float]]:
-    """Return the scores of each evaluation, with the responses that rank last lowered to the lowest floor of any.
-
-    An evaluation puts them just below its own worst response, so two would pay differently for the same truncation.
-    """
-    lowest = min((value for each in evaluations for tier, value in each.values() if not tier), default=math.inf)
-    floors: dict[float, float] = {}
-    for each in evaluations:
-        for tier, highest in dict(sorted(each.values())).items():
-            floors[tier] = min(highest, floors.get(tier, lowest))
-    return [
-        {prompt: min(value, floors[tier]) if tier else value for prompt, (tier, value) in each.items()}
-        for each in evaluations
-    ]
-
-
-def _difference(first: Mapping[Prompt, float], second: Mapping[Prompt, float]) -> dict[Prompt, float]:
-    return {prompt: value - second[prompt] for prompt, value in first.items() if prompt in second}
 
 
 def _over_seeds(by_seed: Sequence[Mapping[Prompt, float]]) -> Mean | None:
@@ -193,13 +172,10 @@ def _over_seeds(by_seed: Sequence[Mapping[Prompt, float]]) -> Mean | None:
 
 def _lead(first: Setting, second: Setting) -> Mean | None:
     """The difference of two gains, prompt by prompt. Equal seeds are paired; a setting with fewer repeats its runs."""
-    shared = [seed for seed in first.scores if seed in second.scores]
-    runs = [[each.scores[seed] for seed in dict.fromkeys([*shared, *each.scores])] for each in (first, second)]
-    leads = []
-    for ours, theirs in islice(zip(*map(cycle, runs), strict=False), max(map(len, runs))):
-        before, after, their_before, their_after = _on_one_floor(*ours, *theirs)
-        leads.append(_difference(_difference(after, before), _difference(their_after, their_before)))
-    return _over_seeds(leads)
+    shared = [seed for seed in first.gains if seed in second.gains]
+    runs = [[each.gains[seed] for seed in dict.fromkeys([*shared, *each.gains])] for each in (first, second)]
+    pairs = islice(zip(*map(cycle, runs), strict=False), max(map(len, runs)))
+    return _over_seeds([{prompt: a[prompt] - b[prompt] for prompt in a if prompt in b} for a, b in pairs])
 
 
 # --- words
@@ -235,7 +211,7 @@ def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | 
     else:
         rivals = "is ahead of every other stable setting" if leads else "is the only stable setting"
         verdict = f"Clear winner: {best.label} {gain}, and {rivals}."
-    has_seeds = all(len(setting.scores) > 1 for setting in settings if setting.is_sound)
+    has_seeds = all(len(setting.gains) > 1 for setting in settings if setting.is_sound)
     caveat = "Intervals are 95%" + ("." if has_seeds else "; with one seed, they omit the variation between seeds.")
     measured = {repr(_measured_limits(run)) for setting in settings for run in setting.runs if run.status == "complete"}
     if len(measured) > 1:
@@ -258,7 +234,7 @@ def _row(prefix: str, setting: Setting) -> list[Cell]:
     totals = "/".join(dict.fromkeys(str(run.num_iterations) for run in finished))
     return [
         prefix + setting.label,
-        str(len(setting.scores)),
+        str(len(setting.gains)),
         setting.gain and with_error(setting.gain.mean, setting.gain.stderr),
         mean([run.final_metrics.get("eval_kl") for run in finished]),
         mean([max((point.y for run in setting.runs for point in run.series("eval_kl")), default=None)]),

@@ -8,6 +8,7 @@ import pytest
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.report.ranking import rank_settings
 from rlhf_cli.report.runs import read_run
+from rlhf_cli.runtime.output.tables import with_interval
 from rlhf_cli.stats.means import Z_95, t_quantile
 from tests.support.rl_cases import Runs, function, rows, said
 
@@ -34,7 +35,7 @@ def test_a_run_ends_with_the_paired_gain_of_its_result(stage, num_ranks, run_on_
 def test_the_ranking_agrees_with_a_run_whose_responses_rank_last(run_on_ranks, tmp_path):
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
-    metrics = runs.run(run_dir, "reward.rules=[{pattern: 'a', action: score, score: 0}]", "optim.lr=0.01")
+    runs.run(run_dir, "reward.rules=[{pattern: 'a', action: score, score: 0}]", "optim.lr=0.01")
     assert {row["tier"] for row in rows(run_dir / "samples" / "eval_00000000.jsonl")} == {0, 2}
     (setting,) = rank_settings({"run": [read_run(run_dir, "run")]}).settings
-    assert setting.gain.mean == pytest.approx(metrics["eval_reward"] - metrics["eval_reward_before"])
+    assert f"gain in reward: {with_interval(setting.gain)}" in said(run_dir)

@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 
 from rlhf_cli.rl.evaluation.outcome import Outcome
-from rlhf_cli.rl.evaluation.selection import difference, evaluation_at
+from rlhf_cli.rl.evaluation.selection import Evaluation, comparable, evaluation_at
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import measure_name, with_error, with_interval
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import SelectionPlan
-from rlhf_cli.stats.means import Mean
+from rlhf_cli.stats.gains import prompt_gains
+from rlhf_cli.stats.means import Mean, mean_of
 
 OTHERS = {"eval_kl_per_token": "KL/token", "alignment_tax": "tax"}
 
@@ -23,8 +25,15 @@ def paired_gain(state: RlState, iteration: int, measure: str | None) -> Mean | N
     result = evaluation_at(state.evaluations, iteration)
     if measure is None or start is None or result is None or measure not in start["values"].keys() & result["values"]:
         return None
-    gain = difference(result, start, measure)
+    gain = mean_of(prompt_gains(_scores(start, start, measure), _scores(start, result, measure)).values())
     return gain if gain.num_values else None
+
+
+def _scores(start: Evaluation, evaluation: Evaluation, measure: str) -> dict[int, tuple[float, float]]:
+    """The tier and the score of each scored response, as samples/eval_N.jsonl has them."""
+    values = comparable([start, evaluation], measure)[1].tolist()
+    tiers = evaluation["tiers"].get(measure, [0] * len(values))
+    return {number: (tiers[number], value) for number, value in enumerate(values) if not math.isnan(value)}
 
 
 def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState, metrics: Mapping[str, float]) -> None:
