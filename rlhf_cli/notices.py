@@ -287,12 +287,13 @@ def stored_notices(manifest: Mapping[str, Any]) -> list[Notice]:
 def has_collapsed(manifest: Mapping[str, Any]) -> bool:
     """Whether a run has diverged, or ended with a collapsed policy. Its result may be an earlier, sound one.
 
-    A finished RL run stores its own decision. For any other run, and for those of earlier releases, its alarms decide.
+    A finished RL run stores its own decision. In one of an earlier release, any alarm of a collapse counts.
     """
     selection = manifest.get("selection")
     if isinstance(selection, dict) and "collapsed" in selection:
         return bool(selection["collapsed"])
-    return any(notice.name in (DIVERGED, *COLLAPSE) for notice in stored_notices(manifest))
+    alarms = (DIVERGED, *COLLAPSE) if manifest.get("status") == "complete" else (DIVERGED,)
+    return any(notice.name in alarms for notice in stored_notices(manifest))
 
 
 def lasting(notices: Iterable[Notice]) -> list[Notice]:

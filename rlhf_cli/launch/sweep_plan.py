@@ -16,7 +16,7 @@ from rlhf_cli.launch.sweep_dirs import name_runs
 from rlhf_cli.launch.sweep_words import Combination, combinations
 from rlhf_cli.notices import notify
 from rlhf_cli.run.steps import SWEEP_NAMES, SWEEP_TABLE
-from rlhf_cli.schema import STAGES
+from rlhf_cli.schema import STAGES, RlConfig
 
 
 class Run(NamedTuple):
@@ -77,6 +77,9 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
         else:
             planned.append(Run(number, runs[number].label, run_words, where, composed))
     _note_equal_runs(planned)
+    configs = [run.composed.config for run in planned if not (run.composed.problems or run.composed.unmet)]
+    if any(isinstance(config, RlConfig) and config.selection and not config.has_held_out for config in configs):
+        notify("sweep", "no prompts are held out, so the settings cannot be ranked; set data.num_held_out=128")
     first = next(iter(bases.values()), default)
     table = (first if len(set(bases.values())) == 1 else first.parent) / SWEEP_TABLE
     labels = [run.label for run in runs.values()]

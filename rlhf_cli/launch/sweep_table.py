@@ -44,10 +44,7 @@ def summary(rows: Sequence[Mapping[str, Any]], directory: Path, width: int) -> l
     settings = dict(zip(labels, groups, strict=True))
     ranking = rank_settings(settings)
     lines = [*_as_text(ranking.table if ranking else _means(settings), width), *failures]
-    verdicts = ranking.verdicts if ranking else []
-    if ranking is None and any(run.group == "policies" and run.lines and not run.samples for run, *_ in groups):
-        verdicts = ["Settings are ranked by their gain on held-out prompts; set data.num_held_out or data.eval_path."]
-    for verdict in verdicts:
+    for verdict in ranking.verdicts if ranking else ():
         lines += textwrap.wrap(verdict, width, break_long_words=False, break_on_hyphens=False)
     if ranking and ranking.settings[0].is_sound:
         lines += ["the runs of the first row:", *(f"  {run.path}" for run in ranking.settings[0].runs)]

@@ -17,6 +17,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep, split
+from rlhf_cli.launch.sweep_plan import plan_sweep
 from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.schema.bare_paths import with_quoted_paths
 
@@ -196,6 +197,13 @@ def test_a_sweep_runs_every_combination_and_prints_a_table(monkeypatch, capsys):
         "failed with exit code 2: optim.lr=0.001 train.seed=1",
         "next: rlhf report sweep",
     ]
+
+
+@pytest.mark.parametrize("num_held_out", [0, 16])
+def test_a_sweep_that_cannot_be_ranked_says_so_before_it_starts(num_held_out, notice_handler):
+    words = [*INPUTS, "reward.sources=[{type: math}]", "optim.lr=0.1,0.2", "run_dir=s"]
+    plan_sweep("grpo", [*words, *[f"data.num_held_out={num_held_out}"] * bool(num_held_out)])
+    assert [notice.name for notice in notice_handler.notices] == ([] if num_held_out else ["sweep"])
 
 
 def test_a_signal_after_the_last_step_of_a_run_stops_the_sweep_once(monkeypatch):

@@ -160,6 +160,13 @@ def test_a_truncation_costs_every_run_the_same(tmp_path):
     assert list(gains(ranked(tmp_path)).values()) == [0, -1]
 
 
+def test_a_very_bad_response_does_not_raise_a_gain(tmp_path):
+    """The initial policy truncates the first response, and both runs end it."""
+    for lr, last in ((0.1, 0), (0.2, -20)):
+        trained(tmp_path, lr, [0, 0, 0, last], columns=lambda step, i: {} if step or i else {"tier": 1, "score": -9.0})
+    assert gains(ranked(tmp_path)) == {"optim.lr=0.1": 14 / 4, "optim.lr=0.2": (14 - 20) / 4}
+
+
 def test_another_run_does_not_change_a_gain(tmp_path):
     trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"tier": 1, "score": -9.1} if step and i == 3 else {})
     alone = gains(ranked(tmp_path)).popitem()[1]
@@ -187,7 +194,9 @@ def test_alarms_decide_on_a_collapse_only_if_the_run_did_not(tmp_path):
     alarms = {"alarms": [{"name": "distinct_2_drop", "step": 2, "message": "m"}]}
     trained(tmp_path, 0.1, SMALL, more=alarms)
     trained(tmp_path, 0.2, LARGE, more=alarms | {"selection": {"iteration": 4, "reason": "as 0.5.0 stored it"}})
-    assert [row[-1] for row in ranked(tmp_path).table.rows] == ["distinct_2_drop", "COLLAPSED"]
+    trained(tmp_path, 0.3, LARGE, more=alarms | {"selection": None, "status": "running"})
+    notices = [row[-1] for row in ranked(tmp_path).table.rows]
+    assert notices == ["distinct_2_drop", "COLLAPSED", "running, distinct_2_drop"]
 
 
 # --- where it is shown

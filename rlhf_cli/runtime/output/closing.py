@@ -75,6 +75,8 @@ def show_closing(
         above = [*wrapped(result[-1]), *above]
         start = textwrap.shorten(result[-1].partition(". ")[0], 2 * min(width, 80), placeholder="")
         lines = wrapped(*result[:-1], f"{start} (see above)")
+    if room(lines, recaps, ending) < 0:
+        ending[0] = f"details: {Path(*log.parts[-2:])}"
     for extra in extras:
         if room(lines, recaps, ending, wrapped(extra)) >= 0:
             lines += wrapped(extra)
