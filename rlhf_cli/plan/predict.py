@@ -67,19 +67,19 @@ def predict_sft(config: SftConfig, length: int, world_size: int, device: Device)
     on_gpu = device.num_bytes is not None
     architecture = load_config(str(config.model.path))
     dtype = planned_dtype(config.model, on_gpu)
-    needs = memory.estimate_memory(
+    training = memory.TrainingMemory(
         architecture,
         config.model,
         config.lora,
         config.deepspeed,
         dtype,
         world_size,
-        config.train.micro_batch_size,
         length,
         on_cpu=not on_gpu,
         sequence_parallel=config.train.sequence_parallel,
         is_packed=config.data.packing,
     )
+    needs = training.estimate(config.train.micro_batch_size, config.model.recomputed_fraction)
     peak = sum(needs.device.values())
     whole_gpu = peak + memory.CUDA_CONTEXT if on_gpu else None
     return Prediction(peak, whole_gpu, _training_speed(config, world_size, device), None)

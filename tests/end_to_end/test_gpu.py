@@ -23,7 +23,7 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.models.memory.estimate import estimate_memory
+from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
 from rlhf_cli.rollout.request import Request
@@ -241,7 +241,7 @@ def bytes_held(lora: LoraConfig, group: str, num_layers: int) -> tuple[int, int]
         engine.backward(engine.forward(input_ids=ids, targets=ids))
         engine.step(1e-5)
     settings = LoadedModelConfig(path="x", gradient_checkpointing=True)
-    said = estimate_memory(config, settings, lora, deepspeed, torch.bfloat16, 8, 4, 512, on_cpu=False)
+    said = TrainingMemory(config, settings, lora, deepspeed, torch.bfloat16, 8, 512, on_cpu=False).estimate(4, 1.0)
     return simulated_gpu.held.peak, sum(said.device.values())
 
 

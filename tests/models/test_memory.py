@@ -19,7 +19,7 @@ from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.row_layout import enable_layouts
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, estimate_memory, row_room, rows_at_once
+from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, TrainingMemory, row_room, rows_at_once
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
@@ -38,7 +38,10 @@ def estimate(config: PretrainedConfig | None = None, zero: dict[str, Any] | None
     usual = {"model": ModelConfig(), "lora": LoraConfig(), "dtype": torch.bfloat16, "world_size": 8, "on_cpu": False}
     usual |= {"micro_batch_size": 1, "length": 512}
     deepspeed = DeepspeedConfig(json={"zero_optimization": zero or {"stage": 3}})
-    return estimate_memory(config or LlamaConfig(), deepspeed=deepspeed, **(usual | more))
+    settings = usual | more
+    num_rows = settings.pop("micro_batch_size")
+    training = TrainingMemory(config or LlamaConfig(), deepspeed=deepspeed, **settings)
+    return training.estimate(num_rows, settings["model"].recomputed_fraction)
 
 
 def test_llama_7b_by_hand() -> None:

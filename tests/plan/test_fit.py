@@ -10,7 +10,7 @@ import torch
 from rlhf_cli import notices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.models.memory.estimate import cache_bytes, estimate_memory
+from rlhf_cli.models.memory.estimate import TrainingMemory, cache_bytes
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.inference import PolicyPlan
 from rlhf_cli.plan.rl.workload import RlWorkload
@@ -132,7 +132,8 @@ def test_vllms_share_by_hand():
 def test_every_family_can_be_estimated(name):
     config = family_config(name)
     config.architectures = [FAMILIES[name].architecture]
-    found = estimate_memory(config, ModelConfig(), LoraConfig(), DeepspeedConfig(), torch.float32, 1, 1, 32, True)
+    training = TrainingMemory(config, ModelConfig(), LoraConfig(), DeepspeedConfig(), torch.float32, 1, 32, True)
+    found = training.estimate(1, 0.0)
     assert found.total_params == sum(parameter.numel() for parameter in family_model(name).parameters())
     assert 0 < VllmNeeds(VllmConfig(), config, torch.float32, 32).weights < 2 * 4 * found.total_params
 

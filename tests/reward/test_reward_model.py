@@ -27,7 +27,7 @@ from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.lora.plan import lora_targets
-from rlhf_cli.models.memory.estimate import estimate_memory
+from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
 from rlhf_cli.reward import open_reward
@@ -249,9 +249,9 @@ def test_the_head_is_trained_whatever_else_is() -> None:
 
 def test_memory_is_counted_without_a_vocabulary_head() -> None:
     plain = tiny_config()
-    estimate = lambda lora, config: estimate_memory(
-        config, ModelConfig(), lora, DeepspeedConfig(json={}), FP32, 1, 4, 16, on_cpu=True
-    )
+    estimate = lambda lora, config: TrainingMemory(
+        config, ModelConfig(), lora, DeepspeedConfig(json={}), FP32, 1, 16, on_cpu=True
+    ).estimate(4, 0.0)
     model, config = tiny_reward(labels=LABELS), reward_head.reward_config(plain, LABELS)
     found, policy, adapted = estimate(LoraConfig(), config), estimate(LoraConfig(), plain), estimate(LORA, config)
     assert found.trainable_params == count_parameters(model).total

@@ -71,31 +71,12 @@ class MemoryEstimate(NamedTuple):
     host: int
 
 
-def estimate_memory(
-    config: PretrainedConfig,
-    model: LoadedModelConfig,
-    lora: LoraConfig,
-    deepspeed: DeepspeedConfig,
-    dtype: torch.dtype,
-    world_size: int,
-    micro_batch_size: int,
-    length: int,
-    on_cpu: bool,
-    sequence_parallel: int = 1,
-    is_packed: bool = False,
-    image_tokens: int = 0,
-) -> MemoryEstimate:
-    """What one rank needs for micro-batches of (micro_batch_size, length) tokens; formulas at the top of this file.
+class TrainingMemory:
+    """What one rank needs for rows of `length` tokens; formulas at the top of this file.
 
+    One pass over the model serves any micro-batch size and fraction of recomputed blocks.
     image_tokens: the most in a row.
     """
-    settings = (config, model, lora, deepspeed, dtype, world_size)
-    training = TrainingMemory(*settings, length, on_cpu, sequence_parallel, is_packed, image_tokens)
-    return training.estimate(micro_batch_size, model.recomputed_fraction)
-
-
-class TrainingMemory:
-    """`estimate_memory` for any micro-batch size and fraction of recomputed blocks, from one pass over the model."""
 
     def __init__(
         self,
