@@ -94,14 +94,12 @@ def agree_on_engine(
     config: RlConfig | GenerateConfig | EvaluateConfig,
     ranks: Ranks,
     report: Callable[[str], None],
-    choose: Callable[[], tuple[EngineName, str]] | None = None,
     processors: Sequence[Processor | None] = (),
 ) -> EngineName:
     """The engine to use, the same on every rank.
 
     Args:
         report: Receives the choice if the setting is `auto`.
-        choose: This rank's choice and its reason; by default `choose_engine`.
         processors: As for `choose_engine`.
 
     Raises:
@@ -113,7 +111,7 @@ def agree_on_engine(
             check_images(config.generation.vllm, processor, has_gpu)
     if config.generation.engine != "auto":
         return config.generation.engine
-    choice = choose() if choose else choose_engine(config, has_gpu, processors)
+    choice = choose_engine(config, has_gpu, processors)
     engine, why = min(gather_objects(choice))  # own, if any rank needs it
     report(f"generation.engine=auto: {engine}, since {why}")
     return engine
