@@ -16,6 +16,7 @@ from rlhf_cli.reward.dry_run import Workload, try_sources
 from rlhf_cli.reward.judge.client import Judge, VerdictStore
 from rlhf_cli.reward.judge.pairs import Pair, compare_pairs
 from rlhf_cli.reward.judge.position import MOSTLY_TIES, BothOrders, position_bias
+from rlhf_cli.reward.judge.prompts import comparison_question
 from rlhf_cli.reward.judge.source import matches
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
@@ -75,7 +76,8 @@ THINKING = {"type": "thinking", "thinking": [{"type": "text", "text": "[[A]]"}]}
 def test_replies(server, reply, verdict):
     server.answers = [reply]
     judge = Judge(JudgeConfig(url=server.url, model="m", prompt="{b} {prompt} {a}"), "evaluate.judge")
-    assert judge.compare("p {a}", "A {b}", "B", lambda _: None).better == verdict
+    question = comparison_question(judge.prompt, "p {a}", "A {b}", "B")
+    assert judge.decide(question, lambda _: None).better == verdict
     assert server.asked == [{"model": "m", "messages": [{"role": "user", "content": "B p {a} A {b}"}]}]
 
 

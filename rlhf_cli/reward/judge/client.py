@@ -15,7 +15,7 @@ from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.files import whole_rows
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.client import JsonServer, Refused
-from rlhf_cli.reward.judge.prompts import COMPARISON, Question, comparison_question, read_verdict
+from rlhf_cli.reward.judge.prompts import COMPARISON, Question, read_verdict
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, Stats
 from rlhf_cli.runtime.process import StopRequested
@@ -88,10 +88,6 @@ class Judge(JsonServer):
         self.token_limit_name = "max_tokens"
         self.has_given_verdict = False
         self._problems_of_parts: list[tuple[str, str | None]] = []
-
-    def compare(self, prompt: str, a: str, b: str, waiting: Progress) -> Verdict:
-        """Whether response a or b is better. See `decide`."""
-        return self.decide(comparison_question(self.prompt, prompt, a, b), waiting)
 
     def decide(self, question: Question, waiting: Progress) -> Verdict:
         """Send one request. A refused prompt has no verdict; any other failure of the server raises RunFailed.
