@@ -226,14 +226,12 @@ class Batch(NamedTuple):
 
     There is no attention mask. Padding stands behind the tokens, where causal attention never looks, and without a mask
     the kernels that need none can run. In packed batches position_ids that start again at 0 part the documents
-    (transformers keeps attention inside them with use_cache=False and no mask). num_targets: targets that count, in the
-    whole batch. images: of all rows, in order.
+    (transformers keeps attention inside them with use_cache=False and no mask). images: of all rows, in order.
     """
 
     input_ids: torch.Tensor
     position_ids: torch.Tensor
     targets: torch.Tensor
-    num_targets: int
     images: Images = ()
 
     def to(self, device: torch.device) -> Batch:
@@ -275,10 +273,9 @@ def collate(
         targets = np.where(np.append(trained[1:], False), np.roll(input_ids, -1), IGNORED)
         lines.append((input_ids, position_ids, targets))
     input_ids, position_ids, targets = (np.stack(tensor) for tensor in zip(*lines, strict=True))
-    num_targets = int((targets != IGNORED).sum())
     images = tuple(image for rows in micro_batch for index in rows for image in source.images_of(index))
     tensor = torch.from_numpy
-    return Batch(tensor(input_ids), tensor(position_ids), tensor(targets), num_targets, images)
+    return Batch(tensor(input_ids), tensor(position_ids), tensor(targets), images)
 
 
 class GroupBatch(NamedTuple):

@@ -146,7 +146,7 @@ def test_collate_by_hand() -> None:
         assert [tensor.tolist() for tensor in batch[:3]] == expected
         assert {tensor.dtype for tensor in batch[:3]} == {torch.int64}
         # so every rank knows the global count without talking
-        assert batch.num_targets == rows.num_trained([row for bins in micro_batch for row in bins])
+        assert (batch.targets != X).sum() == rows.num_trained([row for bins in micro_batch for row in bins])
 
 
 def test_collate_comparisons_by_hand() -> None:
