@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
@@ -16,6 +15,7 @@ from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
+from rlhf_cli.run.lengths import with_values
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.schema import RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import AUTO, Unset
@@ -96,10 +96,10 @@ def _apply(
 ) -> SupervisedT:
     """Return the config with plain numbers for all unset options, and report them."""
     for key, value in derived.items():
-        config = _with_option(config, key, int(value) if key == BATCH else float(value))
-    config = _with_option(config, EPOCHS, float(config.train.epochs))  # still unset if train.max_steps overrides it
+        config = with_values(config, {key: int(value) if key == BATCH else float(value)})
+    config = with_values(config, {EPOCHS: float(config.train.epochs)})  # still unset if train.max_steps overrides it
     if config.optim.lr == 0:  # the rate for the model's size, whatever the data
-        config = _with_option(config, RATE, defaults.rates_for(config.tuning, hidden_size, config.lora.enabled).long)
+        config = with_values(config, {RATE: defaults.rates_for(config.tuning, hidden_size, config.lora.enabled).long})
         report(f"optim.lr: {config.optim.lr:.1e}, chosen from the policy's hidden size")
     train = config.train
     follow_data = (BATCH, EPOCHS, RATE, *config.options_following_rate)
@@ -112,14 +112,9 @@ def _apply(
     if isinstance(train.micro_batch_size, Unset):
         return with_micro_batch(config, world_size)
     if train.micro_batch_tokens == AUTO:  # only an unset size leaves the choice to the memory plan
-        config = _with_option(config, "train.micro_batch_tokens", None)
+        config = with_values(config, {"train.micro_batch_tokens": None})
     rows_per_rank = math.ceil(train.global_batch_size / train.data_size(world_size))  # fewer with a derived batch
-    return _with_option(config, "train.micro_batch_size", min(train.micro_batch_size, rows_per_rank))
-
-
-def _with_option(config: ConfigT, key: str, value: float | None) -> ConfigT:
-    section, name = key.split(".")
-    return replace(config, **{section: replace(getattr(config, section), **{name: value})})
+    return with_values(config, {"train.micro_batch_size": min(train.micro_batch_size, rows_per_rank)})
 
 
 def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
@@ -128,7 +123,7 @@ def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
         return config
     # As without sequence parallelism, which would otherwise save no memory.
     size = defaults.micro_batch_size_for(config.batch.rows_per_step, world_size)
-    return _with_option(config, "train.micro_batch_size", size)
+    return with_values(config, {"train.micro_batch_size": size})
 
 
 def _counted(count: int, noun: str) -> str:

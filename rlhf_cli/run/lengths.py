@@ -97,7 +97,7 @@ def _auto_keys(config: Any) -> list[str]:
     return [key for key in (SEQUENCE, PROMPT, RESPONSE) if options.get(key) in (AUTO, MEASURED)]
 
 
-def with_values(config: Any, values: dict[str, Any]) -> Any:
+def with_values(config: ConfigT, values: dict[str, Any]) -> ConfigT:
     for key, value in values.items():
         section, name = key.split(".")
         config = replace(config, **{section: replace(getattr(config, section), **{name: value})})
