@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import shutil
+from itertools import chain
 from pathlib import Path
 
 import datasets
@@ -15,7 +16,7 @@ from rlhf_cli.data.read.sources import (
     open_eval_sources,
     open_source,
     open_sources,
-    read_rows,
+    read_files,
     with_recorded_commits,
 )
 from rlhf_cli.errors import DataError
@@ -46,7 +47,7 @@ def repository(folder, *names):
 
 
 def texts(source):
-    return [row.values["text"] for row in read_rows(source, {})]
+    return [row.values["text"] for row in chain.from_iterable(read_files(source, {}))]
 
 
 def files_read(path, split="train"):
