@@ -22,7 +22,7 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.reward.background import BackgroundScorer
 from rlhf_cli.reward.distributed import gather_results, on_main_rank
 from rlhf_cli.reward.judge.source import JudgeSource
-from rlhf_cli.reward.source import Progress, ResponseFormat, ScoredText, Stats, pack_groups, scored_response
+from rlhf_cli.reward.source import Progress, ScoredText, Stats, pack_groups, scored_response
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.sample import Sample
@@ -43,15 +43,8 @@ class EarlyRewards:
         priorities: For `Request.priority`, so that the groups of one call are generated at the same time.
     """
 
-    def __init__(
-        self,
-        models: Models,
-        format: ResponseFormat,
-        parts: Sequence[range],
-        group_size: int,
-        prompt_of: Callable[[int], Prompt],
-    ):
-        self.format = format
+    def __init__(self, models: Models, parts: Sequence[range], group_size: int, prompt_of: Callable[[int], Prompt]):
+        self.format = models.format
         self.group_size = group_size
         self.prompt_of = prompt_of
         self.ranks = models.run.ranks

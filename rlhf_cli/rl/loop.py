@@ -60,7 +60,7 @@ from rlhf_cli.rl.metrics import Clock, Work, iteration_flops
 from rlhf_cli.rl.models import POLICY, Models
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.samples import response_rows, show_samples, write_samples
-from rlhf_cli.rl.scoring import CollectingFailed, SampleScorer
+from rlhf_cli.rl.scoring import CollectingFailed
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.sample import Sample
@@ -161,9 +161,8 @@ class IterationLoop(Generic[StateT]):
         expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
         self._suggest_vllm = partial(suggest_vllm, config, bundle, longest)
         self.monitor = Monitor(config, state)
-        self.scorer = SampleScorer(models)
         self.passes = ForwardPasses(models)
-        self.held_out = HeldOutPrompts(prompts, self.generator, self.scorer, self.passes)
+        self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
         self.eval_prompts = self.held_out.prompts
         if checkpoint is not None and saved_state(checkpoint).get("version", 1) == 1:
             upgrade_state(state, models, len(self.eval_prompts), partial(record_evaluation, config, state))
@@ -345,7 +344,7 @@ class IterationLoop(Generic[StateT]):
         if self._rollout_log is None or self.log is None:
             return
         iteration = self.state.iteration
-        rows = partial(response_rows, self.config, self.scorer.format, samples, scores, columns)
+        rows = partial(response_rows, self.config, self.models.format, samples, scores, columns)
         self._rollout_log.write(iteration, rows())
         every = self.config.logging.log_samples_every
         if every and (iteration - 1) % every == 0:

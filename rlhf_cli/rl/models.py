@@ -44,6 +44,7 @@ from rlhf_cli.plan.rl.sources import (
 )
 from rlhf_cli.reward.model.source import ModelSource, RewardModelInfo, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
+from rlhf_cli.reward.source import response_format
 from rlhf_cli.rollout.engine import BuiltinEngine, EngineName, RolloutEngine
 from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -78,6 +79,7 @@ class Models:
 
     Attributes:
         bundle: The policy's tokenizer and template, which the reference and the critic share.
+        format: What the policy's tokens mean.
         reference: Frozen; call it inside its `gathered()`.
         ends: The end tokens to reconcile when the policy is compared with the reference.
         rewards: The reward sources; use them inside `scoring()`.
@@ -93,6 +95,7 @@ class Models:
     def __init__(self, config: RlConfig, bundle: TokenizerBundle, run: Run, checkpoint: Path | None = None):
         self.config = config
         self.bundle = bundle
+        self.format = response_format(bundle.tokenizer, bundle.template)
         self.run = run
         self.num_read = 0
         self.processor = bundle.used_processor

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.reward.distributed import score_on_all_ranks
-from rlhf_cli.reward.source import response_format, scored_response
+from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.sample import Sample
@@ -20,42 +20,34 @@ class CollectingFailed(RunFailed):
     """Responses could not be generated or scored; raised on all ranks, before anything has changed."""
 
 
-class SampleScorer:
-    """Scores the samples of one policy."""
+def source_values(
+    models: Models, samples: Sequence[Sample], early: EarlyRewards | None = None, is_held_out: bool = False
+) -> dict[str, Tensor]:
+    """Return each source's values, (N,), for `reward.shaping.shape`.
 
-    def __init__(self, models: Models):
-        self.models = models
-        self.run = models.run
-        self.format = response_format(*models.bundle[:2])  # what the policy's tokens mean
+    Args:
+        early: Its next part is these samples.
+        is_held_out: Also call the sources that are held_out_only.
 
-    def source_values(
-        self, samples: Sequence[Sample], early: EarlyRewards | None = None, is_held_out: bool = False
-    ) -> dict[str, Tensor]:
-        """Return each source's values, (N,), for `reward.shaping.shape`.
+    Raises:
+        CollectingFailed: On all ranks, if a source fails on one.
+        StopRequested: On all ranks.
+    """
 
-        Args:
-            early: Its next part is these samples.
-            is_held_out: Also call the sources that are held_out_only.
+    def check_stop(scored: int) -> None:
+        if models.run.watch.requested:
+            raise StopRequested
 
-        Raises:
-            CollectingFailed: On all ranks, if a source fails on one.
-            StopRequested: On all ranks.
-        """
-
-        def check_stop(scored: int) -> None:
-            if self.run.watch.requested:
-                raise StopRequested
-
-        texts = [scored_response(sample, self.format) for sample in samples]
-        with self.models.scoring(is_held_out) as rewards:
-            skipped = [] if is_held_out else [source.name for source in rewards.subset(held_out_only=True).sources]
-            try:
-                known = {}
-                if early is not None:
-                    known = early.finish(check_stop)
-                    skipped += early.busy
-                return score_on_all_ranks(rewards, texts, self.run.ranks, check_stop, known, skipped).by_source
-            except RlhfError as error:
-                if out_of_memory(error):
-                    raise
-                raise CollectingFailed(str(error)) from error
+    texts = [scored_response(sample, models.format) for sample in samples]
+    with models.scoring(is_held_out) as rewards:
+        skipped = [] if is_held_out else [source.name for source in rewards.subset(held_out_only=True).sources]
+        try:
+            known = {}
+            if early is not None:
+                known = early.finish(check_stop)
+                skipped += early.busy
+            return score_on_all_ranks(rewards, texts, models.run.ranks, check_stop, known, skipped).by_source
+        except RlhfError as error:
+            if out_of_memory(error):
+                raise
+            raise CollectingFailed(str(error)) from error

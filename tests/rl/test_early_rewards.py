@@ -236,5 +236,5 @@ def test_the_reference_and_the_critic_run_while_a_server_scores(ppo, run_on_rank
 def test_the_groups_of_a_request_share_a_priority():
     rewards = open_reward(type="http", url=Server().url, batch_size=4).rewards
     models = mock.Mock(rewards=rewards, run=mock.Mock(ranks=Ranks(0, 1, 0, torch.device("cpu"))))
-    early = early_rewards.EarlyRewards(models, None, [range(6), range(6, 12)], 2, None)
+    early = early_rewards.EarlyRewards(models, [range(6), range(6, 12)], 2, None)
     assert [early.priorities[index] for index in range(12)] == [0, 0, 0, 0, 4, 4, 6, 6, 6, 6, 10, 10]

@@ -17,10 +17,9 @@ from safetensors.torch import load_file
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.reward.rewards import Rewards
-from rlhf_cli.rl import loop
+from rlhf_cli.rl import loop, scoring
 from rlhf_cli.rl.evaluation.held_out import EVALUATION
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.run import session
@@ -126,7 +125,7 @@ class Killed(Exception):
 PHASES: dict[str, tuple[Any, str]] = {
     "generate": (driver, "run_jobs"),
     "write": (storage, "response_line"),
-    "score": (SampleScorer, "source_values"),
+    "score": (scoring, "source_values"),
     "source": (Rewards, "take_source_stats"),
     "measure": (ForwardPasses, "logprobs"),
     "publish": (ResponseStore, "finish"),

@@ -24,8 +24,8 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.plan import choice
 from rlhf_cli.plan.overrides import with_overrides
 from rlhf_cli.plan.rl.workload import RlWorkload
+from rlhf_cli.rl import scoring
 from rlhf_cli.rl.generation import SampleGenerator
-from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rollout.vllm import client as vllm
 from rlhf_cli.rollout.vllm import memory as vllm_memory
 from rlhf_cli.rollout.vllm import weights as vllm_weights
@@ -196,9 +196,9 @@ def loss_without_values(objective, engine, rows):
     return {"loss": reader.logprobs(engine, reader.collate(objective.data.train, rows)).sum()}
 
 
-def score_by_position(scorer, samples, early=None, score=SampleScorer.source_values):
+def score_by_position(models, samples, early=None, score=scoring.source_values):
     """Rewards that differ within every group, so that no response is left out of the update."""
-    return {name: torch.arange(len(samples), dtype=torch.float64) for name in score(scorer, samples, early)}
+    return {name: torch.arange(len(samples), dtype=torch.float64) for name in score(models, samples, early)}
 
 
 def step_without_stopping(loop, step=trainer.Loop._step):
@@ -220,7 +220,7 @@ def without_values():
         stack.enter_context(mock.patch.object(vllm, "tied_head_name", return_value=None))
         stack.enter_context(mock.patch.object(vllm_weights, "checkpoint_weights", convert_nothing))
         stack.enter_context(mock.patch.object(dpo.PreferenceObjective, "loss", loss_without_values))
-        stack.enter_context(mock.patch.object(SampleScorer, "source_values", score_by_position))
+        stack.enter_context(mock.patch.object(scoring, "source_values", score_by_position))
         stack.enter_context(mock.patch.object(layout_probes._Probe, "verdict", return_value=None))
         stack.enter_context(mock.patch.object(Board, "is_finished", True))  # the other ranks never report
         stack.enter_context(mock.patch.object(trainer.Loop, "_step", step_without_stopping))

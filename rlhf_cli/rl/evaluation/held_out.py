@@ -17,6 +17,7 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
+from rlhf_cli.rl import scoring
 from rlhf_cli.rl.evaluation.selection import comparable, evaluation_of
 from rlhf_cli.rl.evaluation.subsets import pick_prompts, subset_metrics
 from rlhf_cli.rl.generation import SampleGenerator
@@ -24,7 +25,6 @@ from rlhf_cli.rl.metrics import matched_distinct_2, reward_metrics, text_metrics
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.samples import response_rows, write_samples
-from rlhf_cli.rl.scoring import SampleScorer
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
@@ -42,11 +42,8 @@ EVALUATION = 1 << 62  # evaluations number their samples from here, so that all 
 class HeldOutPrompts:
     """The prompts of a run's evaluations. All ranks use it together."""
 
-    def __init__(
-        self, prompts: PreparedPrompts, generator: SampleGenerator, scorer: SampleScorer, passes: ForwardPasses
-    ):
+    def __init__(self, prompts: PreparedPrompts, generator: SampleGenerator, passes: ForwardPasses):
         self.generator = generator
-        self.scorer = scorer
         self.passes = passes
         self.config = config = passes.config
         self.prompts, self.subsets = pick_prompts(prompts, config.eval)
@@ -64,7 +61,8 @@ class HeldOutPrompts:
         Raises:
             StopRequested: It may then be called again.
         """
-        by_source = self.scorer.source_values(samples, is_held_out=True)
+        models = self.passes.models
+        by_source = scoring.source_values(models, samples, is_held_out=True)
         kl = None
         if self.config.evaluates_kl:
             logprobs, ref_logprobs = self.passes.policy_and_reference(samples, self.sampling.temperature)
@@ -78,9 +76,8 @@ class HeldOutPrompts:
             selected_by = self.config.selection and self.config.selection.measure
             if tiers := state.evaluations[-1]["tiers"].get(selected_by or ""):
                 columns["tier"] = tiers
-            rows = response_rows(self.config, self.scorer.format, samples, scores, {**columns, **self.subsets})
+            rows = response_rows(self.config, models.format, samples, scores, {**columns, **self.subsets})
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
-        models = self.passes.models
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
         if self.config.defaults_of is None:
             metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.first_eval.get("eval_length"))

@@ -14,10 +14,10 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, discarding_rules, shape
+from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rl.scoring import CollectingFailed
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import request_for
 from rlhf_cli.rollout.sample import Sample
@@ -103,7 +103,7 @@ def scored_batch(
     def prompt_of(index: int) -> Prompt:
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
-    with closing(EarlyRewards(loop.models, loop.scorer.format, [range(len(ids))], group_size, prompt_of)) as early:
+    with closing(EarlyRewards(loop.models, [range(len(ids))], group_size, prompt_of)) as early:
         with _awake(loop):
             samples, cursor, redrawn = generate_batch(loop, config, flight, ids, number, early)
         loop.clock.lap("generate")
@@ -111,7 +111,7 @@ def scored_batch(
         if early.scorers:
             early.start_rest(samples)
             meanwhile(samples)
-        return samples, loop.scorer.source_values(samples, early), cursor, redrawn
+        return samples, scoring.source_values(loop.models, samples, early), cursor, redrawn
 
 
 def generate_batch(
@@ -160,7 +160,7 @@ def generate_batch(
                 cursor += 1
             else:
                 ids[i] = ids[i]._replace(attempt=ids[i].attempt + 1)
-    raise CollectingFailed(
+    raise scoring.CollectingFailed(
         f"after {ATTEMPTS} attempts {len(missing)} of {size} responses still hit a rule with action: discard"
         f" ({', '.join(f'{n} {c} times' for n, c in redrawn.items())}); the last one is"
         f" {samples[missing[0]].text[:80]!r}. Loosen reward.rules, or use action: score"

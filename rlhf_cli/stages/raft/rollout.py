@@ -18,6 +18,7 @@ from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.reward.shaping import RunningMoments
+from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
@@ -80,7 +81,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
     requests = {i: request_for(prompt, state.iteration << 32 | i, int(limits[i])) for i, prompt in enumerate(prompts)}
     parts = _stored_parts(loop, store, group_size)
     unscored = [part for part, row in parts.items() if row is None]
-    with closing(EarlyRewards(loop.models, loop.scorer.format, unscored, group_size, prompts.__getitem__)) as early:
+    with closing(EarlyRewards(loop.models, unscored, group_size, prompts.__getitem__)) as early:
         samples = in_groups(_generate(loop, store, requests, early))
         early.start_rest(samples)
         loop.clock.lap("generate")
@@ -91,7 +92,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             by_source = _score_by_policy(loop, samples)
     selection = select(config, samples, by_source, *_measure_kl(loop, config, samples), moments)
     if run.ranks.is_main:
-        store.finish(to_rows(selection, config, loop.scorer.format), loop.models.rewards.export_stats())
+        store.finish(to_rows(selection, config, loop.models.format), loop.models.rewards.export_stats())
     barrier()
     loop.clock.lap("score")
     return selection
@@ -155,7 +156,7 @@ def _score(
             rows.append(stored)
             rewards.restore_stats(stored.get("stats", {}))  # stored since 0.4.0
             continue
-        by_source = loop.scorer.source_values(samples[part.start : part.stop], early)
+        by_source = scoring.source_values(loop.models, samples[part.start : part.stop], early)
         lists = {name: values.tolist() for name, values in by_source.items()}
         rows.append({"first": part.start, "by_source": lists, "stats": rewards.export_stats()})
         if run.ranks.is_main:
