@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from rlhf_cli.ops.kl import MIN_RESPONSES
-from rlhf_cli.ops.masks import masked_sum
-from rlhf_cli.stages.ppo.batch import RolloutBatch
-from rlhf_cli.stats.means import mean_of, t_quantile
+from rlhf_cli.stats.means import Mean, t_quantile
 
 EXPLAINED = "val/explained_variance"
 MISLEADING = -0.1  # not 0: a critic that has learned nothing yet is a little below it by chance
@@ -15,20 +13,19 @@ CRITIC_ITERATIONS = 10  # for which it may mislead, as the critics of healthy ru
 LARGEST_GAP = 0.5  # nats a token; rounding in bf16 makes 0.05 to 0.1
 
 
-def find_ppo_alarms(batch: RolloutBatch, watched: Sequence[Mapping[str, float]], gap: float) -> dict[str, str]:
+def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]], gap: float) -> dict[str, str]:
     """Return a message by alarm name for a negative KL, a misleading critic, or an engine with other weights.
 
     Args:
+        kl: The logged estimate. Responses are its independent samples, since their tokens are not.
         watched: The watched metrics of the first iteration and of the latest ones.
         gap: The mean difference between the engine's and the trainer's log-probabilities.
     """
     alarms = {}
-    *_, keep_mask = batch.kl_sample()
-    # Responses are independent samples, and their tokens are not.
-    deficit = mean_of((-masked_sum(batch.sampled_kl("k1").double(), keep_mask, dim=1)).tolist())
-    if len(keep_mask) >= MIN_RESPONSES and deficit.exceeds(t_quantile(3, len(keep_mask))):
+    deficit = kl._replace(mean=-kl.mean)
+    if kl.num_values >= MIN_RESPONSES and deficit.exceeds(t_quantile(3, kl.num_values)):
         alarms["negative_kl"] = (
-            f"KL to the reference is estimated as {-deficit.mean:.3f} ± {deficit.stderr:.3f} nats per response, but a"
+            f"KL to the reference is estimated as {kl.mean:.3f} ± {kl.stderr:.3f} nats per response, but a"
             " KL cannot be negative: the responses were not sampled from softmax(logits / temperature). Turn off"
             " generation.min_new_tokens (the strongest cause), generation.top_k, generation.top_p and rules with"
             " action: discard"

@@ -37,14 +37,14 @@ def report_iteration(
     line |= lag_metrics(batch, config.ppo.weight_cap)
     line |= engine_gap(batch) if models.engine_name == "vllm" else {}
     critic = {EXPLAINED: line[EXPLAINED]} if EXPLAINED in line else {}
-    kl = Mean(line["objective/kl"], line.get("objective/kl_stderr"), len(samples))
+    kl = Mean(line["objective/kl"], line.get("objective/kl_stderr"), int(line["objective/kl_samples"]))
     loop.monitor.watch(watched_metrics(kl, line, samples, scores) | critic, samples, scores)
     symptoms = find_symptoms(config, samples, scores, loop.models.bundle.template.name)
     if config.ppo.has_own_advantage and batch.advantages.any():
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
     alarms = due_alarms(symptoms, loop.state, config.ppo.num_iterations) | find_bonus_alarm(scores)
     watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
-    alarms |= find_ppo_alarms(batch, watched, line.get(ENGINE_GAP, 0.0))
+    alarms |= find_ppo_alarms(kl, watched, line.get(ENGINE_GAP, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources)), alarms)
     loop.store_responses(samples, scores, response_columns(batch))
 

@@ -13,6 +13,7 @@ from rlhf_cli.ops.gae import compute_gae
 from rlhf_cli.ops.kl import kl_estimate, next_kl_coef
 from rlhf_cli.ops.masks import masked_mean, masked_sum, masked_variance, whiten
 from rlhf_cli.ops.ranking import equal_groups
+from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.alarms import (
     DISTINCT_2,
     ENDED,
@@ -23,11 +24,14 @@ from rlhf_cli.rl.alarms import (
     watched_in_evaluations,
 )
 from rlhf_cli.schema import AlarmConfig, PpoMethodConfig
+from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
+from rlhf_cli.stages.ppo.metrics import objective_metrics
 from rlhf_cli.stages.ppo.rewards import token_rewards
+from rlhf_cli.stats.means import Mean
 from tests.support.monitored import monitor_of
 
 Rows = list[list[float]]
@@ -254,23 +258,29 @@ def test_what_goes_off(settings: dict[str, float], newest: dict[str, float], exp
 def test_what_ppo_alone_looks_at() -> None:
     def batch_of(logprobs: Tensor) -> RolloutBatch:
         keep = torch.ones_like(logprobs) > 0
-        return RolloutBatch([], keep, logprobs, torch.zeros_like(logprobs), None, torch.zeros(0), torch.zeros(0))
+        return RolloutBatch([], keep, logprobs, torch.zeros_like(logprobs), None, logprobs[:, 0], torch.zeros(0))
+
+    def alarms_of(batch: RolloutBatch, watched: list[dict[str, float]], gap: float) -> dict[str, str]:
+        scores = shape(ScorePlan([]), {}, [Response("")] * len(batch.scores))
+        line = objective_metrics(batch, scores, 0.0, batch.logprobs)
+        kl = Mean(line["objective/kl"], line["objective/kl_stderr"], int(line["objective/kl_samples"]))
+        return find_ppo_alarms(kl, watched, gap)
 
     same = batch_of(torch.zeros(8, 1))
-    found = lambda *values: find_ppo_alarms(same, [{EXPLAINED: value} for value in values], gap=0.1)
+    found = lambda *values: alarms_of(same, [{EXPLAINED: value} for value in values], gap=0.1)
     assert not found(-5.0), "the first responses are those that set its scale"
     assert not found(-5.0, -0.2, -600.0, 0.1)
     assert "lower ppo.critic_lr" in found(0.0, -0.2, -0.3)["critic"]
-    assert not find_ppo_alarms(same, [{"KL": 1.0}, {"KL": 1.0}], 0.0), "without a critic"
-    assert list(find_ppo_alarms(same, [], gap=0.6)) == ["engine"]
+    assert not alarms_of(same, [{"KL": 1.0}, {"KL": 1.0}], 0.0), "without a critic"
+    assert list(alarms_of(same, [], gap=0.6)) == ["engine"]
     # KL is never negative. Sums of −1 and −3, four times each: mean −2, variance 8 · 1² / 7, SE = √(8/7) / √8
     same.logprobs -= torch.tensor([[1.0], [3.0]] * 4)
-    assert "-2.000 ± 0.378 nats per response" in find_ppo_alarms(same, [], 0.0)["negative_kl"]
-    assert not find_ppo_alarms(batch_of(same.logprobs[:4]), [], 0.0), "four responses are too few"
+    assert "-2.000 ± 0.378 nats per response" in alarms_of(same, [], 0.0)["negative_kl"]
+    assert not alarms_of(batch_of(same.logprobs[:4]), [], 0.0), "four responses are too few"
     sampled = batch_of(torch.cat([same.logprobs, torch.full((8, 1), 99.0)]))
     sampled.has_reference = torch.arange(16) < 8
-    assert "negative_kl" in find_ppo_alarms(sampled, [], 0.0), "5.3 standard errors; Student's t asks for 4.5"
+    assert "negative_kl" in alarms_of(sampled, [], 0.0), "5.3 standard errors; Student's t asks for 4.5"
     sampled.logprobs += 0.6
-    assert not find_ppo_alarms(sampled, [], 0.0), "3.7 standard errors"
+    assert not alarms_of(sampled, [], 0.0), "3.7 standard errors"
     same.logprobs += 0.9
-    assert not find_ppo_alarms(same, [], 0.0), "−1.1 + 3 · 0.378 is above 0: it may be chance"
+    assert not alarms_of(same, [], 0.0), "−1.1 + 3 · 0.378 is above 0: it may be chance"
