@@ -66,7 +66,7 @@ def produce_rollout(
     with ExitStack() as stack:
         if config.ppo.drop_equal_groups and not any(source.type in MAY_USE_GPU for source in config.reward.sources):
             stack.enter_context(_awake(loop))
-        samples, by_source, cursor, redrawn = scored_batch(loop, config, flight, loop.state.cursor, meanwhile=meanwhile)
+        samples, by_source, cursor, redrawn = scored_batch(loop, flight, loop.state.cursor, meanwhile=meanwhile)
         metrics: dict[str, float] = {}
         if config.ppo.compares_groups:
             cursor, metrics = replace_equal_groups(loop, config, flight, samples, by_source, cursor)
@@ -80,7 +80,6 @@ def produce_rollout(
 
 def scored_batch(
     loop: IterationLoop,
-    config: PpoConfig,
     flight: Flight | None,
     cursor: int,
     size: int | None = None,
@@ -97,15 +96,15 @@ def scored_batch(
     Returns:
         The samples, the sources' values, the prompts taken by then, and how many responses each rule has discarded.
     """
-    group_size = config.ppo.group_size
-    ids = [ResponseId(cursor * group_size + i) for i in range(size or config.ppo.rollout_batch_size)]
+    group_size = loop.config.iterations.group_size
+    ids = [ResponseId(cursor * group_size + i) for i in range(size or loop.config.iterations.num_responses)]
 
     def prompt_of(index: int) -> Prompt:
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
     with closing(EarlyRewards(loop.models, [range(len(ids))], group_size, prompt_of)) as early:
         with _awake(loop):
-            samples, cursor, redrawn = generate_batch(loop, config, flight, ids, number, early)
+            samples, cursor, redrawn = generate_batch(loop, flight, ids, number, early)
         loop.clock.lap("generate")
         loop.run.phase("scoring")
         if early.scorers:
@@ -115,17 +114,13 @@ def scored_batch(
 
 
 def generate_batch(
-    loop: IterationLoop,
-    config: PpoConfig,
-    flight: Flight | None,
-    ids: list[ResponseId],
-    number: int,
-    early: EarlyRewards,
+    loop: IterationLoop, flight: Flight | None, ids: list[ResponseId], number: int, early: EarlyRewards
 ) -> tuple[list[Sample], int, dict[str, int]]:
     """Generate these responses. Those that a rule discards are replaced, also in `ids`. See `scored_batch`."""
+    config = loop.config
     rules = config.reward.rules
     size = len(ids)
-    group_size = config.ppo.group_size
+    group_size = config.iterations.group_size
     iteration = loop.state.iteration
     cursor = ids[-1].number // group_size + 1
     version = iteration if reuses_logprobs(loop.models) else None
@@ -193,7 +188,7 @@ def replace_equal_groups(
             break
         count = num_replacements(len(rows) // group_size, 1 - before, len(samples) // group_size)
         loop.clock.lap("score")
-        replacements, newest, cursor, _ = scored_batch(loop, config, flight, cursor, count * group_size, number)
+        replacements, newest, cursor, _ = scored_batch(loop, flight, cursor, count * group_size, number)
         chosen = is_equal(replacements, newest).argsort(stable=True)[: len(rows)]  # whole groups, useful ones first
         for name, values in by_source.items():
             values[rows] = newest[name][chosen]
