@@ -189,13 +189,11 @@ class SelectedObjective(TextObjective):
         self.rows_of = np.split(np.arange(len(text.rows)), np.cumsum(counts)[:-1])
         self.schedule = BatchSchedule(np.ones_like(counts), train.global_batch_size, train.seed)
         self.total_steps = num_steps(len(counts), train.global_batch_size, train.epochs, train.max_steps)
-        if weights is not None:
-            weights = weights.repeat_interleave(torch.from_numpy(counts))
-        self.weights = weights
+        self.weights = None if weights is None else weights.repeat_interleave(torch.from_numpy(counts))
         self.mean_weight = 1.0
-        if weights is not None:
+        if self.weights is not None:
             tokens = [text.rows.num_trained([row]) for row in range(len(text.rows))]
-            self.mean_weight = sum(n * float(weights[row]) for row, n in enumerate(tokens)) / sum(tokens)
+            self.mean_weight = sum(n * float(self.weights[row]) for row, n in enumerate(tokens)) / sum(tokens)
 
     def step_data(self, step: int) -> StepData:
         responses = self.schedule.rows(step)
@@ -227,14 +225,14 @@ def tune_on_selected(
     weights: Tensor | None,
     state: RaftState,
     run: Run[RlConfig],
-    counts: np.ndarray | None = None,
-    may_join: bool = False,
+    counts: np.ndarray,
+    may_join: bool,
 ) -> tuple[int, dict[str, float]]:
     """Train the policy on the selected responses of the current iteration.
 
     Args:
         weights: As in `Selection`.
-        counts: As in `SelectedObjective`; None for one row each.
+        counts: As in `SelectedObjective`.
         may_join: As in `SelectedText`.
 
     Returns:
@@ -248,9 +246,7 @@ def tune_on_selected(
     settings = TrainConfig(epochs=config.raft.epochs, global_batch_size=size, seed=seed)
     train = config.train
     text = SelectedText(rows, models.pad_id, train.micro_batch_size, max_tokens=train.token_budget, may_join=may_join)
-    objective = SelectedObjective(
-        text, np.ones(len(rows), np.int64) if counts is None else counts, weights, settings, run
-    )
+    objective = SelectedObjective(text, counts, weights, settings, run)
     if state.tuning is None and config.raft.optimizer == "fresh":
         zero_state.forget_moments(models.policy)
     progress = state.tuning or {"loop": {}, "losses": [], "grad_norms": []}

@@ -137,9 +137,7 @@ def response_columns(selection: Selection) -> dict[str, list[Any]]:
     }
 
 
-def selection_of(
-    config: RaftConfig, rows: Sequence[Row], samples: list[Sample], moments: RunningMoments = NO_MOMENTS
-) -> Selection:
+def selection_of(config: RaftConfig, rows: Sequence[Row], samples: list[Sample], moments: RunningMoments) -> Selection:
     """The inverse of to_rows. What is selected follows from the rest."""
 
     def column(name: str) -> Tensor:

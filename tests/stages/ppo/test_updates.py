@@ -310,7 +310,8 @@ def tune(ranks: Ranks, kind: str, soft: bool, **more: Any) -> tuple[Named, list[
         trained = [np.arange(len(prompt) + len(response)) >= len(prompt) for prompt, response in exchanges]
         rows = token_rows([np.concatenate(pair) for pair in exchanges], trained)
         weights_of_rows = torch.from_numpy(weights) if soft else None
-        steps, found = tune_on_selected(models, config, rows, weights_of_rows, state, run, may_join=True)
+        counts = np.ones(len(rows), np.int64)
+        steps, found = tune_on_selected(models, config, rows, weights_of_rows, state, run, counts, may_join=True)
         metrics.append(found | {"steps": steps})
         assert state.tuning is None
     result = whole_weights(engine), metrics
