@@ -9,7 +9,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, SourceConfig
-from rlhf_cli.stages.score import count_scorable
+from rlhf_cli.stages.score import survey_rows
 from tests.support.conversations import save, say
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
@@ -176,7 +176,7 @@ def test_plain_text_is_trained_whatever_its_other_columns(prepare, columns, keys
 @pytest.mark.parametrize(("rows", "count"), [([PROMPTED, BARE, BARE], 1), ([PROMPTED, CHATS], 0)])
 def test_score_warns_of_pairs_without_a_prompt(tmp_path, rows, count):
     data = SourceConfig(path=str(save(tmp_path / "a.jsonl", rows)))
-    (info,) = count_scorable(data, open_sources(data, data.path))
+    (info,), _ = survey_rows(data, open_sources(data, data.path))
     assert info["kept"] == len(rows)
     assert sum("without a prompt" in warning for warning in info.get("warnings", ())) == count
 

@@ -128,7 +128,7 @@ def test_a_line_for_every_kind_of_row(run_on_ranks: Any, tmp_path: Path) -> None
 def test_rows_without_a_reply_are_counted_or_end_the_run(tmp_path: Path) -> None:
     def count(*rows: Any, **options: Any) -> dict[str, Any]:
         settings = SourceConfig(path=str(write_rows(tmp_path / "talk.jsonl", rows)), **options)
-        (tally,) = score.count_scorable(settings, open_sources(settings, settings.path))
+        (tally,), _ = score.survey_rows(settings, open_sources(settings, settings.path))
         return tally
 
     rows = {"messages": TALK}, {"messages": TALK[:1]}, {"messages": 3}

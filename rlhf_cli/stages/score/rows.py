@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
 from rlhf_cli.data import rows as parsed
-from rlhf_cli.data.images import ImageRef, digest_of
+from rlhf_cli.data.images import digest_of
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_sources
@@ -22,28 +22,23 @@ OUTPUT = "scores.jsonl"
 SCORE_KEYS = ("score", "scores", "chosen_score", "rejected_score", "score_margin", "by_source")
 
 
-def count_scorable(
-    data: SourceConfig, sources: list[Source], on_image: Callable[[ImageRef], None] = lambda image: None
-) -> list[dict[str, Any]]:
-    """Count and check all rows before any model is loaded: the manifest's entry of each source. Raises DataError when
-    there is nothing to score."""
+def survey_rows(data: SourceConfig, sources: list[Source]) -> tuple[list[dict[str, Any]], str]:
+    """Count and check all rows before any model is loaded. Raises DataError when there is nothing to score.
+
+    Returns:
+        The manifest's entry of each source, and a digest of all images, which is "" without any.
+    """
     num_rows = 0
+    digests = bytearray()
     for _, texts in scorable_rows(data, sources):
         num_rows += 1
         for text in texts:
             for image in text.images:
-                on_image(image)
+                digests.extend(bytes.fromhex(image.digest))
     if not num_rows:
         dropped = {reason: n for source in sources for reason, n in source.stats.dropped.items()}
         raise DataError(f"data.path: no row can be scored; dropped rows: {dropped or 'none'}")
-    return [source.as_info() for source in sources]
-
-
-def survey_rows(data: SourceConfig, sources: list[Source]) -> tuple[list[dict[str, Any]], str]:
-    """`count_scorable`, and a digest of all images, which is "" without any."""
-    digests = bytearray()
-    info = count_scorable(data, sources, lambda image: digests.extend(bytes.fromhex(image.digest)))
-    return info, digest_of(bytes(digests)) if digests else ""
+    return [source.as_info() for source in sources], digest_of(bytes(digests)) if digests else ""
 
 
 def total(info: list[dict[str, Any]], count: str) -> int:
