@@ -86,15 +86,11 @@ def stronger_run(config: TrainingStageConfig, length: RunLength, default_lr: flo
     longer = f"for longer {length.where} {length.longer}"
     higher = f"optim.lr={_short(max(RATE_FACTOR * lr, default_lr))}"
     higher += "".join(f" {key}={value:g}" for key, value in config.options_following_rate.items() if value)
-    if length.num_steps < FEW_STEPS and is_low_rate(lr, default_lr):
+    if length.num_steps < FEW_STEPS and RATE_FACTOR * lr <= default_lr:
         return f"Run it again in a new run_dir with: {higher} {length.longer}"
     if length.num_steps < FEW_STEPS or RATE_FACTOR * lr > HIGHEST_RATE * default_lr:
         return f"Train {longer}"
     return f"Run it again in a new run_dir with a higher learning rate ({higher}), or train {longer}"
-
-
-def is_low_rate(lr: float, default_lr: float) -> bool:
-    return RATE_FACTOR * lr <= default_lr
 
 
 def lower_rate(lr: float) -> str:
