@@ -31,7 +31,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.schema import ReadModelConfig
 from tests.releases import RELEASES, read_json, rewind, unpack
 
-REWARD = """import os, signal
+REWARD = """import os, signal, threading
 from life_scale import SCALE
 
 calls = []
@@ -40,6 +40,9 @@ def length(prompts, responses):
     calls.append(len(responses))
     if len(calls) == 2 and os.environ.get("INTERRUPT"):
         os.kill(os.getpid(), signal.SIGTERM)
+        for thread in threading.enumerate():
+            if thread.name == "stop-watch":  # it ends once it has seen the request
+                thread.join(30)
     return [len(response) * SCALE + {offset} for response in responses]
 """
 # What each stage depends on, directly or through its parents.
