@@ -85,7 +85,12 @@ def models_of(policy, reference, config, ranks, dtype):
         reference=FrozenModel(reference, "keep", ranks),
         pad_id=PAD,
         run=SimpleNamespace(
-            config=config, ranks=ranks, say=print, update_manifest=dict, raise_if_stop_requested=lambda: None
+            config=config,
+            ranks=ranks,
+            say=print,
+            detail=print,
+            update_manifest=dict,
+            raise_if_stop_requested=lambda: None,
         ),
     )
 
