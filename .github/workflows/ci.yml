@@ -16,7 +16,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 120 # the tests take about 50 minutes on two cores
+    timeout-minutes: 120 # the tests take 20 to 50 minutes on two cores, by CPU
     steps:
       - uses: actions/checkout@v5
         with:
