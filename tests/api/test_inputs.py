@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from itertools import chain
 from pathlib import Path
 
 import datasets
@@ -13,7 +12,7 @@ from PIL import Image
 from rlhf_cli import api, cli, schema
 from rlhf_cli.api.inputs import with_files
 from rlhf_cli.artifacts import read_manifest
-from rlhf_cli.data.read.sources import open_source, read_files
+from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.reward import open_reward
 
@@ -37,9 +36,7 @@ def scoring(run_dir, rows=ROWS, function=length):
 
 def read_back(rows, tmp_path):
     with with_files(scoring(tmp_path / "run", rows)) as config:
-        return config.data.path, [
-            row.values for row in chain.from_iterable(read_files(open_source(config.data, config.data.path), {}))
-        ]
+        return config.data.path, [row.values for row in read_rows(open_source(config.data, config.data.path), {})]
 
 
 def files(folder):

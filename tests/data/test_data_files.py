@@ -10,7 +10,6 @@ import json
 import re
 import tracemalloc
 import zipfile
-from itertools import chain
 
 import openpyxl
 import pyarrow
@@ -20,7 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rlhf_cli.data.read import json_files
-from rlhf_cli.data.read.sources import open_source, open_sources, read_files
+from rlhf_cli.data.read.sources import open_source, open_sources, read_rows
 from rlhf_cli.data.rows import RowError
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.files import read_yaml
@@ -35,10 +34,7 @@ def read(path, **options):
     """Return the values of the rows (a RowError in place of a bad one) and the warnings."""
     lines = record_notices()
     (source,) = open_sources(SourceConfig(**options), str(path))
-    rows = [
-        row if isinstance(row, RowError) else row.values
-        for row in chain.from_iterable(read_files(source, source.data.columns))
-    ]
+    rows = [row if isinstance(row, RowError) else row.values for row in read_rows(source, source.data.columns)]
     return rows, "\n".join(lines)
 
 
@@ -155,9 +151,7 @@ def test_streamed_json_equals_json_loads(tmp_path_factory, values, block_size, i
     source = open_source(SourceConfig(), str(write(tmp_path_factory.getbasetemp() / "streamed.json", content)))
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_files, "BLOCK_SIZE", block_size)
-        assert [(row.values, row.kind) for row in chain.from_iterable(read_files(source, {}))] == [
-            (row, "late") for row in rows
-        ]
+        assert [(row.values, row.kind) for row in read_rows(source, {})] == [(row, "late") for row in rows]
 
 
 # --- workbooks and folders
@@ -268,7 +262,7 @@ def test_an_endless_row_is_rejected_without_being_loaded(tmp_path, name, start, 
     tracemalloc.start()
     try:
         with pytest.raises(DataError, match=rf"{name}{place}: .*data\.max_row_mb=1\b"):
-            raise next(row for row in chain.from_iterable(read_files(source, {})) if isinstance(row, RowError))
+            raise next(row for row in read_rows(source, {}) if isinstance(row, RowError))
         assert tracemalloc.get_traced_memory()[1] < 20 * 2**20
     finally:
         tracemalloc.stop()
@@ -328,5 +322,5 @@ def test_rows_carry_their_line_and_how_they_were_stored(tmp_path):
         tmp_path / "a.parquet": ([1, 2], "arrow"),
     }
     for path, (lines, storage) in cases.items():
-        found = chain.from_iterable(read_files(open_source(SourceConfig(), str(path)), {}))
+        found = read_rows(open_source(SourceConfig(), str(path)), {})
         assert [(row.line, row.storage) for row in found] == [(line, storage) for line in lines], path.name

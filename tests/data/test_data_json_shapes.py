@@ -1,11 +1,10 @@
 """A JSON file that is one object is split into the right rows, and nothing in it is dropped silently."""
 
 import json
-from itertools import chain
 
 import pytest
 
-from rlhf_cli.data.read.sources import open_sources, read_files
+from rlhf_cli.data.read.sources import open_sources, read_rows
 from rlhf_cli.schema import SourceConfig
 from tests.support.conversations import ASKED, CHAT, TOOLS, say
 from tests.support.notices import record_notices
@@ -20,7 +19,7 @@ def read(request, tmp_path):
         path.write_text(json.dumps(value) + "\n")
         lines = record_notices()
         (source,) = open_sources(SourceConfig(), str(path))
-        rows = [row.values for row in chain.from_iterable(read_files(source, {}))]
+        rows = [row.values for row in read_rows(source, {})]
         return rows, lines
 
     return run

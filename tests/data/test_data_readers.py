@@ -6,7 +6,6 @@ import csv
 import gzip
 import io
 import json
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -16,7 +15,7 @@ import pyarrow.parquet
 import pytest
 
 from rlhf_cli.data.parse.row_format import render_row
-from rlhf_cli.data.read.sources import open_source, read_files
+from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.data.rows import DOCUMENT, Row, RowError
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import SourceConfig
@@ -27,7 +26,7 @@ DEEP = b"[" * 100_000 + b"]" * 100_000
 
 
 def read(path: Path | str, columns: dict[str, str] | None = None) -> list[Any]:
-    return list(chain.from_iterable(read_files(open_source(SourceConfig(), str(path)), columns or {})))
+    return list(read_rows(open_source(SourceConfig(), str(path)), columns or {}))
 
 
 def values(path: Path | str, columns: dict[str, str] | None = None) -> list[dict[str, Any]]:

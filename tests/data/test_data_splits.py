@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import shutil
-from itertools import chain
 from pathlib import Path
 
 import datasets
@@ -16,7 +15,7 @@ from rlhf_cli.data.read.sources import (
     open_eval_sources,
     open_source,
     open_sources,
-    read_files,
+    read_rows,
     with_recorded_commits,
 )
 from rlhf_cli.errors import DataError
@@ -47,7 +46,7 @@ def repository(folder, *names):
 
 
 def texts(source):
-    return [row.values["text"] for row in chain.from_iterable(read_files(source, {}))]
+    return [row.values["text"] for row in read_rows(source, {})]
 
 
 def files_read(path, split="train"):

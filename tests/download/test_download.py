@@ -18,7 +18,6 @@ import tarfile
 import threading
 import time
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -26,7 +25,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.data.parse.formats import detect_format, parse_row
-from rlhf_cli.data.read.sources import open_source, read_files
+from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.data.rows import LabelledRow, Row
 from rlhf_cli.download import command
 from rlhf_cli.download.transfer import address_of
@@ -320,11 +319,7 @@ def convert(place: Place, converter: str, code: int = 0, **files: dict[str, byte
 
 def read(path: Path) -> tuple[str, list[Any], list[Any]]:
     """(format, rows, what is made of them) of a directory or file as the stages read it."""
-    rows = [
-        row
-        for row in chain.from_iterable(read_files(open_source(SourceConfig(), str(path)), {}))
-        if isinstance(row, Row)
-    ]
+    rows = [row for row in read_rows(open_source(SourceConfig(), str(path)), {}) if isinstance(row, Row)]
     form = detect_format(rows[0])
     return form, [row.values for row in rows], [parse_row(row, form) for row in rows]
 

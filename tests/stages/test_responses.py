@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import json
 import shutil
-from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.parse.formats import parse_row
 from rlhf_cli.data.prepare.prompts import Prompt
-from rlhf_cli.data.read.sources import open_source, read_files
+from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.ops.diversity import distinct_n
@@ -133,7 +132,7 @@ def test_what_stands_in_a_row_and_who_reads_it(place: Path, whole: Path, tmp_pat
     assert {row["ending"] for row in others} <= {"eos", "stop", "length"}
 
     source = open_source(SourceConfig(), str(whole))  # by the name of the run
-    parsed: Any = [parse_row(row, "text2text") for row in chain.from_iterable(read_files(source, {}))]  # type: ignore[arg-type]
+    parsed: Any = [parse_row(row, "text2text") for row in read_rows(source, {})]  # type: ignore[arg-type]
     assert parsed[2].messages == (
         Message("system", "s"), Message("user", "why?"), Message("assistant", third["response"]),
     )  # fmt: skip

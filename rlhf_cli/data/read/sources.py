@@ -361,12 +361,17 @@ def _rows_of_run(run_dir: Path) -> Path:
 # --- reading
 
 
-def read_files(source: Source, columns: Mapping[str, str]) -> Iterator[Rows]:
-    """Yield an iterator over the rows of each file, in order, with a RowError in place of one that cannot be read.
+def read_rows(source: Source, columns: Mapping[str, str]) -> Rows:
+    """Yield every row of a source in file order, and a RowError in place of one that cannot be read.
 
     Args:
         columns: `data.columns`, which maps our column names to the file's.
     """
+    return chain.from_iterable(read_files(source, columns))
+
+
+def read_files(source: Source, columns: Mapping[str, str]) -> Iterator[Rows]:
+    """Like `read_rows`, with one iterator for each file."""
     options = _read_options(source, columns or source.data.columns)
 
     def mapped(rows: Rows, name: str, folder: Path, file_name: str = "") -> Rows:
