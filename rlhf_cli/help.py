@@ -26,7 +26,7 @@ EXIT_CODES = (
 # Commands other than stages, for the overview and for completion.
 COMMANDS = {
     "chat": "chat with one or more policies in the terminal",
-    "report": "write an HTML report of runs: lineage, curves, samples, timing, settings",
+    "report": "write an HTML report of runs: ranking, curves, samples, lineage, settings",
     "browse": "read the responses of an RL run in a web browser, with their scores",
     "status": "list runs with their state, result, parents and size, and whether they are outdated",
     "clean": "list the checkpoints and replaced weights that can be deleted; --delete deletes them",
@@ -305,7 +305,7 @@ CHAT_EXIT_CODES = "exit codes: 0 success, 1 a model failed, 2 invalid options or
 
 
 REPORT_HELP = """\
-rlhf report: write an HTML report of runs: lineage, curves, samples, timing, settings
+rlhf report: write an HTML report of runs: ranking, curves, samples, lineage, settings
 
 usage: rlhf report RUN_DIR... [out=FILE.html] [figures=DIR]
 

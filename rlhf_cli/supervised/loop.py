@@ -31,7 +31,7 @@ from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import TrainConfig
 from rlhf_cli.supervised.samples import SampleWriter
 
-SHOWN_EVALUATION = (  # while training; the summary has all metrics
+SHOWN_EVALUATION = (  # while training; the log has all metrics
     "eval_loss",
     "eval_perplexity",
     "eval_accuracy",

@@ -130,7 +130,7 @@ class Display:
         self.say("\n".join(lines))
 
     def phase(self, text: str) -> None:
-        """Show what goes on inside a long step."""
+        """Show the current phase of a long step."""
         if self._bar is not None:
             self._bar.update(self._task, text=message(f"{self._bar_values}  {text}".lstrip()))
         elif self.mode == "bar":

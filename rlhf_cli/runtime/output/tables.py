@@ -61,7 +61,7 @@ def for_tensorboard(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 
 def summary_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
-    """Final metrics for the terminal. Of the perf/ metrics, only speed and memory are shown."""
+    """Final metrics for a summary table. Of the perf/ metrics, only speed and memory are shown."""
     finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
     rows = [
         (name, f"{value:,.4f}".rstrip("0").rstrip("."))
