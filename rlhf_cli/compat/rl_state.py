@@ -51,7 +51,7 @@ def upgrade_state(state: Any, models: Any, num_prompts: int, record: Callable[..
         columns = {name: np.array([row[name] for row in rows], np.float64) for name in rows[0] if "reward/" in name}
         by_source = {name.removeprefix("reward/"): torch.from_numpy(values) for name, values in columns.items()}
         kl = [row["kl"] for row in rows] if "kl" in rows[0] else None
-        _, _, metrics = record(step, by_source, [_response(row, models.bundle.tokenizer) for row in rows], kl)
+        _, metrics = record(step, by_source, [_response(row, models.bundle.tokenizer) for row in rows], kl)
         kept = [(0, state.first_eval), (state.best_step, state.best_eval), (state.evaluated, state.last_eval)]
         for iteration, stored_metrics in kept:
             stored_metrics.update(metrics if iteration == step else {})

@@ -177,11 +177,9 @@ def area_under_curve(positives: np.ndarray, negatives: np.ndarray) -> Mean:
     return wins._replace(stderr=stderr)
 
 
-def beaten_share(ours: np.ndarray, theirs: np.ndarray) -> np.ndarray:
-    """(N,): how often a score to a prompt in ours (N, K) is above one in theirs (N, L), over all K x L pairs; equal
-    scores count half. Missing scores are skipped, and a prompt without a pair gives NaN."""
-    differences = np.ma.masked_invalid(ours[:, :, None] - theirs[:, None, :])
-    return np.asarray(pairwise_accuracy(differences).mean((1, 2)).filled(np.nan))
+def win_fractions(leads: np.ndarray) -> np.ndarray:
+    """The fraction of positive leads in each row, (N, pairs) -> (N,). Ties count half, and NaN is skipped."""
+    return np.asarray(pairwise_accuracy(np.ma.masked_invalid(leads)).mean(1).filled(np.nan))
 
 
 class WinRate(NamedTuple):

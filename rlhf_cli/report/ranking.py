@@ -21,7 +21,6 @@ from rlhf_cli.runtime.output.plots import COLOURS, Chart, Curve, as_number
 from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, with_error, with_interval
 from rlhf_cli.schema.stages.info import EVAL_REWARD, KL, REWARD
 from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
-from rlhf_cli.stats.gains import prompt_gains
 from rlhf_cli.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
 
 GRAY = 6  # in COLOURS
@@ -154,14 +153,18 @@ def _read_gains(setting: Setting) -> GainConditions | None:
         conditions = conditions or own
         if own is not None and own == conditions:
             column = EVAL_COLUMNS.get(own.measure, own.measure)
-            gains = prompt_gains(_scores(samples[0], column), _scores(samples[run.delivered], column))
-            setting.gains[repr(run.settings.get("train.seed"))] = gains
+            seed = repr(run.settings.get("train.seed"))
+            setting.gains[seed] = _prompt_gains(samples[0], samples[run.delivered], column)
     return conditions
 
 
-def _scores(responses: Responses, column: str) -> dict[Prompt, tuple[float, float]]:
-    known = ((prompt, row) for prompt, row in responses.items() if as_number(row.get(column)) is not None)
-    return {prompt: (as_number(row.get("tier")) or 0, row[column]) for prompt, row in known}
+def _prompt_gains(before: Responses, after: Responses, column: str) -> dict[Prompt, float]:
+    """The gains that a run has stored. Releases up to 0.5.0 stored only the scores."""
+    gains = {}
+    for prompt, row in after.items():
+        new, old = (as_number(each.get(column)) for each in (row, before.get(prompt, {})))
+        gains[prompt] = as_number(row.get("gain", None if new is None or old is None else new - old))
+    return {prompt: gain for prompt, gain in gains.items() if gain is not None}
 
 
 def _over_seeds(by_seed: Sequence[Mapping[Prompt, float]]) -> Mean | None:

@@ -1,6 +1,6 @@
 """From the reward sources' values to each response's score. Training, selection and evaluation read only the result.
 
-Shapes: N responses. Scores are fp64, and NaN where they are missing.
+Shapes: N responses, P prompts. Scores are fp64, and NaN where they are missing.
 """
 
 from __future__ import annotations
@@ -183,22 +183,48 @@ def shape(
         score = score.where(~is_truncated, score.fmin(score.new_tensor(float(amount))))
         tiers = tiers.maximum((Tier.PENALIZED if float(amount) else Tier.AS_WRONG) * is_truncated)
     score = ranked(score - costs - _overlong_penalty(plan, responses), tiers)
-    total = rank_last(total, crash_tiers, groups)
+    total = rank_last(total, crash_tiers)
     return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, rules.hits, groups, moments)
 
 
-def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor) -> Tensor:
+def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor | None = None) -> Tensor:
     """Lower penalized and discarded responses below their group's earlier tiers, and crashes to 0 or the lowest score.
 
-    It can be applied again to the scores of several evaluations, which then share their floor.
+    Without `groups`, all responses are peers.
     """
+    everyone = torch.zeros_like(tiers)
     for tier in (Tier.AS_WRONG, Tier.PENALIZED, Tier.DISCARDED):
-        floor = group_minimum(scores, groups, tiers < tier)
-        limit = floor.where((floor == 0) & (tiers == Tier.AS_WRONG), floor - MARGIN)
-        scores = scores.where((tiers != tier) | floor.isinf(), scores.fmin(limit))
+        floor = group_minimum(scores, everyone if groups is None else groups, tiers < tier)
+        scores = scores.where((tiers != tier) | floor.isinf(), _below(scores, tiers, floor))
     has_crashed = tiers == Tier.CRASHED
-    lowest = group_minimum(scores, torch.zeros_like(groups), ~has_crashed).clamp(max=0.0)
+    lowest = group_minimum(scores, everyone, ~has_crashed).clamp(max=0.0)
     return scores.where(~has_crashed, scores.fmin(lowest))
+
+
+def pair_leads(scores: Tensor, tiers: Tensor) -> Tensor:
+    """Subtract each of a second policy's K responses to a prompt from each of a first one's: (2, P, K) -> (P, K, K).
+
+    A response that ranks last lies just below the worst one of its policy. Two of one tier are compared on the lower
+    of these floors. Of two tiers, the later one only has to stay below the other response: if it followed the other
+    policy's floor, a single very bad response would widen that policy's lead on many prompts.
+    """
+
+    def sides(values: Tensor) -> tuple[Tensor, Tensor]:
+        return values[0, :, :, None], values[1, :, None, :]
+
+    ours, theirs = sides(scores)
+    if not tiers.any():
+        return ours - theirs
+    our_tiers, their_tiers = sides(tiers)
+    within_tier = torch.sub(*sides(rank_last(scores.ravel(), tiers.ravel()).view_as(scores)))
+    leads = within_tier.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs) - theirs)
+    return leads.where(our_tiers >= their_tiers, ours - _below(theirs, their_tiers, ours))
+
+
+def _below(scores: Tensor, tiers: Tensor, peers: Tensor) -> Tensor:
+    """Cap the scores of responses by those of peers from an earlier tier."""
+    may_tie = (tiers == Tier.CRASHED) | ((tiers == Tier.AS_WRONG) & (peers == 0))
+    return scores.fmin(peers.where(may_tie, peers - MARGIN))
 
 
 def weighted_sum(plan: ScorePlan, by_source: Mapping[str, Tensor], count: int) -> Tensor:

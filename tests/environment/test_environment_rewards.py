@@ -4,7 +4,6 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
-import numpy as np
 import pytest
 import torch
 
@@ -19,7 +18,8 @@ from rlhf_cli.rl.evaluation.selection import is_above
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import RewardConfig, RuleConfig, build
-from rlhf_cli.stages.evaluate.stage import compute_scores
+from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.stages.evaluate.stage import record_scores
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.raft.selection import select
 from tests.support.ppo_models import ppo_config
@@ -133,10 +133,11 @@ def test_raft_never_selects_a_crash(root):
 
 def test_a_crash_is_compared_with_the_failures_of_other_policies(root):
     solved, wrong, crash = exam(root, ["solve", "guess", "exit"])
-    honest = SimpleNamespace(samples=[solved, wrong], by_source={"math": np.array([[1.0], [-1.0]])})
-    crashing = SimpleNamespace(samples=[solved, crash], by_source={"math": np.array([[1.0], [0.0]])})
-    compute_scores(compose_stage("evaluate", ["reward.sources=[{type: math}]"]).config, [honest, crashing])
-    assert crashing.scores.tolist() == honest.scores.tolist() == [[1], [-1]]
+    config = compose_stage("evaluate", ["reward.sources=[{type: math}]"]).config
+    honest, crashing = (Candidate(None, SimpleNamespace(prompts="ab"), samples=[solved, s]) for s in (wrong, crash))
+    record_scores(config, honest, {"math": [1.0, -1.0]}, honest)
+    record_scores(config, crashing, {"math": [1.0, 0.0]}, honest)
+    assert crashing.values("reward").tolist() == honest.values("reward").tolist() == [[1], [-1]]
 
 
 def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluations():
@@ -146,14 +147,14 @@ def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluat
     def evaluate(iteration, rewards, has_crashed):
         state.iteration = iteration
         by_source = {"math": torch.tensor(rewards, dtype=torch.float64)}
-        return record_evaluation(config, state, iteration, by_source, [Response("", has_crashed)] * 2, None)[2]
+        return record_evaluation(config, state, iteration, by_source, [Response("", has_crashed)] * 2, None)[1]
 
     assert evaluate(0, [0, 0], has_crashed=True)["eval_reward"] == 0
     state.first_eval = {"eval_reward": 0.0}
     state.last_eval = evaluate(1, [-1, 0.6], has_crashed=False)
     assert is_above(state.evaluations[1], state.evaluations[0], "reward")
     metrics = final_metrics(None, state, Outcome(1))
-    assert (metrics["eval_reward_before"], metrics["eval_reward"]) == pytest.approx((-1, -0.2))
+    assert (metrics["eval_reward_before"], metrics["eval_reward"]) == pytest.approx((-0.5, -0.2))
     evaluate(0, [-1, 0.6], has_crashed=False)
     evaluate(1, [-99, 0.6], has_crashed=False)
     assert evaluate(2, [0, 0], has_crashed=True)["eval_reward"] == -1, "the first evaluation's floor"

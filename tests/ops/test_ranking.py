@@ -110,6 +110,5 @@ def test_correlation() -> None:
 
 
 def test_wins_skip_missing_scores():
-    ours = np.array([[1.0, math.nan], [math.nan, math.nan]])
-    theirs = np.array([[0.0, 1.0], [0.0, 1.0]])
-    np.testing.assert_array_equal(ranking.beaten_share(ours, theirs), [0.75, math.nan])
+    leads = np.array([[1.0, 0.0, math.nan], [math.nan] * 3])
+    np.testing.assert_array_equal(ranking.win_fractions(leads), [0.75, math.nan])

@@ -149,33 +149,13 @@ def test_values_that_a_run_measured_do_not_split_a_setting(tmp_path):
     assert sorted(row[:2] for row in ranked(tmp_path).table.rows) == [["optim.lr=0.1", "2"], ["optim.lr=0.2", "1"]]
 
 
-def test_a_truncation_costs_every_run_the_same(tmp_path):
-    """All three policies truncate the first response, which each run has put below its own worst one."""
-    for lr, worst in ((0.1, -9.0), (0.2, -13.0)):
-
-        def columns(step, i, worst=worst):
-            return {"tier": 1, "score": (worst if step else -9.0) - 0.1} if i == 0 else {}
-
-        trained(tmp_path, lr, [0, 0, 0, worst + 9], columns=columns)
-    assert list(gains(ranked(tmp_path)).values()) == [0, -1]
-
-
-def test_a_very_bad_response_does_not_raise_a_gain(tmp_path):
-    """The initial policy truncates the first response, and both runs end it."""
-    for lr, last in ((0.1, 0), (0.2, -20)):
-        trained(tmp_path, lr, [0, 0, 0, last], columns=lambda step, i: {} if step or i else {"tier": 1, "score": -9.0})
-    assert gains(ranked(tmp_path)) == {"optim.lr=0.1": 14 / 4, "optim.lr=0.2": (14 - 20) / 4}
-
-
-def test_another_run_does_not_change_a_gain(tmp_path):
-    trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"tier": 1, "score": -9.1} if step and i == 3 else {})
-    alone = gains(ranked(tmp_path)).popitem()[1]
-    trained(tmp_path, 0.2, [0, 0, 0, -100], collapsed=True)
-    assert gains(ranked(tmp_path))["optim.lr=0.1"] == alone
+def test_the_gains_that_a_run_has_stored_replace_the_differences_of_its_scores(tmp_path):
+    trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"gain": [1, 2, None, 6][i]})
+    assert gains(ranked(tmp_path)).popitem()[1] == 3
 
 
 def test_corrupt_files_neither_raise_nor_change_a_gain(tmp_path):
-    run = trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"tier": None})
+    run = trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"gain": "x" if step != 4 else LARGE[i]})
     write_rows(run / "metrics.jsonl", [{"step": 0, "eval_reward": 0.0}])
     trained(tmp_path, 0.2, SMALL, reward={"sources": [{"path": "rm", "weight": "x"}]})
     trained(tmp_path, 0.3, SMALL, more={"made_from": {"inputs": [{}]}})

@@ -9,12 +9,12 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 import torch
-from hypothesis import given, settings
+from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
+from rlhf_cli.reward.shaping import MARGIN, Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
-from rlhf_cli.rl.evaluation.selection import difference, evaluation_of
+from rlhf_cli.rl.evaluation.selection import difference, evaluation_of, leads
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import STAGES, RewardSourceConfig, RuleConfig, build
 from rlhf_cli.schema.reward import ScorePlan
@@ -136,13 +136,36 @@ def test_training_and_evaluation_order_two_responses_alike(method, data):
     responses = [Response.of(sample) for sample in pair.samples]
     moments = case.scores().moments
     trained = shape(plan, pair.by_source, responses, moments)
+    assume(trained.tiers[0] != trained.tiers[1] or not trained.total.isnan().any())  # alone, it has no scored peer
     evaluations = []
     for i in (0, 1):
         scores = shape(plan, pair.only([i]).by_source, [responses[i]], trained.moments, is_held_out=True)
-        evaluations.append(evaluation_of(i, scores, has_score=True, kl=None))
+        evaluations.append(evaluation_of(i, scores, True, *evaluations))
     lead = difference(*evaluations, "score" if plan.penalizes_length else "reward").mean
     expected = np.sign(float(trained.score[0] - trained.score[1]))
     assert np.sign(round(lead, 9)) == pytest.approx(expected, nan_ok=True)
+
+
+@pytest.mark.parametrize("method", METHODS)
+@examples
+@given(data=st.data())
+def test_a_worse_response_does_not_raise_a_lead_on_other_prompts(method, data):
+    """Pairs of one tier are exempt: a lower floor makes them tie."""
+    case = data.draw(cases(method))
+    orders = [list(range(len(case.samples))), *(data.draw(st.permutations(range(len(case.samples)))) for _ in "ab")]
+    first = case.scores(is_held_out=True)
+    start = evaluation_of(0, first, True)
+
+    def evaluated(case):
+        return evaluation_of(1, case.scores(moments=first.moments, is_held_out=True), True, start)
+
+    rival, own = (case.only(order) for order in orders[1:])
+    worse = own._replace(by_source={name: values.clone() for name, values in own.by_source.items()})
+    worse.by_source["s0"][0] -= 1e4
+    for other in (start, evaluated(rival)):
+        before, after = (leads(evaluated(each), other, "score")[1:, 0] for each in (own, worse))
+        tiers = [torch.tensor(each["tiers"].get("score", [0] * 12))[1:] for each in (other, evaluated(own))]
+        assert not (after > before + MARGIN * (tiers[0] == Tier.AS_WRONG) + 1e-6)[tiers[0] != tiers[1]].any()
 
 
 @pytest.mark.parametrize("method", ["ppo", "grpo", "rloo"])
@@ -231,10 +254,33 @@ def test_a_held_out_rule_is_converted_with_fixed_statistics():
 
 
 def test_truncated_responses_count_as_wrong_whether_or_not_an_evaluation_has_a_wrong_one():
-    evaluations = [
-        evaluation_of(0, scores_of("a t t", [first, 1, 1], missing_eos="set:0"), True, None) for first in (1, 0)
-    ]
+    evaluations = [evaluation_of(0, scores_of("a t t", [first, 1, 1], missing_eos="set:0"), True) for first in (1, 0)]
     assert difference(*evaluations, "score").mean == pytest.approx(1 / 3)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        (("t t a a", [5, 5, 0, 1]), ("a a a a", [1, 2, 0, -40]), [1, 2, 0, -41]),
+        (("a d d a", [2, 9, 9, 3]), ("a a a a", [2, 3, 1, -40]), [0, 1.1, 0.1, -43]),
+        (("c c a a", [0, 0, 1, 1]), ("a a a a", [1, -1, 1, -40]), [1, 0, 0, -41]),
+        (("d d", [1, 1]), ("a a", [0, 3]), [0.1, 2]),  # the initial policy has no floor
+        (("a a a", [-2, 0, 1]), ("t t a", [9, 9, 3]), [-0.1, -2.1, 2]),  # its floor holds for later policies
+        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 3.9, -2]),
+    ],
+)
+def test_gains_with_responses_that_rank_last(before, after, expected):
+    start = evaluation_of(0, scores_of(*before, missing_eos="last"), False)
+    later = evaluation_of(1, scores_of(*after, missing_eos="last"), False, start)
+    assert leads(later, start, "reward")[:, 0].tolist() == pytest.approx(expected)
+    assert leads(start, later, "reward")[:, 0].tolist() == pytest.approx([-gain for gain in expected])
+
+
+def test_the_margin_between_evaluations_follows_the_normalization():
+    moments = RunningMoments(count=2, mean=10.0, m2=8.0)  # the standard deviation is 2
+    start = evaluation_of(0, scores_of("d", [12], moments, True, is_running=True), False)
+    later = evaluation_of(1, scores_of("a", [11], moments, True, is_running=True), False, start)
+    assert difference(later, start, "reward").mean == pytest.approx(0.2)
 
 
 def test_only_a_rule_that_raises_a_reward_is_reported():

@@ -36,6 +36,8 @@ def test_the_ranking_agrees_with_a_run_whose_responses_rank_last(run_on_ranks, t
     runs = Runs("ppo", tmp_path, run_on_ranks)
     run_dir = tmp_path / "run"
     runs.run(run_dir, "reward.rules=[{pattern: 'a', action: score, score: 0}]", "optim.lr=0.01")
-    assert {row["tier"] for row in rows(run_dir / "samples" / "eval_00000000.jsonl")} == {0, 2}
+    assert {bool(row["rules"]) for row in rows(run_dir / "samples" / "eval_00000000.jsonl")} == {False, True}
     (setting,) = rank_settings({"run": [read_run(run_dir, "run")]}).settings
     assert f"gain in reward: {with_interval(setting.gain)}" in said(run_dir)
+    metrics = read_manifest(run_dir)["metrics"]
+    assert metrics["eval_reward"] - metrics["eval_reward_before"] == pytest.approx(setting.gain.mean)

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import shutil
+from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -15,10 +17,13 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import OutdatedRun, run_status
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.steps import origin_of, with_checkpoints
 from rlhf_cli.runtime.output.tables import comparison, in_parts
 from rlhf_cli.schema.evaluation import EvaluationConfig
-from rlhf_cli.stages.evaluate.results import prompt_means
+from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.stages.evaluate.results import prompt_means, summarise
+from rlhf_cli.stages.evaluate.stage import record_scores
 from tests.support.report_cases import make_run
 from tests.support.rl_cases import Runs, function, rows
 
@@ -112,6 +117,23 @@ def test_the_steps_of_each_kind_of_run(tmp_path):
 def test_unscored_responses_do_not_count_in_a_gain():
     means = prompt_means(np.array([[1.0, 3.0], [np.nan, 5.0], [np.nan, np.nan]]))
     np.testing.assert_array_equal(means, [2.0, 5.0, np.nan])
+
+
+def test_a_very_bad_response_changes_only_its_own_part_of_the_results():
+    """Two prompts with two responses each. The first policy truncates three, which therefore score 0.9."""
+    options = ["reward.sources=[{type: math}]", "reward.missing_eos=last", "evaluate.samples_per_prompt=2"]
+    config = compose_stage("evaluate", options).config
+    sample = Sample.from_tokens(np.arange(1), np.arange(2))
+    candidates = []
+    for name, num_truncated, rewards in (("a", 3, [5, 5, 5, 1]), ("b", 0, [2, 2, 2, 2]), ("c", 0, [2, 2, 2, -98])):
+        samples = [replace(sample, ending="length" if i < num_truncated else "eos") for i in range(4)]
+        candidates.append(Candidate(SimpleNamespace(path=name), SimpleNamespace(prompts="pq"), samples=samples))
+        record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
+    results = summarise(config, candidates)
+    assert [metrics["reward"] for metrics in results["policies"].values()] == pytest.approx([0.925, 2, -23])
+    assert results["policies"]["b"]["gain"] == pytest.approx(1.075)
+    assert results["policies"]["c"]["gain"] == pytest.approx((5 * 1.1 + 1 + 0.1 - 99) / 8)
+    assert results["win_rates"]["c"]["reward"]["rate"] == 7 / 8
 
 
 def test_many_policies_get_a_row_each_in_tables_that_fit():

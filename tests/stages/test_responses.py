@@ -22,7 +22,7 @@ from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.ops.diversity import distinct_n
-from rlhf_cli.ops.ranking import beaten_share, pass_at_k, ranking_accuracy, win_rate
+from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_fractions, win_rate
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reward import open_reward
 from rlhf_cli.rl.responses import Questions
@@ -166,9 +166,7 @@ def letters(place: Path, more: str = "") -> str:
 
 
 def test_win_rates_by_hand() -> None:
-    ours, theirs = np.array([[1.0, 3.0], [0.0, 0.0]]), np.array([[2.0, 0.0], [0.0, 1.0]])
-    # 1 beats 0, 3 beats both; 0 ties with 0, twice, and loses against 1, twice
-    shares = beaten_share(ours, theirs)
+    shares = win_fractions(np.array([[-1.0, 1.0, 1.0, 3.0], [0.0, -1.0, 0.0, -1.0]]))
     assert shares.tolist() == [0.75, 0.25]
     # with 0, 0, 1, 1: mean 1/2, variance (4/4 + 2/16) / 6 = 0.1875
     assert win_rate(shares) == pytest.approx((0.5, 0.5 - 1.96 * (0.1875 / 6) ** 0.5, 0.5 + 1.96 * (0.1875 / 6) ** 0.5))
@@ -226,7 +224,9 @@ def test_figures_are_those_of_one_response_at_a_time(place: Path, compared: Any)
         assert metrics["ended"] == np.mean([row["ending"] != "length" for row in of[name]])
         if name != names[0]:
             wins = found["win_rates"][name]["reward/rm"]["rate"]
-            assert wins == pytest.approx(beaten_share(scores[name], scores[names[0]]).mean())
+            leads = scores[name][:, :, None] - scores[names[0]][:, None]
+            assert wins == pytest.approx((np.sign(leads).mean() + 1) / 2)
+            assert metrics["gain/rm"] == pytest.approx(leads.mean(), abs=1e-5)
     assert "kl" not in found["policies"][names[2]], "it has other tokens"
     assert found["policies"][names[0]]["kl"] == 0
 

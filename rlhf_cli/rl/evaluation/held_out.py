@@ -6,7 +6,6 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Any
 
 import numpy as np
 import torch
@@ -18,7 +17,7 @@ from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rl import scoring
-from rlhf_cli.rl.evaluation.selection import comparable, evaluation_of
+from rlhf_cli.rl.evaluation.selection import evaluation_of, leads
 from rlhf_cli.rl.evaluation.subsets import pick_prompts, subset_metrics
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.metrics import matched_distinct_2, reward_metrics, text_metrics
@@ -68,14 +67,13 @@ class HeldOutPrompts:
             logprobs, ref_logprobs = self.passes.policy_and_reference(samples, self.sampling.temperature)
             kl = nan_to_none((logprobs - ref_logprobs).double().sum(1))
         responses = [Response.of(sample) for sample in samples]
-        scores, values, metrics = record_evaluation(self.config, state, state.iteration, by_source, responses, kl)
+        scores, metrics = record_evaluation(self.config, state, state.iteration, by_source, responses, kl)
+        values = state.evaluations[-1]["values"]
+        selected_by = self.config.selection.measure if self.config.selection else None
         if self.passes.run.ranks.is_main:
-            columns: dict[str, Sequence[Any]] = {
-                column: values[name] for name, column in EVAL_COLUMNS.items() if name in values
-            }
-            selected_by = self.config.selection and self.config.selection.measure
-            if tiers := state.evaluations[-1]["tiers"].get(selected_by or ""):
-                columns["tier"] = tiers
+            columns = {column: values[name] for name, column in EVAL_COLUMNS.items() if name in values}
+            if selected_by in state.evaluations[0]["values"]:
+                columns["gain"] = nan_to_none(leads(state.evaluations[-1], state.evaluations[0], selected_by).ravel())
             rows = response_rows(self.config, models.format, samples, scores, {**columns, **self.subsets})
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
@@ -88,7 +86,7 @@ class HeldOutPrompts:
             **{f"eval_{name}": value for name, value in reward_metrics(scores).items()},
             **{f"eval_{name}": value for name, value in episode_metrics(samples).items()},
             **{f"eval_{name}": value for name, value in models.rewards.take_metrics().items()},
-            **subset_metrics(self.subsets, {name: values[name] for name in values if name != "kl"}),
+            **subset_metrics(self.subsets, {name: values[name] for name in ("reward", selected_by) if name in values}),
         }
 
 
@@ -98,27 +96,22 @@ def record_evaluation(
     iteration: int,
     by_source: Mapping[str, Tensor],
     responses: Sequence[Response],
-    kl: Sequence[float | None] | None,
-) -> tuple[Scores, dict[str, list[float | None]], dict[str, float]]:
-    """Add an evaluation to the state.
-
-    Returns:
-        Its scores; by prompt, the reward, the selected measure and the KL, as far as they exist; and their metrics.
-        Responses that rank last share their floor with those of the first evaluation.
-    """
+    kl: list[float | None] | None,
+) -> tuple[Scores, dict[str, float]]:
+    """Add an evaluation to the state. Returns its scores, and the means of its reward, selected measure and KL."""
     selected_by = config.selection.measure if config.selection else None
     scores = shape(config.scoring, by_source, responses, RunningMoments(**state.eval_moments or {}), is_held_out=True)
     state.eval_moments = scores.moments._asdict()
-    evaluation = evaluation_of(iteration, scores, selected_by == "score", kl)
-    state.evaluations = [*(each for each in state.evaluations if each["iteration"] < iteration), evaluation]
-    values = {}
+    earlier = [each for each in state.evaluations if each["iteration"] < iteration]
+    evaluation = evaluation_of(iteration, scores, selected_by == "score", *earlier[:1])
+    if kl is not None:
+        evaluation["values"]["kl"] = kl
+    state.evaluations = [*earlier, evaluation]
     metrics: dict[str, float] = {}
     for measure in ("reward", selected_by, "kl"):
         if measure in evaluation["values"]:
-            first = next(each for each in state.evaluations if measure in each["values"])
-            values[measure] = nan_to_none(torch.from_numpy(comparable([first, evaluation], measure)[1]))
-            metrics |= mean_of(values[measure]).metrics(f"eval_{measure}")
-    return scores, values, metrics
+            metrics |= mean_of(evaluation["values"][measure]).metrics(f"eval_{measure}")
+    return scores, metrics
 
 
 def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:

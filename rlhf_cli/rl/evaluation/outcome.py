@@ -8,18 +8,17 @@ from rlhf_cli.notices import COLLAPSE, DIVERGED, notify
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excess
 from rlhf_cli.rl.evaluation.selection import (
     beats_last,
-    comparable,
     describe,
     difference,
     evaluation_at,
     is_scored,
     num_scored,
+    paired_gain,
 )
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import HOLD_OUT, SelectionPlan
-from rlhf_cli.stats.means import mean_of
 
 WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
 COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")
@@ -166,12 +165,11 @@ def _best(state: RlState, why: str, lost: str) -> Outcome:
 
 def check_worse_than_start(plan: SelectionPlan | None, state: RlState, outcome: Outcome, stage: str) -> None:
     """Warn if the result or else the last policy is clearly below the initial one."""
-    start = evaluation_at(state.evaluations, 0)  # there is none after resume=edited
-    if plan is None or plan.measure is None or start is None or not is_scored(start, plan.measure):
+    if plan is None:
         return
     for iteration in (outcome.iteration, state.iteration):
-        evaluation = evaluation_at(state.evaluations, iteration)
-        if evaluation is None or not (fall := difference(start, evaluation, plan.measure)).exceeds(WORSE_ERRORS):
+        gain = paired_gain(state.evaluations, iteration, plan.measure)
+        if gain is None or not (fall := gain._replace(mean=-gain.mean)).exceeds(WORSE_ERRORS):
             continue
         is_result = iteration == outcome.iteration
         who = f"the policy of iteration {iteration}, the result," if is_result else "the last policy"
@@ -192,17 +190,13 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
         metrics = state.best_eval | {"best_iteration": float(outcome.iteration)}
     if "eval_loss" in metrics and state.initial_tax_loss is not None:
         metrics["alignment_tax"] = metrics["eval_loss"] - state.initial_tax_loss
-    names = [*COMPARED_WITH_START]
-    if plan is not None and evaluation_at(state.evaluations, 0) is not None:
-        names.append(f"eval_{plan.measure}")
-    for name in names:
+    start = evaluation_at(state.evaluations, 0)
+    for name in (*COMPARED_WITH_START, *([f"eval_{plan.measure}"] if plan and start else [])):
         if name in metrics and name in state.first_eval and (name != "eval_kl" or state.first_eval[name]):
             metrics[f"{name}_before"] = state.first_eval[name]
-    start = evaluation_at(state.evaluations, 0)
-    result = evaluation_at(state.evaluations, outcome.iteration)
-    for measure in ("reward", "score"):
-        if start and result and measure in start["tiers"] and f"eval_{measure}_before" in metrics:
-            metrics[f"eval_{measure}_before"] = mean_of(comparable([start, result], measure)[0]).mean  # on one floor
+    for measure in start["tiers"].keys() & {"reward", "score"} if start else ():  # their floors may differ
+        if f"eval_{measure}_before" in metrics and (gain := paired_gain(state.evaluations, outcome.iteration, measure)):
+            metrics[f"eval_{measure}_before"] = metrics[f"eval_{measure}"] - gain.mean
     return metrics | {
         "iterations": float(state.iteration),
         "optimizer_steps": float(state.steps),

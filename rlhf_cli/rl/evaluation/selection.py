@@ -11,9 +11,10 @@ from typing import TypedDict
 
 import numpy as np
 import torch
+from torch import Tensor
 
 from rlhf_cli.reward.rewards import nan_to_none
-from rlhf_cli.reward.shaping import Scores, Tier, rank_last
+from rlhf_cli.reward.shaping import Scores, Tier, pair_leads, rank_last
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.stats.means import Mean, mean_of
 
@@ -34,36 +35,60 @@ class Evaluation(TypedDict):
     scale: list[float]
 
 
-def evaluation_of(iteration: int, scores: Scores, has_score: bool, kl: Sequence[float | None] | None) -> Evaluation:
-    """Record held-out scores. A single source is ranked by its own values, so only a crash lowers it."""
+def evaluation_of(iteration: int, scores: Scores, has_score: bool, first: Evaluation | None = None) -> Evaluation:
+    """Record held-out scores. A single source is ranked by its own values, so only a crash lowers it.
+
+    Args:
+        first: The baseline. Responses that rank last lie below its responses too.
+    """
     crashes = scores.tiers.where(scores.tiers == Tier.CRASHED, Tier.ORDINARY)
     measures = {f"reward/{name}": (values, crashes) for name, values in scores.by_source.items()}
     if measures:
         measures["reward"] = (scores.reward, scores.task_tiers)
     if has_score:
         measures["score"] = (scores.score, scores.tiers)
-    values = {name: nan_to_none(values) for name, (values, _) in measures.items()}
-    return Evaluation(
+    evaluation = Evaluation(
         iteration=iteration,
-        values=values if kl is None else values | {"kl": list(kl)},
+        values={name: nan_to_none(values) for name, (values, _) in measures.items()},
         tiers={name: tiers.tolist() for name, (_, tiers) in measures.items() if tiers.any()},
         scale=[scores.moments.mean, scores.moments.std],
     )
+    for name in evaluation["tiers"]:
+        baseline = first if first and name in first["values"] else evaluation
+        values, tiers, mean, std = _normalized(evaluation, baseline, name)
+        lowered = mean + std * rank_last(values.ravel(), tiers.ravel()).view_as(values)[0]
+        evaluation["values"][name] = nan_to_none(measures[name][0].where(tiers[0] == Tier.ORDINARY, lowered))
+    return evaluation
 
 
-def comparable(evaluations: Sequence[Evaluation], measure: str) -> np.ndarray:
-    """Return the values of E evaluations, (E, prompts), with one floor for the responses that rank last."""
-    values = torch.from_numpy(np.array([each["values"][measure] for each in evaluations], np.float64))
-    tiers = torch.tensor([each["tiers"].get(measure, [Tier.ORDINARY] * values.shape[1]) for each in evaluations])
-    mean, std = max(evaluations, key=itemgetter("iteration"))["scale"] if measure == "reward" else (0.0, 1.0)
-    ranked = rank_last((values.ravel() - mean) / std, tiers.ravel(), torch.zeros_like(tiers.ravel()))
-    return values.where(tiers == Tier.ORDINARY, mean + std * ranked.view_as(values)).numpy()
+def _normalized(first: Evaluation, second: Evaluation, measure: str) -> tuple[Tensor, Tensor, float, float]:
+    """Return the values on the scale of penalties and the tiers, (2, responses) each, and that scale."""
+    pair = (first, second)
+    values = torch.from_numpy(np.array([each["values"][measure] for each in pair], np.float64))
+    tiers = torch.tensor([each["tiers"].get(measure, [Tier.ORDINARY] * values.shape[1]) for each in pair])
+    mean, std = max(pair, key=itemgetter("iteration"))["scale"] if measure == "reward" else (0.0, 1.0)
+    return (values - mean) / std, tiers, mean, std
+
+
+def leads(first: Evaluation, second: Evaluation, measure: str, per_prompt: int = 1) -> Tensor:
+    """Subtract `second` from `first`, (prompts, pairs of responses); NaN where one has no value. See `pair_leads`."""
+    values, tiers, _, std = _normalized(first, second, measure)
+    return std * pair_leads(values.view(2, -1, per_prompt), tiers.view(2, -1, per_prompt)).flatten(1)
 
 
 def difference(first: Evaluation, second: Evaluation, measure: str) -> Mean:
     """Subtract `second` from `first`, on the prompts that have a value in both."""
-    ours, theirs = comparable([first, second], measure)
-    return mean_of(ours - theirs)
+    return mean_of(leads(first, second, measure).ravel().tolist())
+
+
+def paired_gain(evaluations: Sequence[Evaluation], iteration: int, measure: str | None) -> Mean | None:
+    """The gain of an evaluated policy over the initial one; None if they have no scored prompt in common."""
+    start = evaluation_at(evaluations, 0)  # there is none after resume=edited
+    result = evaluation_at(evaluations, iteration)
+    if measure is None or start is None or result is None or measure not in start["values"].keys() & result["values"]:
+        return None
+    gain = difference(result, start, measure)
+    return gain if gain.num_values else None
 
 
 def describe(lead: Mean) -> str:

@@ -2,38 +2,18 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping
 
 from rlhf_cli.rl.evaluation.outcome import Outcome
-from rlhf_cli.rl.evaluation.selection import Evaluation, comparable, evaluation_at
+from rlhf_cli.rl.evaluation.selection import paired_gain
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import measure_name, with_error, with_interval
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import SelectionPlan
-from rlhf_cli.stats.gains import prompt_gains
-from rlhf_cli.stats.means import Mean, mean_of
 
 OTHERS = {"eval_kl_per_token": "KL/token", "alignment_tax": "tax"}
-
-
-def paired_gain(state: RlState, iteration: int, measure: str | None) -> Mean | None:
-    """The gain of an evaluated policy over the initial one; None if they have no scored prompt in common."""
-    start = evaluation_at(state.evaluations, 0)  # there is none after resume=edited
-    result = evaluation_at(state.evaluations, iteration)
-    if measure is None or start is None or result is None or measure not in start["values"].keys() & result["values"]:
-        return None
-    gain = mean_of(prompt_gains(_scores(start, start, measure), _scores(start, result, measure)).values())
-    return gain if gain.num_values else None
-
-
-def _scores(start: Evaluation, evaluation: Evaluation, measure: str) -> dict[int, tuple[float, float]]:
-    """The tier and the score of each scored response, as samples/eval_N.jsonl has them."""
-    values = comparable([start, evaluation], measure)[1].tolist()
-    tiers = evaluation["tiers"].get(measure, [0] * len(values))
-    return {number: (tiers[number], value) for number, value in enumerate(values) if not math.isnan(value)}
 
 
 def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState, metrics: Mapping[str, float]) -> None:
@@ -44,7 +24,7 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
     cells = {"reward": with_error(named.get("reward"), None)}
     cells["KL"] = with_error(named.get("kl"), named.get("kl_stderr"), 2)
     cells["length"] = with_error(named.get("length"), None, 0)
-    if plan and state.iteration and (gain := paired_gain(state, state.iteration, plan.measure)):
+    if plan and state.iteration and (gain := paired_gain(state.evaluations, state.iteration, plan.measure)):
         label = "gain" if plan.measure in ("reward", "score") else f"gain in {measure_name(str(plan.measure))}"
         cells[label] = with_error(gain.mean, gain.stderr)
     cells |= {name: with_error(named.get(name), None) for name in _sources(state)}
@@ -55,7 +35,7 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
 def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: Mapping[str, float]) -> list[str]:
     """Return the first closing lines: the result's gain, and its gains in the other reward sources."""
     measure = config.selection.measure if config.selection else None
-    gain = paired_gain(state, outcome.iteration, measure)
+    gain = paired_gain(state.evaluations, outcome.iteration, measure)
     whose = "last_policy/ (not the average): " if config.models.ema_decay is not None and not outcome.is_best else ""
     if measure is None or gain is None:
         line = whose + describe_metrics(metrics)
@@ -70,7 +50,8 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
     facts += [f"{label} {metrics[name]:.2f}" for name, label in labels.items() if name in metrics]
     subject = f"{whose}gain in {measure_name(measure)}" + (f" over {parent}" if parent else "")
     lines = [", ".join([f"{subject}: {with_interval(gain)}", *facts])]
-    others = {name: paired_gain(state, outcome.iteration, name) for name in _sources(state) if name != measure}
+    others = {name: paired_gain(state.evaluations, outcome.iteration, name) for name in _sources(state)}
+    others.pop(measure, None)
     by_source = [f"gain in {measure_name(name)}: {with_interval(other)}" for name, other in others.items() if other]
     return [*lines, "; ".join(by_source)] if by_source else lines
 

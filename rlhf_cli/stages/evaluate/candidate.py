@@ -7,10 +7,10 @@ from pathlib import Path
 
 import numpy as np
 
+from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.rl.responses import (
-    Questions,
-)
+from rlhf_cli.rl.evaluation.selection import Evaluation, leads
+from rlhf_cli.rl.responses import Questions
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import ReadModelConfig
 
@@ -24,7 +24,7 @@ class Candidate:
         folder: Where its responses are stored.
         texts: The responses as reward sources see them.
         kl: log(policy / first) of each response, (N, K); None if the two do not read the same tokens.
-        scores, totals, by_source: The rewards after and before rules and penalties, and each source's; (N, K).
+        scores, evaluation: Of its N x K responses, as a run's evaluation records them; None without reward sources.
         judged: 1 where the judge prefers it to the first policy, 0 where it does not, and ½ for a tie; (N,).
         agreement: The number of judged pairs, and of those with the same verdict in both orders.
     """
@@ -35,9 +35,8 @@ class Candidate:
     samples: list[Sample] = field(default_factory=list)
     texts: list[ScoredText] = field(default_factory=list)
     kl: np.ndarray | None = None
-    scores: np.ndarray | None = None
-    totals: np.ndarray | None = None
-    by_source: dict[str, np.ndarray] = field(default_factory=dict)
+    scores: Scores | None = None
+    evaluation: Evaluation | None = None
     judged: np.ndarray | None = None
     agreement: dict[str, int] = field(default_factory=dict)
     reward_stats: dict[str, float] = field(default_factory=dict)
@@ -46,3 +45,14 @@ class Candidate:
     def name(self) -> str:
         """As in evaluate.policies."""
         return str(self.model.path)
+
+    def values(self, measure: str) -> np.ndarray:
+        """Return a measure of its evaluation, (N, K)."""
+        assert self.evaluation is not None
+        return np.array(self.evaluation["values"][measure], np.float64).reshape(len(self.questions.prompts), -1)
+
+    def leads(self, other: Candidate, measure: str) -> np.ndarray:
+        """Return the lead of each response over each of the other policy's to the same prompt, (N, K x K)."""
+        assert self.evaluation is not None
+        assert other.evaluation is not None
+        return leads(self.evaluation, other.evaluation, measure, self.values(measure).shape[1]).numpy()

@@ -12,7 +12,7 @@ import numpy as np
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import distinct_n
-from rlhf_cli.ops.ranking import beaten_share, pass_at_k, ranking_accuracy, win_rate
+from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_fractions, win_rate
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import response_columns
@@ -29,6 +29,7 @@ from rlhf_cli.runtime.output.tables import (
     short_names,
 )
 from rlhf_cli.schema import EvaluateConfig
+from rlhf_cli.schema.reward import source_names
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stats.means import mean_of
 
@@ -44,8 +45,7 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
     first = candidates[0]
     win_rates: dict[str, Any] = {}
     for candidate in candidates[1:]:
-        theirs = measures(config, first)
-        shares = {name: beaten_share(ours, theirs[name]) for name, ours in measures(config, candidate).items()}
+        shares = {name: win_fractions(candidate.leads(first, measure)) for name, measure in measures(config).items()}
         if candidate.judged is not None:
             shares[JUDGE] = candidate.judged
         known = {name: share[~np.isnan(share)] for name, share in shares.items()}
@@ -64,16 +64,18 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
     } | ({"reward_stats": stats} if stats else {})
 
 
-def measures(config: EvaluateConfig, candidate: Candidate) -> dict[str, np.ndarray]:
-    """Return the rewards to show, (N, K) each: every source, and the score unless it is one of them."""
-    if candidate.scores is None:
-        return {}
-    sources = {f"{REWARD}/{name}": scores for name, scores in candidate.by_source.items()}
-    if not _shows_sources(config):
-        return {REWARD: candidate.scores}
+def score_measure(config: EvaluateConfig) -> str:
+    """As in a run's evaluations, the score is on the sources' scale unless there are length penalties."""
+    return "score" if config.scoring.penalizes_length else "reward"
+
+
+def measures(config: EvaluateConfig) -> dict[str, str]:
+    """Return the measures to show, by name: every source, and the score unless it is one of them."""
     plan = config.scoring
+    names = [f"{REWARD}/{name}" for name in source_names(plan.sources)] if _shows_sources(config) else []
     is_combined = plan.rules or plan.reads_length or sum(source.weight != 0 for source in plan.sources) > 1
-    return sources | ({REWARD: candidate.scores} if is_combined else {})
+    has_score = plan.sources and (is_combined or not names)
+    return {name: name for name in names} | ({REWARD: score_measure(config)} if has_score else {})
 
 
 def _shows_sources(config: EvaluateConfig) -> bool:
@@ -96,22 +98,20 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
         by_prompt = np.asarray(values, np.float64).reshape(len(candidate.questions.prompts), -1)
         metrics.update(mean_of(prompt_means(by_prompt)).metrics(name))
 
-    for name, scores in measures(config, candidate).items():
-        add(name, scores)
+    for name, measure in measures(config).items():
+        add(name, candidate.values(measure))
         if candidate is not first:
-            add(GAIN + name.removeprefix(REWARD), prompt_means(scores) - prompt_means(measures(config, first)[name]))
+            add(GAIN + name.removeprefix(REWARD), candidate.leads(first, measure))
+    for source, name in zip(config.reward.sources, source_names(config.reward.sources), strict=True):
+        if source.weight == 0:  # it is watched: does it see what the reward sees?
+            rewards = candidate.values(score_measure(config))
+            theirs = candidate.values(f"{REWARD}/{name}")
+            by_prompt = zip(theirs, rewards, ~np.isnan(theirs + rewards), strict=True)
+            add(f"{ACCURACY}/{name}", [ranking_accuracy(own[known], -total[known]) for own, total, known in by_prompt])
     if candidate.scores is not None:
-        for source, (name, theirs) in zip(config.reward.sources, candidate.by_source.items(), strict=True):
-            if source.weight == 0:  # it is watched: does it see what the reward sees?
-                scored = ~np.isnan(theirs + candidate.scores)
-                accuracies = [
-                    ranking_accuracy(own[known], -total[known]) if known.any() else math.nan
-                    for own, total, known in zip(theirs, candidate.scores, scored, strict=True)
-                ]
-                add(f"{ACCURACY}/{name}", accuracies)
-    if candidate.totals is not None:
-        correct = (candidate.totals > settings.passes_above).sum(1).tolist()
-        num_scored = (~np.isnan(candidate.totals)).sum(1).tolist()
+        totals = candidate.scores.total.view(-1, settings.samples_per_prompt)
+        correct = (totals > settings.passes_above).sum(1).tolist()
+        num_scored = (~totals.isnan()).sum(1).tolist()
         for k in settings.pass_at_k:
             add(
                 f"pass@{k}",
@@ -133,11 +133,11 @@ def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dic
         prompt, sample = divmod(number, config.evaluate.samples_per_prompt)
         for candidate in candidates:
             scores: dict[str, Any] = {}
-            if candidate.scores is not None:
-                scores["score"] = nan_to_none(candidate.scores[prompt, sample])
+            if candidate.scores and candidate.evaluation:
+                scores["score"] = candidate.evaluation["values"][score_measure(config)][number]
                 if _shows_sources(config):
-                    apart = candidate.by_source.items()
-                    scores["by_source"] = {name: nan_to_none(values[prompt, sample]) for name, values in apart}
+                    apart = candidate.scores.by_source.items()
+                    scores["by_source"] = {name: nan_to_none(values[number]) for name, values in apart}
             if candidate.judged is not None and sample == 0:
                 scores[JUDGE] = nan_to_none(candidate.judged[prompt])
             text = candidate.texts[number]
@@ -166,5 +166,5 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
     for i in sorted(range(count), key=alike.__getitem__)[:SHOWN_PROMPTS]:
         display.say(f"\n{prompt_end(on_one_line(answers[i][0].shown_prompt), SHOWN_CHARS)}")
         for name, text, candidate in zip(names, answers[i], candidates, strict=True):
-            score = "" if candidate.scores is None else f"{candidate.scores[i, 0]:7.2f}"
+            score = "" if candidate.scores is None else f"{candidate.values(score_measure(config))[i, 0]:7.2f}"
             display.say(f"  {name:>{max(map(len, names))}}{score}  {on_one_line(text.transcript)[:SHOWN_CHARS]}")

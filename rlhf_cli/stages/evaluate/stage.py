@@ -50,8 +50,9 @@ from rlhf_cli.reward.judge.pairs import (
 )
 from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
-from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
+from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
 from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups, scored_response
+from rlhf_cli.rl.evaluation.selection import evaluation_of
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.rl.responses import (
     Questions,
@@ -324,34 +325,19 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
             scored = score()  # its verdicts are stored one by one, and the missing ones are requested again
         else:
             scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)
-        candidate.by_source = {
-            name: np.array(values, np.float64).reshape(-1, config.evaluate.samples_per_prompt)
-            for name, values in scored["by_source"].items()
-        }
         candidate.reward_stats = scored.get("stats", {})
-    compute_scores(config, candidates)
+        record_scores(config, candidate, scored["by_source"], candidates[0])
 
 
-def compute_scores(config: EvaluateConfig, candidates: Sequence[Candidate]) -> None:
-    """Score the responses of all policies together, so that those that rank last share one floor.
-
-    As in a run's evaluations, the result is on the sources' scale unless there are length penalties.
-    """
+def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[str, Any], first: Candidate) -> None:
+    """Score a policy as a run scores an evaluation, with the first policy as the baseline."""
     plan = config.scoring
-
-    def scores_of(policies: Sequence[Candidate], moments: RunningMoments) -> Scores:
-        names = policies[0].by_source
-        by_source = {name: torch.from_numpy(np.stack([p.by_source[name] for p in policies]).ravel()) for name in names}
-        responses = [Response.of(sample) for policy in policies for sample in policy.samples]
-        return shape(plan, by_source, responses, moments, is_held_out=True)
-
-    scores = scores_of(candidates, scores_of(candidates[:1], RunningMoments()).moments)
-    if count := int(scores.total.isnan().sum()):  # also among the stored scores
-        notify("unscored", f"{count} of {len(scores.total)} responses are unscored", subject="responses")
-    values = scores.score if plan.penalizes_length else scores.reward
-    by_policy = torch.stack([values, scores.total]).view(2, len(candidates), -1, config.evaluate.samples_per_prompt)
-    for number, candidate in enumerate(candidates):
-        candidate.scores, candidate.totals = by_policy[:, number].numpy()
+    values = {name: torch.from_numpy(np.array(column, np.float64)) for name, column in by_source.items()}
+    moments = first.scores.moments if first.scores else NO_MOMENTS
+    candidate.scores = shape(plan, values, [Response.of(sample) for sample in candidate.samples], moments, True)
+    candidate.evaluation = evaluation_of(0, candidate.scores, plan.penalizes_length, first.evaluation)
+    if count := int(candidate.scores.total.isnan().sum()):  # also among scores that an earlier release has stored
+        notify("unscored", f"{count} responses of {candidate.name} are unscored", subject="responses")
 
 
 def score_texts(
