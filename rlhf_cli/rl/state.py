@@ -36,7 +36,7 @@ class RlState:
         first_probe, best_probe: Their log-probabilities under the initial and the best policy.
         num_code_changes: How many of the manifest's `code_changes` precede this state.
         evaluations: The results by prompt of every evaluation.
-        eval_moments: The statistics of running normalization in evaluations, which the first one fixes.
+        moments, eval_moments: The statistics of running normalization, in training and from the first evaluation.
         unedited: The first of them if resume=edited has dropped them. Its reward models' scores still hold.
         tax_baseline: See supervised/tax.py.
         initial_tax_loss: Stands in for it if only the mean loss of the initial policy is known.
@@ -70,6 +70,7 @@ class RlState:
     best_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
     evaluations: list[Evaluation] = field(default_factory=list)
+    moments: dict[str, Any] | None = None
     eval_moments: dict[str, Any] | None = None
     unedited: Evaluation | None = None
     tax_baseline: dict[str, Any] | None = None
@@ -101,4 +102,5 @@ class RlState:
         self.best_eval = {}
         self.best_step = None
         self.lost_steps = []
+        self.moments = None
         self.eval_moments = None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from rlhf_cli.rl.state import RlState
 
@@ -14,17 +13,11 @@ class PpoState(RlState):
 
     Attributes:
         kl_coef: The KL coefficient of the next iteration.
-        moments: The running mean and variance of the rewards, with reward.moments=running.
         value_scale: The factor and shift of the critic's values, which the first iteration sets.
         lr, critic_lr: The peak learning rates that were chosen for optim.lr=0.
     """
 
     kl_coef: float = 0.0
-    moments: dict[str, Any] | None = None
     value_scale: list[float] | None = None
     lr: float = 0.0
     critic_lr: float | None = None
-
-    def forget_scores(self) -> None:
-        super().forget_scores()
-        self.moments = None

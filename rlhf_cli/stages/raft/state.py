@@ -15,15 +15,9 @@ class RaftState(RlState):
     Attributes:
         tuning: For an iteration that was interrupted during training, the supervised loop's state ("loop") and the
             "losses", "grad_norms" and "router_losses" of its steps so far. Its responses are in samples/.
-        moments: The statistics of the first rewards, with reward.moments=initial.
     """
 
     tuning: dict[str, Any] | None = None
-    moments: dict[str, Any] | None = None
-
-    def forget_scores(self) -> None:
-        super().forget_scores()
-        self.moments = None
 
     @property
     def number(self) -> int:
