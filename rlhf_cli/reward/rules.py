@@ -1,4 +1,4 @@
-"""Rules that override the reward of a response, or discard it: patterns, repetition and minimum length."""
+"""Match a response against rules: patterns, repetition and minimum length. shaping.py applies them."""
 
 from __future__ import annotations
 
@@ -6,38 +6,15 @@ import re
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import groupby
-from typing import NamedTuple
-
-import torch
-from torch import Tensor
 
 from rlhf_cli.schema import RuleConfig
 from rlhf_cli.schema.reward import unique_names
 
 
-class RuleHits(NamedTuple):
-    """hits: name -> (N,) bool; score: (N,) float64, what the response gets instead of its reward, the lowest score of
-    the rules it hits, nan where it hits none with action score; discard: (N,) bool, hits one with action discard."""
-
-    hits: dict[str, Tensor]
-    score: Tensor
-    discard: Tensor
-
-
-def apply_rules(rules: Sequence[RuleConfig], texts: Sequence[str], num_tokens: Sequence[int]) -> RuleHits:
-    """texts: responses without their end; num_tokens: of each, its end not counted."""
-    hits: dict[str, Tensor] = {}
-    score = torch.full((len(texts),), torch.nan, dtype=torch.float64)
-    discard = torch.zeros(len(texts), dtype=torch.bool)
-    for rule, name in zip(rules, rule_names(rules), strict=True):
-        _, is_hit = _look_for(rule)
-        hit = torch.tensor([is_hit(*pair) for pair in zip(texts, num_tokens, strict=True)], dtype=torch.bool)
-        hits[name] = hit
-        if rule.action == "discard":
-            discard |= hit
-        else:  # fmin passes over nan
-            score = torch.where(hit, torch.fmin(score, torch.full_like(score, rule.score)), score)
-    return RuleHits(hits, score, discard)
+def matched_rules(rules: Sequence[RuleConfig], text: str, num_tokens: int) -> dict[str, RuleConfig]:
+    """Return the rules that a response matches, by name. The text and its length exclude the response's end."""
+    named = zip(rule_names(rules), rules, strict=True)
+    return {name: rule for name, rule in named if _look_for(rule)[1](text, num_tokens)}
 
 
 def rule_names(rules: Sequence[RuleConfig]) -> list[str]:

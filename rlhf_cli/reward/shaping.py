@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.ops.ranking import group_minimum
-from rlhf_cli.reward.rules import apply_rules
+from rlhf_cli.reward.rules import matched_rules, rule_names
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema.reward import ScorePlan
 
@@ -142,12 +142,16 @@ def shape(
     is_truncated = torch.tensor([not response.is_finished for response in responses], dtype=torch.bool)
     is_grouped = plan.compares_groups and not is_held_out
     groups = torch.tensor([response.group if is_grouped else 0 for response in responses], dtype=torch.int64)
-    rules = apply_rules(plan.rules, [r.text for r in responses], [r.num_text_tokens for r in responses])
-    penalty = rules.score.where(rules.score <= 0, math.nan)
+    matched = [matched_rules(plan.rules, response.text, response.num_text_tokens) for response in responses]
+    hits = {name: torch.tensor([name in rules for rules in matched]) for name in rule_names(plan.rules)}
+    is_discarded = torch.tensor([any(r.action == "discard" for r in rules.values()) for rules in matched]).bool()
+    rule_scores = ([rule.score for rule in rules.values() if rule.action == "score"] for rules in matched)
+    fixed = torch.tensor([min(scores, default=math.nan) for scores in rule_scores], dtype=torch.float64)
+    penalty = fixed.where(fixed <= 0, math.nan)
     crash_tiers = Tier.CRASHED * has_crashed
-    task_tiers = torch.maximum(Tier.PENALIZED * ~penalty.isnan(), Tier.DISCARDED * rules.discard).maximum(crash_tiers)
+    task_tiers = torch.maximum(Tier.PENALIZED * (fixed <= 0), Tier.DISCARDED * is_discarded).maximum(crash_tiers)
     if plan.ranks_truncated_last:
-        task_tiers = task_tiers.maximum(Tier.AS_WRONG * (is_truncated & ~(rules.score > 0)))
+        task_tiers = task_tiers.maximum(Tier.AS_WRONG * (is_truncated & ~(fixed > 0)))
 
     total = weighted_sum(plan, by_source, len(responses))
     if plan.clip is not None and not plan.is_running:
@@ -161,7 +165,7 @@ def shape(
         return rank_last(values, tiers, groups)
 
     def with_bonus(values: Tensor) -> Tensor:
-        return rules.score.where(rules.score > 0, values)
+        return fixed.where(fixed > 0, values)
 
     is_frozen = plan.freezes_moments and moments.count >= MIN_FROZEN_REWARDS and moments.has_spread
     if plan.is_running and not (is_frozen or (is_held_out and moments.count)):
@@ -184,7 +188,7 @@ def shape(
         tiers = tiers.maximum((Tier.PENALIZED if float(amount) else Tier.AS_WRONG) * is_truncated)
     score = ranked(score - costs - _overlong_penalty(plan, responses), tiers)
     total = rank_last(total, crash_tiers)
-    return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, rules.hits, groups, moments)
+    return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, hits, groups, moments)
 
 
 def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor | None = None) -> Tensor:
@@ -244,10 +248,8 @@ def weighted_sum(plan: ScorePlan, by_source: Mapping[str, Tensor], count: int) -
 
 def discarding_rules(plan: ScorePlan, response: Response) -> list[str]:
     """Name the rules that discard a response. This needs no reward, so it can be asked before scoring."""
-    if response.has_crashed:
-        return []
-    hits = apply_rules(plan.rules, [response.text], [response.num_text_tokens]).hits
-    return [name for rule, (name, hit) in zip(plan.rules, hits.items(), strict=True) if hit and rule.action != "score"]
+    matched = matched_rules(plan.rules, response.text, response.num_text_tokens)
+    return [name for name, rule in matched.items() if rule.action == "discard" and not response.has_crashed]
 
 
 def _overlong_penalty(plan: ScorePlan, responses: Sequence[Response]) -> Tensor | float:

@@ -8,7 +8,7 @@ from rlhf_cli.analysis.phrases import PhraseIndex
 from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.traits import features
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.reward.rules import apply_rules
+from rlhf_cli.reward.rules import matched_rules
 from rlhf_cli.schema import RuleConfig
 
 
@@ -30,5 +30,5 @@ def test_every_rule_matches_its_trait_after_a_shell_and_in_yaml(tmp_path):
     given = ["model.path=org/model", f"data.path={tmp_path}/p.jsonl", "reward.sources=[{type: math}]", word]
     pasted = compose_stage("ppo", given).config.reward.rules
     assert pasted == [RuleConfig(**entry) for entry in yaml.safe_load(rules)]
-    hits = apply_rules(pasted, texts, [1] * len(texts)).hits
-    assert [hit.tolist() for hit in hits.values()] == [trait.values(responses).tolist() for trait in traits.values()]
+    hits = [[bool(matched_rules([rule], text, 1)) for text in texts] for rule in pasted]
+    assert hits == [trait.values(responses).tolist() for trait in traits.values()]

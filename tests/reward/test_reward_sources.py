@@ -19,10 +19,11 @@ from rlhf_cli.data.rows import Message, Row
 from rlhf_cli.errors import ConfigError, DataError, RlhfError
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import open_rewards
-from rlhf_cli.reward.rules import apply_rules, has_repeated_ngram, has_run, rule_names
-from rlhf_cli.reward.shaping import RunningMoments
+from rlhf_cli.reward.rules import has_repeated_ngram, has_run, rule_names
+from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig, RlRewardConfig, RuleConfig, build
+from rlhf_cli.schema.reward import ScorePlan
 from tests.support.reward_models import write_decoder, write_run
 
 CPU = torch.device("cpu")
@@ -252,15 +253,15 @@ def test_what_rules_hit_and_what_they_do() -> None:
         RuleConfig(repeat=3), RuleConfig(repeat=3, ngram=2),
     ]  # fmt: skip
     texts = ["fine!", "#", "!#", "x", "x!", "two tokens", "be be be", "to be or not to be is to be"]
-    found = apply_rules(rules, texts, [3, 3, 3, 3, 3, 2, 3, 3])
+    responses = [Response(text, num_text_tokens=2 if text == "two tokens" else 3) for text in texts]
+    found = shape(ScorePlan([], rules=rules), {}, responses)
     assert {name: hits.nonzero().flatten().tolist() for name, hits in found.hits.items()} == {
         "#": [1, 2], "^x?!": [2, 4], "x": [3, 4],
         "under_3_tokens": [5], "repeated_3_times": [6], "2_words_3_times": [7],
     }  # fmt: skip
-    # of several the lowest; a discard has no score of its own
-    expected = torch.tensor([torch.nan, -2, -5, torch.nan, -5, -1, -1, -1], dtype=torch.float64)
-    torch.testing.assert_close(found.score, expected, rtol=0, atol=0, equal_nan=True)
-    assert found.discard.tolist() == [text[0] == "x" for text in texts]
+    # Of several, the lowest applies. A discarded response ranks below all others, whatever its rule's score.
+    assert found.score.tolist() == pytest.approx([0, -2, -5, -5.1, -5.1, -1, -1, -1])
+    assert (found.tiers == Tier.DISCARDED).tolist() == [text[0] == "x" for text in texts]
     assert rule_names([*rules[:1], *rules[:1], RuleConfig(pattern="x", name="#_2")]) == ["#", "#_3", "#_2"]
     for values in ({}, {"pattern": "#", "repeat": 3}, {"pattern": "("}, {"min_tokens": 2, "ngram": 2}):
         with pytest.raises(ConfigError):

@@ -298,6 +298,6 @@ def test_a_users_estimator_gets_whole_groups_in_which_an_unscored_response_is_th
 
 def test_only_one_module_applies_rules():
     package = ROOT / "rlhf_cli"
-    applies = re.compile(r"\bapply_rules\b|\brules?\.(score|discard)\b")
+    applies = re.compile(r"\bmatched_rules\b|\brules?\.(score|discard)\b")
     users = {str(path.relative_to(package)) for path in package.rglob("*.py") if applies.search(path.read_text())}
     assert users == {"reward/rules.py", "reward/shaping.py", "schema/reward.py"}
