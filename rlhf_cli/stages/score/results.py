@@ -18,7 +18,7 @@ from rlhf_cli.files import write_rows
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
-from rlhf_cli.stages.score.rows import OUTPUT
+from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
 from rlhf_cli.stats.means import mean_of
 
 
@@ -40,8 +40,9 @@ def write_comparisons(
     by_group: defaultdict[Hashable, dict[str, float]] = defaultdict(dict)
     lines = (line for index, line in enumerate(read_lines(run_dir)) if index not in skipped)
     for group, line in _with_groups(lines, ProblemKeys(needs), is_relative):
-        for response, score in _scored_responses(line):
-            if score is not None:
+        responses, scores, _ = scored_responses(line)
+        for response, score in zip(responses, scores, strict=True):
+            if response is not None and score is not None:
                 prompts.setdefault(
                     group, {"prompt": line["prompt"]} | template_columns(line) if "prompt" in line else {}
                 )
@@ -61,14 +62,6 @@ def _with_groups(
         group = (problem, rows[0][0] if is_relative and len(rows) > 1 else None)
         for number, line in rows:
             yield group if "score" in line else number, line
-
-
-def _scored_responses(line: dict[str, Any]) -> list[tuple[Any, float | None]]:
-    if "scores" in line:
-        return list(zip(line["responses"], line["scores"], strict=True))
-    if "chosen_score" in line:
-        return [(line["chosen"], line["chosen_score"]), (line["rejected"], line["rejected_score"])]
-    return [(line["response"], line["score"])] if {"prompt", "response"} <= line.keys() else []
 
 
 def _ranking(prompt: dict[str, Any], scores: dict[str, float]) -> dict[str, Any]:
@@ -100,24 +93,17 @@ def summarise(
     problem_of = ProblemKeys(needs)
     for line in lines:
         rows += 1
-        if "scores" in line:
-            scores, ranks = np.array(line["scores"], float), np.array(line["ranks"])
-        elif "score" in line:
-            scores, ranks = np.array([line["score"]], float), np.zeros(1)
-        else:
-            scores, ranks = np.array([line["chosen_score"], line["rejected_score"]], float), np.arange(2)
-            if line["score_margin"] is not None:
-                margins.append(line["score_margin"])
+        scores, ranks = (np.array(column, float) for column in scored_responses(line)[1:])
+        if line.get("score_margin") is not None:
+            margins.append(line["score_margin"])
         is_scored = ~np.isnan(scores)  # null has become NaN
         unscored += int((~is_scored).sum())
         scores, ranks = scores[is_scored], ranks[is_scored]
         all_scores.extend(scores)
         if len(set(ranks)) > 1:
             right.append(ranking_accuracy(scores, ranks))
-        for name, values in line.get("by_source", {}).items():
-            for value in values.values() if isinstance(values, dict) else np.atleast_1d(values):
-                if value is not None:
-                    by_source[name].append(value)
+        for name in line.get("by_source", ()):
+            by_source[name].extend(value for value in source_scores(line, name) if value is not None)
         if settings.pass_at_k and line.get("score") is not None and "prompt" in line:
             task = problem_of(line)
             samples, correct = tasks.get(task, (0, 0))
@@ -129,7 +115,7 @@ def summarise(
     if len(found):
         metrics |= {"mean": found.mean(), "std": found.std(), "min": found.min(), "max": found.max()}
     for name, values in by_source.items():
-        metrics |= {f"mean_{name}": np.mean(values), f"std_{name}": np.std(values)}
+        metrics |= {f"mean_{name}": np.mean(values), f"std_{name}": np.std(values)} if values else {}
     metrics |= mean_of(right, ddof=0).metrics("accuracy")
     if margins:
         metrics["mean_margin"] = np.mean(margins)

@@ -17,6 +17,7 @@ from rlhf_cli.reward.quality.accuracy import SUBSET_COLUMNS, Comparison, measure
 from rlhf_cli.reward.quality.benchmarks import OVERALL, benchmark_results
 from rlhf_cli.reward.quality.best_of_n import best_of_n_curve
 from rlhf_cli.reward.rewards import STATS
+from rlhf_cli.stages.score.rows import scored_responses, source_scores
 
 SUMMARY_VERSION = 1
 Line = Mapping[str, Any]
@@ -40,7 +41,7 @@ def make_summary(
         if not is_single:
             comparisons.append(_comparison(line, prompt))
         if "by_source" in line:
-            by_source = [_as_list(line["by_source"][name]) for name in weights]
+            by_source = [source_scores(line, name) for name in weights]
             groups[prompt, problem_of(line) if is_single else index] += zip(*by_source, strict=True)
     selector = next((index for index, weight in enumerate(weights.values()) if weight), 0)
     sign = -1 if list(weights.values())[selector] < 0 else 1
@@ -52,19 +53,8 @@ def make_summary(
     return {name: part for name, part in parts.items() if part}
 
 
-def _as_list(scores: Any) -> list[Any]:
-    if isinstance(scores, dict):
-        return [scores["chosen"], scores["rejected"]]
-    return scores if isinstance(scores, list) else [scores]
-
-
 def _comparison(line: Line, prompt: int) -> Comparison:
-    if "scores" in line:
-        responses, scores, ranks = line["responses"], line["scores"], line["ranks"]
-    else:
-        responses = [line["chosen"], line["rejected"]]
-        scores = [line["chosen_score"], line["rejected_score"]]
-        ranks = [1, 2]
+    responses, scores, ranks = scored_responses(line)
     labels = {name: text for name in (*SUBSET_COLUMNS, "id") if (text := (as_text(line.get(name)) or "").strip())}
     lengths = np.array([_length(response) for response in responses], float)
     return Comparison(prompt, np.array(scores, float), np.array(ranks), lengths, labels, str(line.get(BENCHMARK) or ""))
