@@ -188,8 +188,10 @@ class Rewards:
                         f" data has {columns or 'no column'}. Map one with data.columns={{{names[0]}: ...}}"
                     )
 
-    def report_cell_types(self, infos: Sequence[Mapping[str, Any]]) -> None:
-        """Warn of the columns of tables that a function or a server gets. `infos`: the manifest's `data`."""
+    def expect_data(self, infos: Sequence[Mapping[str, Any]], has_images: bool = False) -> None:
+        """Call `expect_images`, and warn of the table columns that a function or a server gets; see `report_types`."""
+        if has_images:
+            self.expect_images()
         for source in self.sources:
             if isinstance(source, HttpSource):
                 report_types(infos, source.who)

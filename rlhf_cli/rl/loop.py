@@ -145,9 +145,7 @@ class IterationLoop(Generic[StateT]):
         self._checkpoint = checkpoint
         if checkpoint is not None:
             run.load_checkpoint(checkpoint, self.parts)
-        if bundle.has_images:
-            models.rewards.expect_images()
-        models.rewards.report_cell_types(prompts.info)
+        models.rewards.expect_data(prompts.info, bundle.has_images)
         models.rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
         models.rewards.bind(run.run_dir, run.ranks.rank, self._trainer_state)
         terms = Terms.of(config)._replace(context_length=models.positions)

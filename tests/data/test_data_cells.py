@@ -61,7 +61,7 @@ def score(path, function, reference="reference", **options):
     data = SourceConfig(path=write_table(path, TABLE), **options)
     sources = open_sources(data, data.path)
     texts = [text for _, (text,) in scorable_rows(data, sources)]
-    rewards.report_cell_types([source.as_info() for source in sources])
+    rewards.expect_data([source.as_info() for source in sources])
     return rewards.score(texts).score.tolist(), " ".join(lines)
 
 

@@ -98,8 +98,7 @@ def show_plan(
     rewards = open_rewards(replace(config.reward, sources=others), device=None)
     if bundle.has_images:
         check_reward_models_read_images(config.reward)
-        rewards.expect_images()
-    rewards.report_cell_types(prompts.info)
+    rewards.expect_data(prompts.info, bundle.has_images)
     rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
     num_tokens = longest_prompt(prompts.train)
     held_out = len(prompts.eval) if prompts.eval is not None else "none"

@@ -26,7 +26,7 @@ from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import import_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
-from rlhf_cli.data.prompts.sequence import PromptColumns, longest_prompt, select_prompts
+from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
 from rlhf_cli.errors import DataError
@@ -153,11 +153,8 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
 def check_rewards(config: EvaluateConfig, questions: Questions) -> Rewards:
     """Check that the sources can score these prompts. Returns them without their weights."""
     rewards = open_rewards(config.reward, device=None)
-    if questions.has_images:
-        rewards.expect_images()
-    rewards.report_cell_types(questions.info)
-    rewards.check_columns(PromptColumns(questions.prompts), config.environment.is_enabled)
-    rewards.check_tests(questions.prompts)
+    rewards.expect_data(questions.info, questions.has_images)
+    rewards.check_prompts(questions.prompts, None, config.environment.is_enabled)
     return rewards
 
 
@@ -302,8 +299,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     def rewards() -> Rewards:
         run.announce("loading the reward sources")
         opened = open_rewards(config.reward, run.ranks.device)
-        if candidates[0].questions.has_images:
-            opened.expect_images()
+        opened.expect_data((), candidates[0].questions.has_images)
         opened.bind(run.run_dir, run.ranks.rank)
         for name, description in opened.descriptions.items():
             run.say(f"{name}: {description}")

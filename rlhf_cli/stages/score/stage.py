@@ -61,9 +61,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     run.update_manifest(data=info)
     run.announce("loading the reward sources")
     rewards = open_rewards(config.reward, ranks.device)
-    if images:
-        rewards.expect_images()
-    rewards.report_cell_types(info)
+    rewards.expect_data(info, bool(images))
     from_main(lambda: rewards.check_tests(first_of_each_row(config.data)))
     if config.score.probes:
         check_probes(rewards)
@@ -158,9 +156,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
     rows += [("ranks", str(world_size))]
     rows += [(f"dropped: {reason}", f"{n:,}") for entry in info for reason, n in entry["dropped"].items()]
     rewards = open_rewards(config.reward, device=None)
-    if images:
-        rewards.expect_images()
-    rewards.report_cell_types(info)
+    rewards.expect_data(info, bool(images))
     rewards.check_tests(first_of_each_row(config.data))
     rows += rewards.descriptions.items()
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1)
