@@ -222,7 +222,8 @@ def pair_leads(scores: Tensor, tiers: Tensor) -> Tensor:
     our_tiers, their_tiers = sides(tiers)
     within_tier = torch.sub(*sides(rank_last(scores.ravel(), tiers.ravel()).view_as(scores)))
     leads = within_tier.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs) - theirs)
-    return leads.where(our_tiers >= their_tiers, ours - _below(theirs, their_tiers, ours))
+    leads = leads.where(our_tiers >= their_tiers, ours - _below(theirs, their_tiers, ours))
+    return leads.round(decimals=9)  # a floor that was converted from the sources' scale must still tie
 
 
 def _below(scores: Tensor, tiers: Tensor, peers: Tensor) -> Tensor:

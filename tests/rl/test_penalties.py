@@ -283,6 +283,16 @@ def test_the_margin_between_evaluations_follows_the_normalization():
     assert difference(later, start, "reward").mean == pytest.approx(0.2)
 
 
+@examples
+@given(mean=st.floats(-50, 50), std=st.floats(0.01, 30), worst=st.floats(-9, -1))
+def test_two_truncated_responses_tie_exactly_on_any_scale(mean, std, worst):
+    """A win rate would count a rounding error as a win."""
+    options = {"moments": RunningMoments(1, mean, std**2), "is_held_out": True, "is_running": True}
+    start = evaluation_of(0, scores_of("t a", [mean, mean], missing_eos="last", **options), False)
+    later = evaluation_of(1, scores_of("t a", [mean, mean + worst * std], missing_eos="last", **options), False, start)
+    assert leads(later, start, "reward")[0] == 0
+
+
 def test_only_a_rule_that_raises_a_reward_is_reported():
     assert "reward.rules[1] raised" in find_bonus_alarm(scores_of("# +", [-9, 4]))["rewarded_penalty"]
     assert find_bonus_alarm(scores_of("# +", [-9, 6])) == {}
