@@ -78,25 +78,19 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     num_rows, num_texts = total(info, "kept"), total(info, "sequences")
     done = min(len(list(parts.glob("part_*"))) * PART_BATCHES * config.reward.batch_size, num_rows)
     progress = Progress(run, done, num_rows, "row", num_rows / (num_texts * len(config.reward.sources)))
+    plan = plan_probes(config, num_rows) if config.score.probes else None
     try:
         with kept_with(parts):
             score_parts(run, sources, rewards, parts, progress)
+            progress.show(num_rows)
+            stats = total_metrics(rewards)
+            probe_lines = score_probes(run, plan, rewards, parts) if plan else []
     except StopRequested:
-        return run.interrupted("some of the rows")
+        return run.interrupted("a part of it")
     seconds = time.monotonic() - progress.began
-    progress.show(num_rows)
-    stats = total_metrics(rewards)
+    rewards.stats.pop("", None)  # unscored texts are null in the lines
+    stats |= {f"probes/{name}": value for name, value in rewards.take_metrics().items()}
     summary: dict[str, Any] = {}
-    if config.score.probes:
-        plan = plan_probes(config, num_rows)
-        try:
-            with kept_with(parts):
-                probe_lines = score_probes(run, plan, rewards, parts)
-        except StopRequested:
-            return run.interrupted("the rows and some of the probes")
-        seconds = time.monotonic() - progress.began
-        rewards.stats.pop("", None)  # unscored texts are null in the lines
-        stats |= {f"probes/{name}": value for name, value in rewards.take_metrics().items()}
 
     def write() -> dict[str, float]:
         join_parts(run_dir, parts)
@@ -110,7 +104,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
         summary.update(make_summary(read_lines(run_dir), weights, rewards.needs))
         if judges := measure_judges(config, rewards):
             summary["judges"] = judges
-        if config.score.probes:
+        if plan:
             write_rows(run_dir / PROBES_FILE, probe_lines)
             summary["probes"] = summarize_probes(probe_lines, config, plan.num_skipped)
         if summary:
