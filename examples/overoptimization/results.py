@@ -19,7 +19,7 @@ from rlhf_cli.analysis.favored import Corpus
 from rlhf_cli.analysis.stored import read_responses, rollout_files
 from rlhf_cli.rl.evaluation.gain_limit import find_excess
 from rlhf_cli.rl.evaluation.selection import Evaluation
-from rlhf_cli.stats.means import crossed_mean
+from rlhf_cli.stats.means import mean_over_seeds
 from rlhf_cli.supervised.tax import paired_tax
 
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
@@ -128,7 +128,7 @@ def with_error(gains: Sequence[np.ndarray | None]) -> str:
     """The mean over seeds and prompts; a dash unless every seed has a value."""
     if any(each is None for each in gains):
         return "–"
-    return "{:+.2f} ± {:.2f}".format(*crossed_mean([each.tolist() for each in gains]))
+    return "{:+.2f} ± {:.2f}".format(*mean_over_seeds([dict(enumerate(each.tolist())) for each in gains]))
 
 
 def methods_table(methods: dict[str, list[Trained]]) -> str:

@@ -1,7 +1,7 @@
 """Held-out gain over the initial policy against √KL, as in Gao et al., arXiv 2210.10760.
 
 A run's measurements of one reward source are a Track. Tracks of runs that differ only in their seed make one curve, and
-curves with the same Conditions make one chart. Shapes: S seeds, N prompts.
+curves with the same Conditions make one chart.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from rlhf_cli.report.runs import Prompt, RunRecord, attempt, numbered, read_run
 from rlhf_cli.run.outdated import compare_stored
 from rlhf_cli.runtime.output.plots import Chart, Curve, Point, Row, as_number
 from rlhf_cli.runtime.output.tables import short_names
-from rlhf_cli.stats.means import crossed_mean
+from rlhf_cli.stats.means import mean_over_seeds
 
 SAME_POLICY_KL = 0.01  # in nats; above it, the reference of an RL run is not its initial policy
 SLOTS = (0, 1, 2, 3, 6, 5, 4, 7)  # the colors, the most distinct ones first
@@ -93,11 +93,9 @@ def _mean_curve(group: Sequence[Track], steps: Sequence[int]) -> list[Point]:
     points = []
     for step in steps:
         measured = [track.steps[step] for track in group]
-        prompts = [prompt for prompt in measured[0].gains if all(prompt in other.gains for other in measured)]
-        if len(prompts) > 1:
+        if gain := mean_over_seeds([each.gains for each in measured]):
             kl = max(0.0, fmean(each.kl for each in measured))  # a sampled KL can be negative
-            gains = [[each.gains[prompt] for prompt in prompts] for each in measured]
-            points.append(Point(math.sqrt(kl), *crossed_mean(gains)))
+            points.append(Point(math.sqrt(kl), gain.mean, gain.stderr or 0.0))
     run = group[0].run
     starts_at_baseline = run is not None and initial_policy(run) == group[0].conditions.initial_policy
     return [Point(0.0, 0.0), *points] if points and starts_at_baseline else points

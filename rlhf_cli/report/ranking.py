@@ -36,7 +36,7 @@ class Setting:
 
     @cached_property
     def gain(self) -> Mean | None:
-        return _over_seeds(list(self.gains.values()))
+        return mean_over_seeds(list(self.gains.values()))
 
     @property
     def is_sound(self) -> bool:
@@ -167,18 +167,12 @@ def _prompt_gains(before: Responses, after: Responses, column: str) -> dict[Prom
     return {prompt: gain for prompt, gain in gains.items() if gain is not None}
 
 
-def _over_seeds(by_seed: Sequence[Mapping[Prompt, float]]) -> Mean | None:
-    """The mean on the prompts that every seed has; None if there are fewer than two."""
-    prompts = [prompt for first in by_seed[:1] for prompt in first if all(prompt in each for each in by_seed)]
-    return mean_over_seeds([[each[prompt] for prompt in prompts] for each in by_seed]) if len(prompts) > 1 else None
-
-
 def _lead(first: Setting, second: Setting) -> Mean | None:
     """The difference of two gains, prompt by prompt. Equal seeds are paired; a setting with fewer repeats its runs."""
     shared = [seed for seed in first.gains if seed in second.gains]
     runs = [[each.gains[seed] for seed in dict.fromkeys([*shared, *each.gains])] for each in (first, second)]
     pairs = islice(zip(*map(cycle, runs), strict=False), max(map(len, runs)))
-    return _over_seeds([{prompt: a[prompt] - b[prompt] for prompt in a if prompt in b} for a, b in pairs])
+    return mean_over_seeds([{prompt: a[prompt] - b[prompt] for prompt in a if prompt in b} for a, b in pairs])
 
 
 # --- words

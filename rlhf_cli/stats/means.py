@@ -7,9 +7,9 @@ counts as significant.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from statistics import fmean, variance
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 Z_95 = 1.959964  # the normal quantile of a two-sided 95% interval
 ROUNDING = 1e-9  # if a single value is not 0, the mean equals its standard error
@@ -61,43 +61,36 @@ def ratio_of(sums: Sequence[float], sizes: Sequence[float], ddof: int = 1) -> Me
     return Mean(mean, math.sqrt(squares * count / (count - ddof)) / total_size, count)
 
 
-def crossed_mean(gains: Sequence[Sequence[float]]) -> tuple[float, float]:
-    """Return the mean of the gains of S seeds on N >= 2 prompts, and its standard error (crossed random effects).
+def mean_over_seeds(by_seed: Sequence[Mapping[Any, float]]) -> Mean | None:
+    """Average the gains of several seeds on the prompts that all have (crossed random effects); None without two.
 
     The variance of the prompts' means holds the effect of the prompts and the residual noise. That of the seeds' means
-    holds this noise again, so only its excess is added.
+    holds this noise again, so only its excess is added. `num_values` is one more than the degrees of freedom
+    (Satterthwaite 1946), rounded down: they are few if the error comes mostly from a few seeds.
     """
-    by_seed = [fmean(row) for row in gains]
-    by_prompt = [fmean(column) for column in zip(*gains, strict=True)]
+    prompts = [prompt for first in by_seed[:1] for prompt in first if all(prompt in gains for gains in by_seed)]
     num_seeds = len(by_seed)
-    num_prompts = len(by_prompt)
-    mean = fmean(by_seed)
-    of_prompts = variance(by_prompt) / num_prompts
-    if num_seeds == 1:
-        return mean, math.sqrt(of_prompts)
-    squares = sum(
-        (gain - seed_mean - prompt_mean + mean) ** 2
-        for row, seed_mean in zip(gains, by_seed, strict=True)
-        for gain, prompt_mean in zip(row, by_prompt, strict=True)
-    )
-    residual = squares / ((num_seeds - 1) * (num_prompts - 1))
-    of_seeds = max(0.0, variance(by_seed) - residual / num_prompts) / num_seeds
-    return mean, math.sqrt(of_prompts + of_seeds)
-
-
-def mean_over_seeds(gains: Sequence[Sequence[float]]) -> Mean:
-    """Like `crossed_mean`. `num_values` is one more than the degrees of freedom (Satterthwaite 1946), rounded down.
-
-    They are few if the error comes mostly from a few seeds, whose variance is then itself uncertain.
-    """
-    mean, stderr = crossed_mean(gains)
-    num_prompts = len(gains[0])
-    of_prompts = variance(map(fmean, zip(*gains, strict=True))) / num_prompts
-    of_seeds = stderr**2 - of_prompts
-    if of_seeds <= ROUNDING * stderr**2:
-        return Mean(mean, stderr, num_prompts)
-    freedom = stderr**4 / (of_prompts**2 / (num_prompts - 1) + of_seeds**2 / (len(gains) - 1))
-    return Mean(mean, stderr, min(num_prompts, int(freedom + ROUNDING) + 1))
+    num_prompts = len(prompts)
+    if num_prompts < 2:
+        return None
+    seed_means = [fmean(gains[prompt] for prompt in prompts) for gains in by_seed]
+    prompt_means = {prompt: fmean(gains[prompt] for gains in by_seed) for prompt in prompts}
+    mean = fmean(seed_means)
+    of_prompts = variance(prompt_means.values()) / num_prompts
+    of_seeds = 0.0
+    if num_seeds > 1:
+        squares = sum(
+            (gains[prompt] - seed_mean - prompt_means[prompt] + mean) ** 2
+            for gains, seed_mean in zip(by_seed, seed_means, strict=True)
+            for prompt in prompts
+        )
+        residual = squares / ((num_seeds - 1) * (num_prompts - 1))
+        of_seeds = max(0.0, variance(seed_means) - residual / num_prompts) / num_seeds
+    total = of_prompts + of_seeds
+    if of_seeds <= ROUNDING * total:
+        return Mean(mean, math.sqrt(total), num_prompts)
+    freedom = total**2 / (of_prompts**2 / (num_prompts - 1) + of_seeds**2 / (num_seeds - 1))
+    return Mean(mean, math.sqrt(total), min(num_prompts, int(freedom + ROUNDING) + 1))
 
 
 def stderr_from_std(std: float, count: int) -> float | None:

@@ -24,7 +24,7 @@ from harness.compare import run
 from label_efficiency import Row, read_rows
 from matplotlib.figure import Figure
 
-from rlhf_cli.stats.means import crossed_mean
+from rlhf_cli.stats.means import mean_over_seeds
 
 SETTINGS = {"0.5.0": "defaults_of=0.5.0", "pooled": "rm.pooled_head=true"}
 MEASURES = ("accuracy", "gain in gold, best of {}")
@@ -71,7 +71,7 @@ def measure(reward_model: Path, responses: Path, gold: np.ndarray) -> np.ndarray
 
 def estimate(values: np.ndarray) -> tuple[float, float]:
     """The mean of (seeds, G), and its standard error."""
-    return crossed_mean(values.tolist())
+    return mean_over_seeds([dict(enumerate(row)) for row in values.tolist()])[:2]
 
 
 def print_table(results: Results, measures: list[str]) -> None:

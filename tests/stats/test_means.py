@@ -9,7 +9,6 @@ import pytest
 
 from rlhf_cli.stats.means import (
     Z_95,
-    crossed_mean,
     mean_of,
     mean_over_seeds,
     padded_stderr,
@@ -34,6 +33,15 @@ def test_accuracies_get_the_binomial_error():
 def test_a_ratio_counts_clusters():
     # The mean is 12 / 6, and the residuals are -1, -2 and 3.
     assert ratio_of([1, 2, 9], [1, 2, 3]) == pytest.approx((2, math.sqrt(3 / 2 * 14) / 6, 3))
+
+
+def crossed_mean(gains):
+    return mean_over_seeds([dict(enumerate(row)) for row in gains])[:2]
+
+
+def test_only_the_prompts_of_every_seed_count():
+    assert mean_over_seeds([{"a": 1, "b": 3, "c": 99}, {"b": 3, "a": 1}]) == (2, 1, 2)
+    assert mean_over_seeds([{"a": 1, "c": 99}, {"b": 3, "a": 1}]) is mean_over_seeds([]) is None
 
 
 def test_the_error_counts_prompts_once_and_seeds_by_their_excess():
@@ -75,6 +83,6 @@ def test_an_interval_over_few_seeds_seldom_misses(num_seeds, seed_std, most):
     for _ in range(500):
         gains = random.normal(size=(num_seeds, 16)) + random.normal(size=16)
         gains += seed_std * random.normal(size=(num_seeds, 1))
-        found = mean_over_seeds(gains.tolist())
+        found = mean_over_seeds([dict(enumerate(row)) for row in gains.tolist()])
         num_missed += abs(found.mean) > t_quantile(Z_95, found.num_values) * found.stderr
     assert 0.02 < num_missed / 500 < most
