@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.reward.judge.position import position_bias
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.rewards import Rewards
@@ -24,8 +23,7 @@ def measure_judges(config: ScoreConfig, rewards: Rewards) -> dict[str, Any]:
     """
     results = {}
     for judge in ranking_judges(rewards):
-        rows = scorable_rows(config.data, open_sources(config.data, config.data.path))
-        parts = in_parts(rows, PART_BATCHES * config.reward.batch_size, whole_groups=True)
+        parts = in_parts(scorable_rows(config.data), PART_BATCHES * config.reward.batch_size, whole_groups=True)
         batches = ([text for _, texts in part for text in texts] for part in parts)
         if result := position_bias(pair for batch in batches for pair in judge.stored_comparisons(batch)):
             results[judge.name] = result

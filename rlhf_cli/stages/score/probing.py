@@ -16,7 +16,6 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import ParsedRow, RankedRow, RowColumns, original_row
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.files import write_rows
@@ -81,7 +80,7 @@ def plan_probes(config: ScoreConfig, num_rows: int) -> ProbePlan:
     numbers: dict[Hashable, int] = {}
     found = []
     num_skipped = 0
-    for index, (row, texts) in enumerate(scorable_rows(config.data, open_sources(config.data, config.data.path))):
+    for index, (row, texts) in enumerate(scorable_rows(config.data)):
         for text in _preferred(row, texts) if index in sample else ():
             if answer := _final_answer(text):
                 prompt = numbers.setdefault(_prompt_key(text) or index, len(numbers))

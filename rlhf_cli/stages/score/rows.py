@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -48,9 +48,9 @@ def total(info: list[dict[str, Any]], count: str) -> int:
     return sum(entry[count] for entry in info)
 
 
-def scorable_rows(data: SourceConfig, sources: list[Source]) -> Iterator[tuple[ParsedRow, list[ScoredText]]]:
-    """Each row that is kept, in file order, with its texts."""
-    for source, row in parsed_rows(data, sources):
+def scorable_rows(data: SourceConfig, sources: Sequence[Source] = ()) -> Iterator[tuple[ParsedRow, list[ScoredText]]]:
+    """Each row that is kept, in file order, with its texts. `sources` count the rows; by default, new ones do."""
+    for source, row in parsed_rows(data, list(sources) or open_sources(data, data.path)):
         try:
             texts = row_texts(replace(row, columns=restored_columns(row.columns)))
         except RowError as error:
@@ -61,15 +61,9 @@ def scorable_rows(data: SourceConfig, sources: list[Source]) -> Iterator[tuple[P
         yield row, texts
 
 
-def first_of_each_row(data: SourceConfig) -> Iterator[ScoredText]:
-    """One text of each row, from sources that are opened again so that no row is counted twice."""
-    for _, texts in scorable_rows(data, open_sources(data, data.path)):
-        yield texts[0]
-
-
 def diverging_rows(data: SourceConfig) -> set[int]:
     """The indices of the rows whose conversations differ before the last response. A line keeps only one prompt."""
-    rows = enumerate(scorable_rows(data, open_sources(data, data.path)))
+    rows = enumerate(scorable_rows(data))
     return {index for index, (_, texts) in rows if any(text.prompt != texts[0].prompt for text in texts)}
 
 

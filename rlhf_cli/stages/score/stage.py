@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,6 @@ from rlhf_cli.plan.reward_models import describe_memory
 from rlhf_cli.reward.distributed import total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, try_sources
 from rlhf_cli.reward.rewards import Rewards, open_rewards
-from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.run.partial import Progress, open_unfinished
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
@@ -49,7 +47,7 @@ from rlhf_cli.stages.score.probing import (
     summarize_probes,
 )
 from rlhf_cli.stages.score.results import read_lines, summarise, write_comparisons
-from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, first_of_each_row, scorable_rows, survey_rows, total
+from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, survey_rows, total
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
 
 
@@ -62,14 +60,15 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     run.announce("loading the reward sources")
     rewards = open_rewards(config.reward, ranks.device)
     rewards.expect_data(info, bool(images))
-    from_main(lambda: rewards.check_tests(first_of_each_row(config.data)))
+    from_main(lambda: rewards.check_tests(texts[0] for _, texts in scorable_rows(config.data)))
     if config.score.probes:
         check_probes(rewards)
     rewards.bind(run_dir, ranks.rank)
     for name, description in rewards.descriptions.items():
         run.say(f"{name}: {description}")
     revised: dict[str, Any] = {"revised_models": rewards.revised_models} if rewards.revised_models else {}
-    if from_main(lambda: has_misread_inputs(run_dir, rewards.sources, _all_texts(config))):
+    all_texts = (text for _, texts in scorable_rows(config.data) for text in texts)
+    if from_main(lambda: has_misread_inputs(run_dir, rewards.sources, all_texts)):
         revised["model_inputs"] = 2
     parts = broadcast_object(open_unfinished(run, made_from(run, info, images) | revised) if ranks.is_main else Path())
     from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.needs_groups))
@@ -124,11 +123,6 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     return metrics
 
 
-def _all_texts(config: ScoreConfig) -> Iterator[ScoredText]:
-    for _, texts in scorable_rows(config.data, open_sources(config.data, config.data.path)):
-        yield from texts
-
-
 def _write_comparisons(run: Run[ScoreConfig], rewards: Rewards) -> int:
     if skipped := diverging_rows(run.config.data):
         run.say(f"score.comparisons: skipped {len(skipped):,} rows whose conversations differ before the last response")
@@ -151,7 +145,7 @@ def dry_run(config: ScoreConfig, world_size: int) -> None:
     rows += [(f"dropped: {reason}", f"{n:,}") for entry in info for reason, n in entry["dropped"].items()]
     rewards = open_rewards(config.reward, device=None)
     rewards.expect_data(info, bool(images))
-    rewards.check_tests(first_of_each_row(config.data))
+    rewards.check_tests(texts[0] for _, texts in scorable_rows(config.data))
     rows += rewards.descriptions.items()
     rows += describe_memory(config.reward, torch.cuda.is_available() or world_size > 1)
     first_rows = next(in_parts(scorable_rows(config.data, sources), SAMPLE_ROWS, rewards.needs_groups))
