@@ -58,7 +58,7 @@ def rollout_path(run_dir: Path, iteration: int) -> Path:
 
 def rollout_files(run_dir: Path) -> dict[int, Path]:
     """The files in rollouts/ by iteration, in order."""
-    return _numbered(run_dir / ROLLOUTS, r"iteration_([0-9]+)\.jsonl")
+    return numbered_files(run_dir / ROLLOUTS, r"iteration_([0-9]+)\.jsonl")
 
 
 def training_files(run_dir: Path) -> dict[int, Path]:
@@ -68,14 +68,16 @@ def training_files(run_dir: Path) -> dict[int, Path]:
     """
     samples = run_dir / "samples"
     # These files are numbered by the iterations before theirs.
-    files = {number + 1: path for number, path in _numbered(samples, r"iteration_([0-9]+)\.jsonl").items()}
-    files |= {number: path / "generated.jsonl" for number, path in _numbered(samples, r"iteration_([0-9]+)").items()}
+    files = {number + 1: path for number, path in numbered_files(samples, r"iteration_([0-9]+)\.jsonl").items()}
+    files |= {
+        number: path / "generated.jsonl" for number, path in numbered_files(samples, r"iteration_([0-9]+)").items()
+    }
     return dict(sorted((files | rollout_files(run_dir)).items()))
 
 
 def evaluation_files(run_dir: Path) -> dict[int, Path]:
     """The responses to held-out prompts, in order, by the number of iterations that precede the evaluation."""
-    return _numbered(run_dir / "samples", r"eval_([0-9]+)\.jsonl")
+    return numbered_files(run_dir / "samples", r"eval_([0-9]+)\.jsonl")
 
 
 def read_responses(path: Path) -> ResponseFile:
@@ -156,6 +158,7 @@ def _number(value: Any) -> float | None:
     return float(value) if is_number else None
 
 
-def _numbered(folder: Path, pattern: str) -> dict[int, Path]:
+def numbered_files(folder: Path, pattern: str) -> dict[int, Path]:
+    """The entries of a folder whose names match the pattern, by the number in its first group, in order."""
     matches = ((re.fullmatch(pattern, path.name), path) for path in folder.glob("*"))
     return dict(sorted((int(match[1]), path) for match, path in matches if match))

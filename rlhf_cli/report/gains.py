@@ -18,13 +18,14 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
+from rlhf_cli.analysis.stored import evaluation_files, read_responses
 from rlhf_cli.artifacts import find_parent
 from rlhf_cli.files import read_rows
 from rlhf_cli.report.conditions import Conditions, initial_policy, reward_sources, sampling_options, without_seed
 from rlhf_cli.report.outdated import Outdated
-from rlhf_cli.report.runs import Prompt, RunRecord, attempt, numbered, read_run
+from rlhf_cli.report.runs import Prompt, RunRecord, attempt, read_run
 from rlhf_cli.run.outdated import compare_stored
-from rlhf_cli.runtime.output.plots import Chart, Curve, Point, Row, as_number
+from rlhf_cli.runtime.output.plots import Chart, Curve, Point, as_number
 from rlhf_cli.runtime.output.tables import short_names
 from rlhf_cli.stats.means import mean_over_seeds
 
@@ -171,10 +172,6 @@ def _paired(prompts: Sequence[Prompt], ours: Sequence[object], theirs: Sequence[
     return {prompt: a - b for prompt, a, b in pairs if a is not None and b is not None}
 
 
-def _rows(path: Path) -> list[Row]:
-    return read_rows(path, lambda row: True)[0]
-
-
 def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Iterator[Track]:
     """A track for each source and each later policy of `rlhf evaluate`, with that one step."""
     evaluation = json.loads((run.path / "evaluation.json").read_bytes())
@@ -183,7 +180,7 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
     baseline, *policies = evaluation["policies"]
     prompts = list(run.answers[baseline])
     per_prompt = evaluation["samples_per_prompt"]
-    rows = _rows(run.path / "responses.jsonl")
+    rows = read_rows(run.path / "responses.jsonl", bool)[0]
     is_total = "by_source" not in rows[0]
 
     def prompt_means(policy: str, source: str) -> list[float | None]:
@@ -219,15 +216,14 @@ def _of_training(run: RunRecord) -> Iterator[Track]:
     if all(source.get("weight") != 0 for source in run.sources) or run.manifest.get("code_changes"):
         return
     kls = {int(point.x): point.y for point in run.series("eval_kl")}
-    files = {step: path for step, path in numbered(run.path / "samples", "eval_*.jsonl") if step in kls}
-    if 0 not in files or abs(kls[0]) > SAME_POLICY_KL:
+    stored = {step: read_responses(path).responses for step, path in evaluation_files(run.path).items() if step in kls}
+    if 0 not in stored or abs(kls[0]) > SAME_POLICY_KL:
         return
-    rows = {step: _rows(path) for step, path in files.items()}
     prompts = list(run.samples[0][1])
     for name, source in reward_sources(run).items():
         conditions = Conditions(initial_policy(run), frozenset(prompts), sampling_options(run), source.identity)
-        scores = {step: [row.get(f"reward/{name}") for row in rows[step]] for step in rows}
-        steps = {step: Measurement(kls[step], _paired(prompts, scores[step], scores[0])) for step in rows}
+        scores = {step: [response.by_source.get(name) for response in stored[step]] for step in stored}
+        steps = {step: Measurement(kls[step], _paired(prompts, scores[step], scores[0])) for step in stored}
         yield Track(run.name, source.label, conditions, run, steps)
 
 

@@ -12,6 +12,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from rlhf_cli.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.artifacts import read_manifest, with_derived_values
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
@@ -198,9 +199,9 @@ def read_run(path: Path, name: str) -> RunRecord:
     config: Row = attempt(read_config, {}, config_path, problems, "; no settings are shown")
     has_step = lambda row: type(row.get("step")) is int and as_number(row["step"]) is not None
     # Of ppo and raft the responses to held-out prompts, of sft and dpo those at evaluations.
-    files = numbered(path / "samples", "eval_*.jsonl") or numbered(path / "samples", "step_*.jsonl")
+    files = list((evaluation_files(path) or numbered_files(path / "samples", r"step_([0-9]+)\.jsonl")).items())
     is_sample = lambda row: isinstance(row.get("prompt"), str) and isinstance(row.get("response"), str | list)
-    evaluations = dict(numbered(path / "evaluation", "step_*.json"))
+    evaluations = numbered_files(path / "evaluation", r"step_([0-9]+)\.json")
     metrics = manifest.get("metrics")
     of_model = as_number(metrics.get("best_step", metrics.get("best_iteration"))) if isinstance(metrics, dict) else None
     reward = config.get("reward")
@@ -278,12 +279,6 @@ def _mapping(value: Any) -> Row:
     if not isinstance(value, dict):
         raise ValueError("not a mapping")
     return value
-
-
-def numbered(folder: Path, pattern: str) -> list[tuple[int, Path]]:
-    """(number at the end of its name, file), in that order."""
-    found = [(path.stem.rpartition("_")[2], path) for path in folder.glob(pattern)]
-    return sorted((int(number), path) for number, path in found if number.isdecimal())
 
 
 def _response_text(response: Any) -> str:
