@@ -177,11 +177,6 @@ def area_under_curve(positives: np.ndarray, negatives: np.ndarray) -> Mean:
     return wins._replace(stderr=stderr)
 
 
-def win_fractions(leads: np.ndarray) -> np.ndarray:
-    """The fraction of positive leads in each row, (N, pairs) -> (N,). Ties count half, and NaN is skipped."""
-    return np.asarray(pairwise_accuracy(np.ma.masked_invalid(leads)).mean(1).filled(np.nan))
-
-
 class WinRate(NamedTuple):
     """low, high: its 95 % interval."""
 

@@ -107,8 +107,3 @@ def test_correlation() -> None:
     assert ranking.correlation(x, np.array([0, 1, 0, 1])) == pytest.approx(1 / math.sqrt(5))
     assert ranking.correlation(x, np.full(4, 0.1)) == 0
     assert ranking.correlation(np.array([1.0]), np.array([2.0])) == 0
-
-
-def test_wins_skip_missing_scores():
-    leads = np.array([[1.0, 0.0, math.nan], [math.nan] * 3])
-    np.testing.assert_array_equal(ranking.win_fractions(leads), [0.75, math.nan])

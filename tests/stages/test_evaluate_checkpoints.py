@@ -22,7 +22,7 @@ from rlhf_cli.run.steps import origin_of, with_checkpoints
 from rlhf_cli.runtime.output.tables import comparison, in_parts
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.stages.evaluate.candidate import Candidate
-from rlhf_cli.stages.evaluate.results import prompt_means, summarise
+from rlhf_cli.stages.evaluate.results import summarise
 from rlhf_cli.stages.evaluate.stage import record_scores
 from tests.support.report_cases import make_run
 from tests.support.rl_cases import Runs, function, rows
@@ -114,22 +114,28 @@ def test_the_steps_of_each_kind_of_run(tmp_path):
     assert f"{raft}/model" in warning.message
 
 
-def test_unscored_responses_do_not_count_in_a_gain():
-    means = prompt_means(np.array([[1.0, 3.0], [np.nan, 5.0], [np.nan, np.nan]]))
-    np.testing.assert_array_equal(means, [2.0, 5.0, np.nan])
-
-
-def test_a_very_bad_response_changes_only_its_own_part_of_the_results():
-    """Two prompts with two responses each. The first policy truncates three, which therefore score 0.9."""
+def evaluated(*policies):
+    """The results for two prompts with two responses each. A policy is its name, its truncations and its rewards."""
     options = ["reward.sources=[{type: math}]", "reward.missing_eos=last", "evaluate.samples_per_prompt=2"]
     config = compose_stage("evaluate", options).config
     sample = Sample.from_tokens(np.arange(1), np.arange(2))
     candidates = []
-    for name, num_truncated, rewards in (("a", 3, [5, 5, 5, 1]), ("b", 0, [2, 2, 2, 2]), ("c", 0, [2, 2, 2, -98])):
+    for name, num_truncated, rewards in policies:
         samples = [replace(sample, ending="length" if i < num_truncated else "eos") for i in range(4)]
         candidates.append(Candidate(SimpleNamespace(path=name), SimpleNamespace(prompts="pq"), samples=samples))
         record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
-    results = summarise(config, candidates)
+    return summarise(config, candidates)
+
+
+def test_unscored_responses_count_neither_in_a_gain_nor_in_a_win_rate():
+    results = evaluated(("a", 0, [0, 1, 0, 1]), ("b", 0, [1, None, None, None]))
+    assert (results["policies"]["b"]["reward"], results["policies"]["b"]["gain"]) == (1, 0.5)
+    assert results["win_rates"]["b"]["reward"]["rate"] == 0.75
+
+
+def test_a_very_bad_response_changes_only_its_own_part_of_the_results():
+    """The first policy truncates three responses, which therefore score 0.9."""
+    results = evaluated(("a", 3, [5, 5, 5, 1]), ("b", 0, [2, 2, 2, 2]), ("c", 0, [2, 2, 2, -98]))
     assert [metrics["reward"] for metrics in results["policies"].values()] == pytest.approx([0.925, 2, -23])
     assert results["policies"]["b"]["gain"] == pytest.approx(1.075)
     assert results["policies"]["c"]["gain"] == pytest.approx((5 * 1.1 + 1 + 0.1 - 99) / 8)

@@ -22,7 +22,7 @@ from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, DataError
 from rlhf_cli.ops.diversity import distinct_n
-from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_fractions, win_rate
+from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reward import open_reward
 from rlhf_cli.rl.responses import Questions
@@ -166,8 +166,7 @@ def letters(place: Path, more: str = "") -> str:
 
 
 def test_win_rates_by_hand() -> None:
-    shares = win_fractions(np.array([[-1.0, 1.0, 1.0, 3.0], [0.0, -1.0, 0.0, -1.0]]))
-    assert shares.tolist() == [0.75, 0.25]
+    shares = np.array([0.75, 0.25])
     # with 0, 0, 1, 1: mean 1/2, variance (4/4 + 2/16) / 6 = 0.1875
     assert win_rate(shares) == pytest.approx((0.5, 0.5 - 1.96 * (0.1875 / 6) ** 0.5, 0.5 + 1.96 * (0.1875 / 6) ** 0.5))
     sure = win_rate(np.ones(20))  # (20 + 2) / 24 = 0.917, less 1.96 · √(0.917 · 0.083 / 24)

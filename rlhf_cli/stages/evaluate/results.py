@@ -12,7 +12,7 @@ import numpy as np
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import distinct_n
-from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_fractions, win_rate
+from rlhf_cli.ops.ranking import pairwise_accuracy, pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import response_columns
@@ -45,7 +45,8 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
     first = candidates[0]
     win_rates: dict[str, Any] = {}
     for candidate in candidates[1:]:
-        shares = {name: win_fractions(candidate.leads(first, measure)) for name, measure in measures(config).items()}
+        leads = {name: candidate.leads(first, measure) for name, measure in measures(config).items()}
+        shares = {name: prompt_means(pairwise_accuracy(np.ma.masked_invalid(lead))) for name, lead in leads.items()}
         if candidate.judged is not None:
             shares[JUDGE] = candidate.judged
         known = {name: share[~np.isnan(share)] for name, share in shares.items()}
