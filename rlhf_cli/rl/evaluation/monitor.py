@@ -23,7 +23,7 @@ from rlhf_cli.rl.alarms import (
 )
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM
 from rlhf_cli.rl.evaluation.outcome import excess_of, heeds_alarms
-from rlhf_cli.rl.evaluation.selection import evaluation_at, is_above, is_scored
+from rlhf_cli.rl.evaluation.selection import evaluation_at, is_above, num_scored
 from rlhf_cli.rl.metrics import matched_distinct_2
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.sample import Sample
@@ -134,7 +134,7 @@ class Monitor:
         state = self.state
         newest = evaluation_at(state.evaluations, state.iteration)
         best = evaluation_at(state.evaluations, state.best_step)
-        if newest is None or not is_scored(newest, measure):
+        if newest is None or not num_scored(newest, measure):
             return
         is_best = best is None or is_above(newest, best, measure)
         is_saved = (is_best or keeps_sound) and save_weights(None if is_best else state.best_step)

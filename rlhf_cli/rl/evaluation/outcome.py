@@ -11,7 +11,6 @@ from rlhf_cli.rl.evaluation.selection import (
     describe,
     difference,
     evaluation_at,
-    is_scored,
     num_scored,
     paired_gain,
 )
@@ -110,7 +109,7 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     rival = beats_last(state.evaluations, best, plan.measure)
     if rival is None:
         reason = f"No earlier policy beat the last one's {metric} by more than the standard error of their difference."
-        if not is_scored(state.evaluations[-1], plan.measure):
+        if not num_scored(state.evaluations[-1], plan.measure):
             reason = f"None of its held-out responses has a score for {metric}, so it could not be compared."
         return Outcome(state.iteration, False, f"{last}. {lost_to_last or reason}")
     lead = difference(rival, state.evaluations[-1], plan.measure)

@@ -103,10 +103,6 @@ def num_scored(evaluation: Evaluation, measure: str) -> int:
     return sum(value is not None for value in evaluation["values"].get(measure, ()))
 
 
-def is_scored(evaluation: Evaluation, measure: str) -> bool:
-    return num_scored(evaluation, measure) > 0
-
-
 def share_most_prompts(first: Evaluation, second: Evaluation, measure: str) -> bool:
     """Whether both have a score for at least half as many prompts as the one with more scores."""
     most = max(num_scored(evaluation, measure) for evaluation in (first, second))
