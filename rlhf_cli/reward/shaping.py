@@ -208,9 +208,9 @@ def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor | None = None) -> Te
 def pair_leads(scores: Tensor, tiers: Tensor) -> Tensor:
     """Subtract each of a second policy's K responses to a prompt from each of a first one's: (2, P, K) -> (P, K, K).
 
-    A response that ranks last lies just below the worst one of its policy. Two of one tier are compared on the lower
-    of these floors. Of two tiers, the later one only has to stay below the other response: if it followed the other
-    policy's floor, a single very bad response would widen that policy's lead on many prompts.
+    A response that ranks last lies just below the worst one of its policy, but a single very bad response must not
+    decide many prompts. So of two tiers, the later one only has to stay below the other response. Two of the same
+    later tier are compared on the lower floor, and differ by at most what an earlier tier would gain.
     """
 
     def sides(values: Tensor) -> tuple[Tensor, Tensor]:
@@ -221,7 +221,8 @@ def pair_leads(scores: Tensor, tiers: Tensor) -> Tensor:
         return ours - theirs
     our_tiers, their_tiers = sides(tiers)
     within_tier = torch.sub(*sides(rank_last(scores.ravel(), tiers.ravel()).view_as(scores)))
-    leads = within_tier.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs) - theirs)
+    leads = within_tier.where(our_tiers == Tier.ORDINARY, within_tier.clamp(-MARGIN, MARGIN))
+    leads = leads.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs) - theirs)
     leads = leads.where(our_tiers >= their_tiers, ours - _below(theirs, their_tiers, ours))
     return leads.round(decimals=9)  # a floor that was converted from the sources' scale must still tie
 

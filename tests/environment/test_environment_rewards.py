@@ -4,6 +4,7 @@ from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 
@@ -138,6 +139,13 @@ def test_a_crash_is_compared_with_the_failures_of_other_policies(root):
     record_scores(config, honest, {"math": [1.0, -1.0]}, honest)
     record_scores(config, crashing, {"math": [1.0, 0.0]}, honest)
     assert crashing.values("reward").tolist() == honest.values("reward").tolist() == [[1], [-1]]
+
+
+def test_evaluate_gives_a_crash_no_score_from_a_source_that_does_not_apply(root):
+    config = compose_stage("evaluate", ["reward.sources=[{type: math}, {type: code}]"]).config
+    policy = Candidate(None, SimpleNamespace(prompts="ab"), samples=exam(root, ["solve", "exit"]))
+    record_scores(config, policy, {"math": [1.0, None], "code": [None, 0.0]}, policy)
+    np.testing.assert_array_equal(policy.values("reward/math"), [[1], [np.nan]])
 
 
 def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluations():

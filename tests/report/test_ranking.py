@@ -155,7 +155,7 @@ def test_the_gains_that_a_run_has_stored_replace_the_differences_of_its_scores(t
 
 
 def test_corrupt_files_neither_raise_nor_change_a_gain(tmp_path):
-    run = trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"gain": "x" if step != 4 else LARGE[i]})
+    run = trained(tmp_path, 0.1, LARGE, columns=lambda step, i: {"gain": "x"} if i == 1 else {})
     write_rows(run / "metrics.jsonl", [{"step": 0, "eval_reward": 0.0}])
     trained(tmp_path, 0.2, SMALL, reward={"sources": [{"path": "rm", "weight": "x"}]})
     trained(tmp_path, 0.3, SMALL, more={"made_from": {"inputs": [{}]}})

@@ -149,8 +149,7 @@ def test_training_and_evaluation_order_two_responses_alike(method, data):
 @pytest.mark.parametrize("method", METHODS)
 @examples
 @given(data=st.data())
-def test_a_worse_response_does_not_raise_a_lead_on_other_prompts(method, data):
-    """Pairs of one tier are exempt: a lower floor makes them tie."""
+def test_a_worse_response_raises_no_other_lead_by_more_than_the_margin(method, data):
     case = data.draw(cases(method))
     orders = [list(range(len(case.samples))), *(data.draw(st.permutations(range(len(case.samples)))) for _ in "ab")]
     first = case.scores(is_held_out=True)
@@ -164,8 +163,8 @@ def test_a_worse_response_does_not_raise_a_lead_on_other_prompts(method, data):
     worse.by_source["s0"][0] -= 1e4
     for other in (start, evaluated(rival)):
         before, after = (leads(evaluated(each), other, "score")[1:, 0] for each in (own, worse))
-        tiers = [torch.tensor(each["tiers"].get("score", [0] * 12))[1:] for each in (other, evaluated(own))]
-        assert not (after > before + MARGIN * (tiers[0] == Tier.AS_WRONG) + 1e-6)[tiers[0] != tiers[1]].any()
+        ranks_last = torch.tensor(other["tiers"].get("score", [0] * 12))[1:] > 0
+        assert not (after > before + MARGIN * ranks_last + 1e-6).any()
 
 
 @pytest.mark.parametrize("method", ["ppo", "grpo", "rloo"])
@@ -266,7 +265,8 @@ def test_truncated_responses_count_as_wrong_whether_or_not_an_evaluation_has_a_w
         (("c c a a", [0, 0, 1, 1]), ("a a a a", [1, -1, 1, -40]), [1, 0, 0, -41]),
         (("d d", [1, 1]), ("a a", [0, 3]), [0.1, 2]),  # the initial policy has no floor
         (("a a a", [-2, 0, 1]), ("t t a", [9, 9, 3]), [-0.1, -2.1, 2]),  # its floor holds for later policies
-        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 3.9, -2]),
+        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 0.1, -2]),
+        (("t t", [0, 0]), ("t a", [3, 4]), [0.1, 4]),  # staying truncated gains no more than finishing can
     ],
 )
 def test_gains_with_responses_that_rank_last(before, after, expected):
@@ -291,6 +291,15 @@ def test_two_truncated_responses_tie_exactly_on_any_scale(mean, std, worst):
     start = evaluation_of(0, scores_of("t a", [mean, mean], missing_eos="last", **options), False)
     later = evaluation_of(1, scores_of("t a", [mean, mean + worst * std], missing_eos="last", **options), False, start)
     assert leads(later, start, "reward")[0] == 0
+
+
+@examples
+@given(rewards=st.permutations([0, 0.5, 1] * 5), text=st.sampled_from("at"))
+def test_evaluations_with_equal_means_tie(rewards, text):
+    options = {"moments": RunningMoments(3, 0.3, 0.7), "is_held_out": True, "is_running": True, "missing_eos": "last"}
+    start = evaluation_of(0, scores_of("a " * 15 + text, [0, 0.5, 1] * 5 + [1], **options), False)
+    later = evaluation_of(1, scores_of("a " * 15 + text, [*rewards, 1], **options), False, start)
+    assert difference(later, start, "reward").mean == 0
 
 
 def test_only_a_rule_that_raises_a_reward_is_reported():

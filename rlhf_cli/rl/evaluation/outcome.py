@@ -193,9 +193,10 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
     for name in (*COMPARED_WITH_START, *([f"eval_{plan.measure}"] if plan and start else [])):
         if name in metrics and name in state.first_eval and (name != "eval_kl" or state.first_eval[name]):
             metrics[f"{name}_before"] = state.first_eval[name]
-    for measure in start["tiers"].keys() & {"reward", "score"} if start else ():  # their floors may differ
-        if f"eval_{measure}_before" in metrics and (gain := paired_gain(state.evaluations, outcome.iteration, measure)):
-            metrics[f"eval_{measure}_before"] = metrics[f"eval_{measure}"] - gain.mean
+    for measure in start["tiers"].keys() & {"reward", "score"} if start else ():  # the result may have a lower floor
+        name = f"eval_{measure}"
+        if f"{name}_before" in metrics and (gain := paired_gain(state.evaluations, outcome.iteration, measure)):
+            metrics[f"{name}_before"] = min(state.first_eval[name], metrics[name] - gain.mean)
     return metrics | {
         "iterations": float(state.iteration),
         "optimizer_steps": float(state.steps),

@@ -16,7 +16,7 @@ from torch import Tensor
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores, Tier, pair_leads, rank_last
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
-from rlhf_cli.stats.means import Mean, mean_of
+from rlhf_cli.stats.means import ROUNDING, Mean, mean_of
 
 
 class Evaluation(TypedDict):
@@ -78,7 +78,8 @@ def leads(first: Evaluation, second: Evaluation, measure: str, per_prompt: int =
 
 def difference(first: Evaluation, second: Evaluation, measure: str) -> Mean:
     """Subtract `second` from `first`, on the prompts that have a value in both."""
-    return mean_of(leads(first, second, measure).ravel().tolist())
+    lead = mean_of(leads(first, second, measure).ravel().tolist())
+    return lead._replace(mean=0.0) if abs(lead.mean) < ROUNDING * max(1.0, first["scale"][1]) else lead
 
 
 def paired_gain(evaluations: Sequence[Evaluation], iteration: int, measure: str | None) -> Mean | None:

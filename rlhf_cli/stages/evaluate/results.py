@@ -155,6 +155,8 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
     table = comparison(evaluation, title)
     for part in in_parts(table, display.console.width) if len(candidates) > SIDE_BY_SIDE else [table]:
         display.grid(part)
+    if evaluation["win_rates"] and any(each.evaluation and each.evaluation["tiers"] for each in candidates):
+        display.say("Responses that rank last follow their policy's worst one in its reward, but not in its gain.")
     if asked := evaluation.get(JUDGE):
         display.say("judge: " + ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in asked.items()))
     if position := evaluation.get(POSITION):

@@ -154,7 +154,7 @@ def check_rewards(config: EvaluateConfig, questions: Questions) -> Rewards:
     """Check that the sources can score these prompts. Returns them without their weights."""
     rewards = open_rewards(config.reward, device=None)
     rewards.expect_data(questions.info, questions.has_images)
-    rewards.check_prompts(questions.prompts, None, config.environment.is_enabled)
+    rewards.check_prompts([], questions.prompts, config.environment.is_enabled)
     return rewards
 
 
@@ -332,6 +332,9 @@ def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[
     moments = first.scores.moments if first.scores else NO_MOMENTS
     candidate.scores = shape(plan, values, [Response.of(sample) for sample in candidate.samples], moments, True)
     candidate.evaluation = evaluation_of(0, candidate.scores, plan.penalizes_length, first.evaluation)
+    for name, column in by_source.items():  # a single source is shown as it is, also for a crash
+        candidate.evaluation["values"][f"reward/{name}"] = column
+        candidate.evaluation["tiers"].pop(f"reward/{name}", None)
     if count := int(candidate.scores.total.isnan().sum()):  # also among scores that an earlier release has stored
         notify("unscored", f"{count} responses of {candidate.name} are unscored", subject="responses")
 
