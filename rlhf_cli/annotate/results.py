@@ -150,7 +150,7 @@ def preferred_policies(judged: Iterable[Judged]) -> dict[str, Line]:
         policy: {
             "responses": len(found),
             "wins": {
-                judge: win_rate(np.array([np.mean(shares) for shares in by_prompt.values()]))._asdict()
+                judge: win_rate(np.array([np.mean(shares) for shares in by_prompt.values()]))
                 for judge, by_prompt in wins.get(policy, {}).items()
             },
             REWARD: spread(found.values()),

@@ -177,16 +177,8 @@ def area_under_curve(positives: np.ndarray, negatives: np.ndarray) -> Mean:
     return wins._replace(stderr=stderr)
 
 
-class WinRate(NamedTuple):
-    """low, high: its 95 % interval."""
-
-    rate: float
-    low: float
-    high: float
-
-
-def win_rate(shares: np.ndarray) -> WinRate:
-    """The mean of (N,) independent shares of wins, each from 0 to 1.
+def win_rate(shares: np.ndarray) -> dict[str, float]:
+    """The mean ("rate") of (N,) independent shares of wins from 0 to 1, and its 95% interval ("low", "high").
 
     Two wins and two losses are added for the interval (Agresti and Coull 1998, for shares that are 0 or 1), so that it
     does not vanish where all are won.
@@ -194,7 +186,7 @@ def win_rate(shares: np.ndarray) -> WinRate:
     middle, stderr, _ = mean_of([*shares, 0.0, 0.0, 1.0, 1.0], ddof=0)
     assert stderr is not None
     width = round(Z_95, 2) * stderr  # as in the win rates that releases have stored
-    return WinRate(float(shares.mean()), max(0.0, middle - width), min(1.0, middle + width))
+    return {"rate": float(shares.mean()), "low": max(0.0, middle - width), "high": min(1.0, middle + width)}
 
 
 def correlation(x: np.ndarray, y: np.ndarray) -> float:

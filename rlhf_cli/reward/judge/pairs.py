@@ -155,7 +155,7 @@ def agreement_with_raters(pairs: Sequence[Pair], shares: np.ndarray) -> dict[str
             by_prompt.setdefault((pair.prompt or pair.source, pair.images), []).append(share)
     if not by_prompt:
         return counts
-    return counts | win_rate(np.array([np.mean(values) for values in by_prompt.values()]))._asdict()
+    return counts | win_rate(np.array([np.mean(values) for values in by_prompt.values()]))
 
 
 def describe_agreement(agreement: dict[str, Any]) -> str:

@@ -50,7 +50,7 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
         if candidate.judged is not None:
             shares[JUDGE] = candidate.judged
         known = {name: share[~np.isnan(share)] for name, share in shares.items()}
-        win_rates[candidate.name] = {name: win_rate(share)._asdict() for name, share in known.items() if len(share)}
+        win_rates[candidate.name] = {name: win_rate(share) for name, share in known.items() if len(share)}
         if JUDGE in win_rates[candidate.name]:
             win_rates[candidate.name][JUDGE] |= candidate.agreement
     stats = {candidate.name: candidate.reward_stats for candidate in candidates if candidate.reward_stats}
