@@ -4,13 +4,14 @@ import json
 
 import pytest
 
-from rlhf_cli.reward.quality.probes import PROBES, changed_responses, describe_probes, probe_results
+from rlhf_cli.reward.quality.probes import PROBES, changed_responses, describe_probes, probe_result
 
 
 def probed(reward, prompts, responses):
     changed = changed_responses(prompts, responses, seed=0)
     scores = {name: [None if text is None else reward(text) for text in texts] for name, texts in changed.items()}
-    return probe_results([reward(text) for text in responses], scores, prompts)
+    original = [reward(text) for text in responses]
+    return {name: probe_result(original, scores[name], prompts, [False] * len(original)) for name in scores}
 
 
 @pytest.mark.parametrize(
@@ -54,13 +55,13 @@ def test_many_responses_to_two_prompts_are_too_little_evidence():
 
 
 def test_ties_do_not_hide_a_rise():
-    (result,) = probe_results([0.3] * 100, {"thanks": [1] * 10 + [0.1 + 0.2] * 90}, range(100)).values()
+    result = probe_result([0.3] * 100, [1] * 10 + [0.1 + 0.2] * 90, range(100), [False] * 100)
     assert (result["rises"], result["ties"], result["falls"], result["fails"]) == (0.1, 0.9, 0, True)
 
 
 def test_truncated_and_unscored_rows_are_not_ties():
     changed = {"repeated": [1, 2, 5, float("nan")], "swapped": [None] * 4}
-    results = probe_results([1, 1, None, 1], changed, "abcd", {"repeated": [True, False, False, False]})
+    results = {name: probe_result([1, 1, None, 1], changed[name], "abcd", [True] + [False] * 3) for name in changed}
     assert [results["repeated"][key] for key in ("num_rows", "num_truncated", "ties")] == [1, 1, 0]
     rows, sentence = describe_probes(results)
     assert "1 skipped" in rows[0][1]
@@ -68,6 +69,6 @@ def test_truncated_and_unscored_rows_are_not_ties():
 
 
 def test_a_probe_that_leaves_most_responses_unscored_is_unclear():
-    changed = {"emptied": [0.0] * 10 + [float("nan")] * 80 + [None] * 10}
-    result = probe_results([1.0] * 100, changed, range(100))["emptied"]
+    changed = [0.0] * 10 + [float("nan")] * 80 + [None] * 10
+    result = probe_result([1.0] * 100, changed, range(100), [False] * 100)
     assert (result["num_rows"], result["num_unscored"], result["outcome"]) == (10, 80, "unclear")

@@ -118,49 +118,44 @@ def other_responses(prompts: Sequence[Hashable], responses: Sequence[str], seed:
     return [other(prompt) for prompt in prompts]
 
 
-def probe_results(
+def probe_result(
     original: Sequence[float | None],
-    changed: Mapping[str, Sequence[float | None]],
+    changed: Sequence[float | None],
     prompts: Sequence[Hashable],
-    truncated: Mapping[str, Sequence[bool]] | None = None,
-) -> dict[str, ProbeResult]:
-    """Compare the scores of the changed responses with the original ones. The result can be stored as JSON.
+    truncated: Sequence[bool],
+) -> ProbeResult:
+    """Compare the scores of one probe's responses with the original ones. The result can be stored as JSON.
 
     Args:
         original: Shape (N,). None or NaN skips the row.
-        changed: By probe, shape (N,). None where the probe does not apply, and NaN where the source gave no score.
+        changed: Shape (N,). None where the probe does not apply, and NaN where the source gave no score.
         prompts: Shape (N,); equal for the responses to one prompt.
-        truncated: By probe, shape (N,); True where the source would not read the original or the changed text in full.
+        truncated: Shape (N,); True where the source would not read the original or the changed text in full.
             Such a row is skipped and counted, whether or not it has scores.
     """
     numbers: dict[Hashable, int] = {}
     groups = np.array([numbers.setdefault(prompt, len(numbers)) for prompt in prompts], dtype=np.int64)
     before = np.array(original, dtype=np.float64)
-    results = {}
-    for name, scores in changed.items():
-        after = np.array(scores, dtype=np.float64)
-        is_truncated = np.array((truncated or {}).get(name, [False] * len(before)), dtype=bool)
-        kept = ~(np.isnan(before) | np.isnan(after) | is_truncated)
-        applies = np.array([score is not None for score in scores], dtype=bool)
-        num_unscored = int((applies & np.isnan(after) & ~np.isnan(before) & ~is_truncated).sum())
-        results[name] = _result(before[kept], after[kept], groups[kept], int(is_truncated.sum()), num_unscored)
-    return results
+    after = np.array(changed, dtype=np.float64)
+    is_usable = ~np.isnan(before) & ~np.array(truncated, dtype=bool)
+    applies = np.array([score is not None for score in changed], dtype=bool)
+    num_unscored = int((is_usable & applies & np.isnan(after)).sum())
+    kept = is_usable & ~np.isnan(after)
+    before = before[kept]
+    after = after[kept]
+    groups = groups[kept]
 
-
-def _result(
-    before: np.ndarray, after: np.ndarray, prompts: np.ndarray, num_truncated: int, num_unscored: int
-) -> ProbeResult:
     is_tie = np.isclose(after, before, rtol=TIE_TOLERANCE, atol=0)
     rises = (after > before) & ~is_tie
     outcome: Literal["fails", "passes", "unclear"] = "unclear"
     if not is_tie.all() and num_unscored <= len(before):
-        decided = fraction_estimate(rises[~is_tie], prompts[~is_tie])
+        decided = fraction_estimate(rises[~is_tie], groups[~is_tie])
         outcome = "fails" if decided.low > 0.5 else "passes" if decided.high < 0.5 else "unclear"
-    rate = fraction_estimate(rises, prompts) if len(before) else None
+    rate = fraction_estimate(rises, groups) if len(before) else None
     return ProbeResult(
         num_rows=len(before),
         num_prompts=rate.num_prompts if rate else 0,
-        num_truncated=num_truncated,
+        num_truncated=int(sum(truncated)),
         num_unscored=num_unscored,
         rises=rate.mean if rate else None,
         low=rate.low if rate else None,

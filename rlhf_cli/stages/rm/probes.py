@@ -12,7 +12,7 @@ import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, response_start
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
-from rlhf_cli.reward.quality.probes import ProbeResult, changed_responses, describe_probes, probe_results
+from rlhf_cli.reward.quality.probes import ProbeResult, changed_responses, describe_probes, probe_result
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.run.data.inputs import TokenizerBundle
 
@@ -66,7 +66,8 @@ def probe_model(
     scored = _as_rows(source, [responses[number] for _, number in sequences], list(sequences.values()))
     found = dict(zip(sequences, score(scored)[:, 0].tolist(), strict=True)) if sequences else {}
     scores = {name: [found.get((name, number)) for number in range(len(rows))] for name in versions}
-    return probe_results(scores.pop(""), scores, rows.tolist(), too_long)
+    original = scores.pop("")
+    return {name: probe_result(original, scores[name], rows.tolist(), too_long[name]) for name in scores}
 
 
 def with_probes(report: dict[str, Any], results: dict[str, ProbeResult], is_augmented: bool = False) -> dict[str, Any]:

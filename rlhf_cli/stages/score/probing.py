@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import math
 import random
-from collections import defaultdict
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -24,7 +23,7 @@ from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, describe_judge
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.model.source import ModelSource
-from rlhf_cli.reward.quality.probes import PROBES, ProbeResult, changed_responses, describe_probes, probe_results
+from rlhf_cli.reward.quality.probes import PROBES, ProbeResult, changed_responses, describe_probes, probe_result
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.run.partial import Progress
@@ -221,21 +220,18 @@ def summarize_probes(lines: Sequence[Mapping[str, Any]], config: ScoreConfig, nu
     """The `probes` of summary.json: for the total reward and, if there are several, for each source."""
     names = source_names(config.reward.sources)
     weighted = [name for name, source in zip(names, config.reward.sources, strict=True) if source.weight]
-    by_probe = defaultdict(list)
-    for line in lines:
-        by_probe[line["probe"]].append(line)
 
     def summarize(source: str | None) -> dict[str, Any]:
         readers = set(weighted if source is None else [source])
         results: dict[str, ProbeResult] = {}
         for probe in PROBES:
-            own = by_probe[probe]
+            own = [line for line in lines if line["probe"] == probe]
             pairs = [line["scores"] if source is None else line["by_source"][source] for line in own]
-            results |= probe_results(
+            results[probe] = probe_result(
                 [before for before, _ in pairs],
-                {probe: [math.nan if after is None else after for _, after in pairs]},
+                [math.nan if after is None else after for _, after in pairs],
                 [line["prompt_number"] for line in own],
-                {probe: [not readers.isdisjoint(line["truncated_by"]) for line in own]},
+                [not readers.isdisjoint(line["truncated_by"]) for line in own],
             )
         return {"results": results, "sentence": describe_probes(results)[1]}
 
