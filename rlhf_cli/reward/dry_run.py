@@ -19,7 +19,7 @@ from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, group_indices, scored_response
 from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.schema import JudgeConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.schema import JudgeConfig, RewardSourceConfig
 
 PLACEHOLDER = "The answer is 1."  # stands in for a response, since a dry run generates nothing
 SAMPLE_ROWS = 128
@@ -36,14 +36,9 @@ class Workload(NamedTuple):
     response_tokens: int | None = None
 
 
-def training_workload(config: RlConfig) -> Workload:
-    """What a run scores, without resampled groups."""
-    return Workload(config.num_scored, config.iterations.group_size, config.generation.max_new_tokens)
-
-
 def try_on_prompt(
     rewards: Rewards,
-    prompt: Prompt | Sequence[Prompt],
+    prompts: Sequence[Prompt],
     format: ResponseFormat,
     workload: Workload,
     episode: Sample | None = None,
@@ -51,12 +46,11 @@ def try_on_prompt(
     """`try_sources` on real prompts with a placeholder response. `episode` is that response if there are tools."""
     ids = np.array(format.tokenizer.encode(PLACEHOLDER, add_special_tokens=False), np.int32)
     response = Response(ids, PLACEHOLDER, len(ids), "length")
-    prompts = [prompt] if isinstance(prompt, Prompt) else prompt[:SAMPLE_ROWS]
     samples = [
         Sample.from_response(each, response)
         if episode is None
         else replace(episode, prompt=each, group=each.row_number)
-        for each in prompts
+        for each in prompts[:SAMPLE_ROWS]
     ]
     return try_sources(rewards, [scored_response(sample, format) for sample in samples], workload)
 

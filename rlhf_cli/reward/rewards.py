@@ -75,7 +75,7 @@ class Rewards:
         for rewards, prompts in ((self.subset(held_out_only=False), train), (self, held_out)):
             if prompts:
                 rewards.check_columns(PromptColumns(prompts), has_tools)
-                rewards.check_tests(prompts)
+                rewards.check_tests(ScoredText(p.messages or p.text, "", p.columns, p.source) for p in prompts)
 
     def expect_images(self) -> None:
         """Prepare for data in which some rows have images. Call it before `check_columns`.
@@ -106,13 +106,8 @@ class Rewards:
 
         Those releases took Gemma 4, whose attention is bidirectional only within an image, for an encoder.
         """
-        names = []
-        for name, source in zip(source_names(self.config.sources), self.sources, strict=True):
-            info: Any = source.info if isinstance(source, ModelSource) else source
-            if isinstance(info, RewardModelInfo):
-                settings = info.architecture.get_text_config()
-                names += [name] if getattr(settings, "use_bidirectional_attention", None) == "vision" else []
-        return names
+        configs = {s.name: s.info.architecture.get_text_config() for s in self.sources if isinstance(s, ModelSource)}
+        return [name for name in configs if getattr(configs[name], "use_bidirectional_attention", None) == "vision"]
 
     def score(self, texts: Sequence[ScoredText], progress: Progress = lambda scored: None) -> Scores:
         """Score N texts in this process. Each source reports to `progress`, so it counts to N * len(sources)."""
@@ -198,16 +193,11 @@ class Rewards:
             elif isinstance(source, FunctionSource):
                 report_types(infos, f"reward source {source.name!r}", partial(_takes_column, source))
 
-    def check_tests(self, rows: Iterable[Prompt | ScoredText]) -> None:
+    def check_tests(self, texts: Iterable[ScoredText]) -> None:
         """Raise DataError, naming the rows, if a code source cannot run the tests of some. No test is run."""
         code = next((source for source in self.sources if isinstance(source, CodeSource)), None)
         if code is not None:
-            code.check_rows(
-                row
-                if isinstance(row, ScoredText)
-                else ScoredText(row.messages or row.text, "", row.columns, row.source)
-                for row in rows
-            )
+            code.check_rows(texts)
 
 
 def _takes_column(source: FunctionSource, name: str) -> bool:

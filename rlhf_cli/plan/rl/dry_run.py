@@ -25,7 +25,7 @@ from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks
-from rlhf_cli.reward.dry_run import training_workload, try_on_prompt
+from rlhf_cli.reward.dry_run import Workload, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
 from rlhf_cli.reward.source import response_format
@@ -115,7 +115,7 @@ def show_plan(
         warn_of_trained_rows(tax_text, ptx_text.train)
     rows += describe_tax_text(tax_text)
     format = response_format(*bundle[:2])
-    workload = training_workload(config)
+    workload = Workload(config.num_scored, config.iterations.group_size, config.generation.max_new_tokens)
     trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, workload, episode)
     if prompts.eval and any(source.held_out_only for source in others):
         workload = workload._replace(responses=config.num_evaluations(num_held_out) * num_held_out, group_size=1)
