@@ -99,7 +99,6 @@ def _parsed_rows(
         missing_prompts = MissingPrompts(data)
     only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
     formats: dict[tuple[int, int, str | None], str] = {}
-    with_errors: set[tuple[int, str]] = set()
 
     def found() -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
         for source in sources:
@@ -131,7 +130,7 @@ def _parsed_rows(
                 _add_new(source.stats.other_columns, (name for name in unread if name not in image_columns))
             parsed = replace(parsed, columns=RowColumns(parsed.columns, values), line=row.line)
             if row.storage == "table" and not isinstance(data, TokenSourceConfig):
-                parsed = _with_cell_types(source, file_number, parsed, with_errors)
+                parsed = _with_cell_types(source, file_number, parsed)
         except RowError as error:
             source.bad_row(error, data.on_bad_row)
             continue
@@ -144,15 +143,11 @@ def _parsed_rows(
         yield source, parsed
 
 
-def _with_cell_types(
-    source: Source, file_number: int, row: rows.ParsedRow, with_errors: set[tuple[int, str]]
-) -> rows.ParsedRow:
-    """A table's row as rewards and environments get it. `with_errors`: the sources and columns that were warned of."""
+def _with_cell_types(source: Source, file_number: int, row: rows.ParsedRow) -> rows.ParsedRow:
+    """A table's row as rewards and environments get it."""
     mode = source.data.cell_types
     for name, warning in cells.spreadsheet_errors(row, mode):
-        if (source.number, name) not in with_errors:
-            with_errors.add((source.number, name))
-            source.warn(warning)
+        source.warn(warning, f"errors in {name}")
     if mode == "text" or not (row.columns or isinstance(row, rows.DialogueRow | rows.LabelledRow)):
         return row
     if file_number not in source.column_types:

@@ -68,7 +68,7 @@ class SourceStats:
         overlong: Number of rows that were kept with "truncate" or "split".
         longest: Tokens of the longest row, if it exceeds the length limit.
         cell_types: How the extra columns of tables are passed on; see parse/cells.py.
-        warnings: Remarks of the reader, such as a skipped title row.
+        warnings: Remarks of the reader, such as a skipped title row, by subject.
         template_notes: Number of rows for each remark about the chat template.
     """
 
@@ -86,7 +86,7 @@ class SourceStats:
     images_digest: str = ""
     longest: int = 0
     cell_types: dict[str, str] = field(default_factory=dict)
-    warnings: list[str] = field(default_factory=list)
+    warnings: dict[str, str] = field(default_factory=dict)
     template_notes: Counter[str] = field(default_factory=Counter)
 
 
@@ -148,10 +148,10 @@ class Source:
         split = self.split if is_sliced else self.hub.split
         return _digest((Path(file["filename"]) for file in self.hub.cache_files), f"{name}:{split}:{self.hub.num_rows}")
 
-    def warn(self, text: str) -> None:
-        """Report a remark on the content, and record it for runs that read the cache instead."""
-        if text not in self.stats.warnings and len(self.stats.warnings) < MAX_WARNINGS:
-            self.stats.warnings.append(text)
+    def warn(self, text: str, subject: str = "") -> None:
+        """Report a remark on the content, once per subject, and record it for runs that read the cache instead."""
+        if (key := subject or text) not in self.stats.warnings and len(self.stats.warnings) < MAX_WARNINGS:
+            self.stats.warnings[key] = text
             notify("suspect_data", text)
 
     def bad_row(self, error: RowError, on_bad_row: str) -> None:
@@ -162,6 +162,7 @@ class Source:
     def as_info(self, trained: bool = False) -> dict[str, Any]:
         """Return the source's entry in the manifest. `trained` adds the number of trained tokens."""
         info = {"path": self.path, "digest": self.digest, **vars(self.stats)}
+        info["warnings"] = list(self.stats.warnings.values())
         if not trained:
             del info["trained_tokens"]
         for name in ("images", "image_tokens", "images_digest", "longest", "cell_types", "warnings", "template_notes"):

@@ -41,13 +41,13 @@ class ReadOptions:
         max_row_size: Characters in one row (`data.max_row_mb`).
         column_names: Lowercase names that a header is likely to have.
         sheet: The sheet of a workbook, or None for its only one.
-        warn: Receives remarks about the file that the user should see.
+        warn: Receives remarks about the file that the user should see; see `Source.warn`.
     """
 
     max_row_size: int
     column_names: frozenset[str]
     sheet: str | None
-    warn: Callable[[str], None]
+    warn: Callable[..., None]
 
     def too_large(self, where: str) -> RowError:
         limit = f"data.max_row_mb={self.max_row_size / MEGABYTE:g}"

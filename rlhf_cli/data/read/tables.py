@@ -86,7 +86,6 @@ def table_rows(records: Iterator[Record | RowError], name: str, options: ReadOpt
     if len(set(names)) < len(names):
         raise DataError(f"{name}:{first.line}: column names must differ, got {', '.join(header)}")
     by_lowercase = {column.lower(): column for column in names}
-    has_warned = False
     for record in records:
         if isinstance(record, RowError):
             yield record
@@ -110,9 +109,8 @@ def table_rows(records: Iterator[Record | RowError], name: str, options: ReadOpt
             detail = f"got {len(cells)}, but the header names {len(header)} columns ({', '.join(header)[:80]})"
             yield RowError(where, "wrong number of fields", FENCE_ADVICE if FENCE.fullmatch(filled[0]) else detail)
             continue
-        if not has_warned and any(cell.strip(INVISIBLE) for cell in cells[width:]):
-            options.warn(f"{where}: a column without a name has content, which is ignored")
-            has_warned = True
+        if any(cell.strip(INVISIBLE) for cell in cells[width:]):
+            options.warn(f"{where}: a column without a name has content, which is ignored", f"unnamed in {name}")
         values = {column: cell for column, cell in zip(header, cells, strict=False) if column}
         unnamed = tuple(cell for column, cell in zip(header, cells, strict=False) if cell and not column)
         yield Row(values, where, line=record.line, storage="table", unnamed=unnamed)

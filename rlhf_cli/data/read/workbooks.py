@@ -44,13 +44,10 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
                 else:
                     yield Record(number, _padded(cells, width))
 
-        has_warned = False
         for row in table_rows(records(), name, options):
-            if isinstance(row, Row) and row.line in hidden and not has_warned:
-                options.warn(
-                    f"{row.source}: hidden and filtered rows, such as this one, are read too; delete them to skip them"
-                )
-                has_warned = True
+            if isinstance(row, Row) and row.line in hidden:
+                problem = "hidden and filtered rows, such as this one, are read too; delete them to skip them"
+                options.warn(f"{row.source}: {problem}", f"hidden in {name}")
             yield row
 
 
