@@ -296,11 +296,6 @@ def has_collapsed(manifest: Mapping[str, Any]) -> bool:
     return any(notice.name in alarms for notice in stored_notices(manifest))
 
 
-def lasting(notices: Iterable[Notice]) -> list[Notice]:
-    """Select the notices that a resumed run keeps."""
-    return [notice for notice in notices if notice.kind.lifetime != CHECK]
-
-
 def affecting_result(notices: Iterable[Notice]) -> list[Notice]:
     """Select the notices for the closing lines, the model card and `rlhf status`."""
     return [notice for notice in notices if notice.kind.severity == RESULT]

@@ -7,7 +7,7 @@ confirm that these separators reproduce longer conversations, and write a Go tem
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -73,7 +73,7 @@ def derive_chat(source: Source) -> OllamaChat:
         found = _separators(renderer, roles.split())
         if all(separators.get(pair, text) == text for pair, text in found.items()):
             separators |= found
-    warnings = _warnings(source, separators)  # while the separators still have the template's BOS token
+    warnings = list(_warnings(source, separators))  # while the separators still have the template's BOS token
     if source.adds_bos:  # Ollama adds it, even to a prompt that has one
         separators |= {pair: text.removeprefix(renderer.bos) for pair, text in separators.items() if pair[0] == START}
     stops = list(dict.fromkeys([*source.template.stop, source.tokenizer.eos_token]))
@@ -125,31 +125,27 @@ def _separators(renderer: Renderer, roles: Sequence[str]) -> Separators:
     return found | {(previous, END): rest}
 
 
-def _warnings(source: Source, separators: Separators) -> list[str]:
+def _warnings(source: Source, separators: Separators) -> Iterator[str]:
     renderer = source.renderer
-    warnings = []
     if times := printed_times(source.template):
-        warnings.append(
-            f"the chat template prints the date; the Modelfile always gives that of the export ({times[0]})"
-        )
+        yield f"the chat template prints the date; the Modelfile always gives that of the export ({times[0]})"
     if (START, "system") not in separators:
-        warnings.append("the chat template has no system prompt; Ollama will reject a request that has one")
+        yield "the chat template has no system prompt; Ollama will reject a request that has one"
     block = renderer.reasoning_block
     padded = " Zqpadded \n"
     if _roles_that_differ(renderer, separators, padded):
-        warnings.append("the chat template trims whitespace around messages; the Modelfile cannot")
+        yield "the chat template trims whitespace around messages; the Modelfile cannot"
     marks = (block.opening.strip(), block.closing.strip())  # they have a warning of their own
     for word in dict.fromkeys(word for word in LITERAL.findall(source.template.jinja) if word not in marks):
         if roles := _roles_that_differ(renderer, separators, f"Zqbefore {word} Zqafter", ("system", "user")):
-            warnings.append(f"the chat template reacts to {word!r} in a {roles[0]} message; the Modelfile cannot")
+            yield f"the chat template reacts to {word!r} in a {roles[0]} message; the Modelfile cannot"
     with suppress(TemplateRefusal):
         response = Message("assistant", f"{block.opening}{THOUGHT}{block.closing}Yes.")
         text = renderer.prompt([Message("user", "How?"), response, Message("user", "Why?")])
         if THOUGHT not in text:
-            warnings.append("the chat template removes the reasoning of earlier responses; the Modelfile cannot")
+            yield "the chat template removes the reasoning of earlier responses; the Modelfile cannot"
     if renderer.renders_tools:
-        warnings.append("the Modelfile does not render tools; serve tool calls with llama-server")
-    return warnings
+        yield "the Modelfile does not render tools; serve tool calls with llama-server"
 
 
 def _roles_that_differ(

@@ -178,7 +178,8 @@ class Run(Generic[ConfigT]):
             raise CheckpointError(
                 f"the data has changed since {self.run_dir} was started; restore it, or use another run_dir"
             )
-        notices.handler.restore(notices.lasting(Notice(*stored) for stored in saved.pop("alarms", [])))
+        earlier = [Notice(*stored) for stored in saved.pop("alarms", [])]
+        notices.handler.restore(notice for notice in earlier if notice.kind.lifetime != notices.CHECK)
         notices.handler.save()
         vars(state).update(saved)
         self.edited_options = apply_code_changes(self.run_dir, state, self.say)

@@ -157,7 +157,7 @@ def _with_openrlhf_ending(row: TrainingRow, template: Template, special_tokens: 
         return row
     rendered = row_sequences(row, template, special_tokens, "published_reward")
     for note in rendered.notes:
-        _notify(note)
+        notify("reward_input", f"reward model: {note}")
     text = "".join(segment.text for segment in rendered.sequences[0])
     eos = special_tokens["eos_token"]
     return TextRow(text if text.rstrip().endswith(eos) else text.rstrip("\n") + " " + eos, row.source)
@@ -170,12 +170,8 @@ def _encoded_rows(
         if isinstance(row, RowError):
             raise row
         for note in row.notes:
-            _notify(note)
+            notify("reward_input", f"reward model: {note}")
         yield row
-
-
-def _notify(note: str) -> None:
-    notify("reward_input", f"reward model: {note}")
 
 
 def encoder_inputs(tokenizer: Any, template: Template, texts: Sequence[ScoredText], max_length: int) -> Inputs:
