@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -32,13 +32,11 @@ class RolloutLog:
         iteration: The last one that is finished. Files of later ones are removed, since they will be repeated.
     """
 
-    def __init__(self, run_dir: Path, iteration: int, num_iterations: int, max_mb: float, say: Callable[[str], None]):
+    def __init__(self, run_dir: Path, iteration: int, num_iterations: int, max_mb: float):
         self.run_dir = run_dir
         self.num_iterations = num_iterations
         self.max_bytes = max_mb * 1e6
-        self.say = say
         self.num_bytes = 0
-        self._has_omitted = False
         for number, path in rollout_files(run_dir).items():
             if number > iteration:
                 path.unlink()
@@ -57,9 +55,7 @@ class RolloutLog:
                 text = json_lines({"iteration": iteration} | row for row in with_kept_images(group, self.run_dir))
                 size = len(text.encode())
                 if total >= allowed or total + size > self.max_bytes:
-                    if not self._has_omitted:
-                        self.say(self._describe_omission(iteration, size))
-                    self._has_omitted = True
+                    notify("rollouts_omitted", self._describe_omission(iteration, size), subject=ROLLOUTS)
                     break
                 parts.append(text)
                 total += size

@@ -35,8 +35,9 @@ from rlhf_cli.artifacts import (
 )
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
-from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
+from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.files import write_text
+from rlhf_cli.notices import notify
 from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten, public, written
@@ -350,7 +351,7 @@ def lock(run_dir: Path, node: int = 0) -> TextIO:
 
     node: the number of this machine, where the same command runs on several; there is one process for each.
 
-    Where the file system knows no locks nobody is kept out; a note on standard error says so.
+    Where the file system knows no locks nobody is kept out; a warning says so.
     """
     file = (run_dir / (f".lock_{node}" if node else ".lock")).open("a+")
     try:
@@ -362,7 +363,7 @@ def lock(run_dir: Path, node: int = 0) -> TextIO:
     except OSError as error:
         if error.errno not in NO_LOCKS:
             raise
-        tell(f"{run_dir}: cannot be locked ({error.strerror}); make sure that no other rlhf process uses it")
+        notify("unguarded", f"{run_dir} cannot be locked ({error.strerror}); make sure that no other process uses it")
     file.truncate(0)
     file.write(str(os.getpid()))
     file.flush()

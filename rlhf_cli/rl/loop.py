@@ -174,7 +174,7 @@ class IterationLoop(Generic[StateT]):
                 if iteration > state.evaluated:  # of a lost attempt; this one may evaluate at other iterations
                     path.unlink()
             limits = (config.iterations.num_iterations, config.logging.max_rollouts_mb)
-            self._rollout_log = RolloutLog(run.run_dir, state.iteration, *limits, run.say)
+            self._rollout_log = RolloutLog(run.run_dir, state.iteration, *limits)
         self.peak = PeakFlops(lambda: measured_peak_flops(run.ranks.device, models.dtype))
         self.clock = Clock()
 

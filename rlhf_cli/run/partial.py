@@ -13,7 +13,7 @@ from rlhf_cli.artifacts import OLD_PARTS, PARTS, PARTS_VERSION, PARTS_VERSION_FI
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.notices import KEPT, kept_with
+from rlhf_cli.notices import KEPT, kept_with, notify
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.inputs import code_digests, named_inputs, recorded_inputs
@@ -42,7 +42,7 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     parts = next((folder for folder in folders if folder.is_dir()), folders[0])
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
     if alone and others:
-        run.say("the data, a model or a grader has changed since this run was started; discarding its partial results")
+        notify("started_over", "the data, a model or a grader has changed; discarding the partial results of this run")
         for other in others:
             shutil.rmtree(other)
     parts.mkdir(parents=True, exist_ok=True)

@@ -151,7 +151,7 @@ class Run(Generic[ConfigT]):
 
     def newest_checkpoint(self) -> Path | None:
         """Return the newest valid checkpoint, the same on every rank."""
-        return from_main(lambda: checkpoint.newest_valid(self.run_dir, self.say))
+        return from_main(lambda: checkpoint.newest_valid(self.run_dir))
 
     def resume(self, state: Any, needs_best: bool = True) -> Path | None:
         """Load the state and the notices of the newest checkpoint, and return its path; None for a new run.
@@ -166,7 +166,7 @@ class Run(Generic[ConfigT]):
         path = self.newest_checkpoint()
         if path is None:
             if self.ranks.is_main and (lines := read_metrics(self.run_dir)) and lines[-1]["step"]:
-                self.say(f"step {lines[-1]['step']} was reached, but there is no checkpoint; starting over")
+                notify("started_over", f"step {lines[-1]['step']} was reached without a checkpoint; starting over")
             self.edited_options = apply_code_changes(self.run_dir, state, self.say)
             return None
         saved = saved_state(path)

@@ -26,6 +26,7 @@ from safetensors import SafetensorError
 
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
+from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 
 SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
@@ -155,7 +156,7 @@ def failing_together() -> Iterator[None]:
         raise RunFailed(failures[0])
 
 
-def newest_valid(run_dir: Path, report: Callable[[str], None]) -> Path | None:
+def newest_valid(run_dir: Path) -> Path | None:
     """The newest checkpoint whose files all have their digests, or None. For one process only; others get the answer.
 
     Tidies up after a killed save first. A damaged checkpoint is reported and left where it is.
@@ -177,7 +178,7 @@ def newest_valid(run_dir: Path, report: Callable[[str], None]) -> Path | None:
         if damage is None:
             return path
         then = f"falling back to {older.name}" if older else "there is no older checkpoint"
-        report(f"checkpoint {path.name} is corrupt ({damage}); {then}")
+        notify("stale_file", f"checkpoint {path.name} is corrupt ({damage}); {then}")
     return None
 
 

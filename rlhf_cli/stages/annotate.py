@@ -95,10 +95,8 @@ def show_page(study: Study, run_dir: Path, display: Display, process: RankProces
         return process.watch.requested > 0
 
     if study.settings.host not in ("127.0.0.1", "localhost"):
-        display.say(
-            "open to the network: anyone with a URL below can read the responses and judge as that rater. Traffic is"
-            " not encrypted, so use a network that you trust"
-        )
+        risk = "open to the network: anyone with a URL below can read the responses and judge as that rater"
+        notices.notify("unguarded", f"{risk}. Traffic is not encrypted, so use a network that you trust")
     done, total = map(sum, zip(*map(study.progress, study.settings.raters), strict=True))
     display.start(done, total, "judgement")
     process.watch.loop_started()

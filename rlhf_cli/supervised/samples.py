@@ -16,6 +16,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import read_rows, write_rows
+from rlhf_cli.notices import notify
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text
@@ -82,7 +83,7 @@ class SampleWriter:
         """Write the samples of this step, and return perf/generate_s. All ranks call it."""
         if self.prompts and not has_room_to_gather(engine):
             self.prompts = []
-            self.run.say("skipping sample generation: the unsharded weights do not fit on a GPU during training")
+            notify("memory", "skipping sample generation: the unsharded weights do not fit on a GPU during training")
         if not self.prompts:
             return {}
         began = time.monotonic()

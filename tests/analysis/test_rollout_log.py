@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from rlhf_cli import notices
 from rlhf_cli.analysis.rollout_log import RolloutLog, describe_limit
 from rlhf_cli.analysis.stored import read_responses, rollout_files
 
@@ -11,11 +12,11 @@ ROWS = [{"group": i // 2, "response": "x" * 55} for i in range(8)]
 
 
 def write(run_dir, first, last, max_bytes, num_iterations=4):
-    notes = []
-    log = RolloutLog(run_dir, first - 1, num_iterations, max_bytes / 1e6, notes.append)
+    notices.install(notices.Handler())
+    log = RolloutLog(run_dir, first - 1, num_iterations, max_bytes / 1e6)
     for iteration in range(first, last + 1):
         log.write(iteration, ROWS)
-    return notes
+    return [notice.message for notice in notices.handler.notices]
 
 
 def sizes(run_dir):
@@ -37,11 +38,10 @@ def test_the_limit_keeps_whole_groups_all_over_the_run_also_after_a_resume(tmp_p
     assert sizes(tmp_path) == expected
 
 
-def test_a_failure_to_write_is_one_warning(tmp_path, notice_handler):
+def test_a_failure_to_write_is_one_warning(tmp_path):
     (tmp_path / "rollouts").write_text("not a folder")
-    write(tmp_path, 1, 2, 3200)
-    (notice,) = notice_handler.notices
-    assert "iteration 1" in notice.message
+    (message,) = write(tmp_path, 1, 2, 3200)
+    assert "iteration 1" in message
 
 
 @pytest.mark.parametrize(

@@ -165,14 +165,15 @@ def test_spellings_of_a_label_are_one_class(run: Run, spellings: list[Any], clas
     assert [found.labels[number] for number in found.train.labels] == classes
 
 
-def test_hundreds_of_labels_are_not_hundreds_of_lines(run: Run) -> None:
+def test_hundreds_of_labels_are_not_hundreds_of_lines(run: Run, notice_handler) -> None:
     rows, lines = labelled(*((f"t{i}", i % 30) for i in range(90))), []
     run(rows, eval_rows=labelled(("t", 29), ("t", 77)), report=lines.append)
     assert [line for line in lines if line.startswith(("data: label", "data: and"))] == [
         *(f"data: label {i}: 3 rows to train on, 0 to evaluate on" for i in range(20)),
-        "data: label 77: 0 rows to train on, 1 to evaluate on; it cannot be learned",
         "data: and 10 more labels",
     ]
+    (notice,) = notice_handler.notices
+    assert notice.message == "data: label 77: 0 rows to train on, 1 to evaluate on; it cannot be learned"
 
 
 LONG = "a" * 300

@@ -18,6 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
+from rlhf_cli import notices
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.checkpoint import CheckpointPart, rng_state, seed_everything, set_rng_state
@@ -40,7 +41,7 @@ def save_steps(ranks: Ranks, run_dir: str, steps: list[int], keep: int = 3) -> l
 
 
 def load_newest(ranks: Ranks, run_dir: str) -> tuple[str, bool, list[str], float]:
-    path = checkpoint.newest_valid(Path(run_dir), print)
+    path = checkpoint.newest_valid(Path(run_dir))
     assert path is not None
     names: list[str] = []
     parts = {"engine": CheckpointPart(print, lambda directory: names.extend(os.listdir(directory)), 0)}
@@ -86,7 +87,8 @@ def test_old_ones_are_pruned_and_the_same_step_is_replaced(run_on_ranks: Any, tm
     # A run that went back to step 4 (because 5 was damaged) leaves nothing of the abandoned future behind.
     flip_a_bit(root / "step_00000004" / "engine" / "part-0")
     assert save(steps=[4], keep=1)[0] == ["notes", *names(4), "step_5"]
-    assert checkpoint.newest_valid(tmp_path, pytest.fail) == root / "step_00000004"
+    assert checkpoint.newest_valid(tmp_path) == root / "step_00000004"
+    assert not notices.handler.notices
 
 
 @pytest.mark.parametrize(
@@ -105,12 +107,12 @@ def test_damaged_falls_back(
     run_on_ranks(1, f"{HERE}:save_steps", run_dir=str(tmp_path), steps=[1, 2])
     newest, older = (tmp_path / "checkpoints" / name for name in names(2, 1))
     damage(newest / file)
-    reports: list[str] = []
-    assert checkpoint.newest_valid(tmp_path, reports.append) == older
-    assert reports == [f"checkpoint step_00000002 is corrupt (file {file}: {said}); falling back to step_00000001"]
+    assert checkpoint.newest_valid(tmp_path) == older
+    (notice,) = notices.handler.notices
+    assert notice.message.endswith(f"step_00000002 is corrupt (file {file}: {said}); falling back to step_00000001")
     shutil.rmtree(older)
-    assert checkpoint.newest_valid(tmp_path, reports.append) is None
-    assert reports[1].endswith("no older checkpoint")
+    assert checkpoint.newest_valid(tmp_path) is None
+    assert notices.handler.notices[1].message.endswith("no older checkpoint")
 
 
 @pytest.mark.parametrize("full", [False, True])
@@ -180,8 +182,9 @@ def test_kill_minus_nine_during_saves(tmp_path: Path) -> None:
         process.join()
         assert process.exitcode == -signal.SIGKILL
         leftovers += root.glob(".*")
-        path = checkpoint.newest_valid(tmp_path, pytest.fail)  # nothing incomplete ever has its final name
+        path = checkpoint.newest_valid(tmp_path)  # nothing incomplete ever has its final name
         assert path is not None
+        assert not notices.handler.notices
         assert not list(root.glob(".*"))
         found = json.loads((path / "loop_state.json").read_text())["loop"]["step"]
         assert {file.name: file.read_bytes() for file in (path / "engine").iterdir()} == contents(found)

@@ -38,7 +38,7 @@ def train_on(ranks: Ranks, stage: int, dtype: str, run_dir: str, resume: bool) -
     model, steps, path = tiny_llama(), None, None
     checkpoint.seed_everything(5, ranks.rank)
     if resume:
-        path = broadcast_object(checkpoint.newest_valid(Path(run_dir), print) if ranks.is_main else None)
+        path = broadcast_object(checkpoint.newest_valid(Path(run_dir)) if ranks.is_main else None)
         steps = zero_state.saved_steps(path / "engine")
         for parameter in model.parameters():
             parameter.data.add_(1.0)

@@ -145,7 +145,7 @@ def test_rows_without_a_reply_are_counted_or_end_the_run(tmp_path: Path) -> None
 
 def test_accuracy_by_hand() -> None:
     texts = {"chosen": "a", "rejected": "b", "responses": []}
-    metrics_of = lambda lines: score.summarise([texts | line for line in lines], ScoreSummaryConfig(), print)
+    metrics_of = lambda lines: score.summarise([texts | line for line in lines], ScoreSummaryConfig())
     scored = [(3.0, 1.0), (0.0, 2.0), (1.0, 1.0)]
     paired = metrics_of([{"chosen_score": a, "rejected_score": b, "score_margin": a - b} for a, b in scored])
     # right: 1, 0 and a tie, which counts half: mean 1/2, std sqrt(1/6), over sqrt(3)

@@ -323,7 +323,7 @@ def test_a_run_that_nobody_saves_saves_itself_where_there_is_room(
     assert_same(run_dir, whole / "evaluated")
     shutil.rmtree(other / "checkpoints")
     shown, asked_anew = run(other)
-    assert "step 4 was reached, but there is no checkpoint" in shown
+    assert "warning: step 4 was reached without a checkpoint" in shown
     assert asked_anew == [2 * asked[0], *asked], "the first one leaves room for the results"
 
 

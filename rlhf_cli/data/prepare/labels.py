@@ -15,6 +15,7 @@ from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.prepare.examples import eval_count
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.rows import LabelledRow, RowError, half_character
+from rlhf_cli.notices import notify
 
 SHOWN_LABELS = 20  # in the terminal
 SLIP = 10  # a label that resembles another one with this many times its rows may be a typo
@@ -114,11 +115,15 @@ def report_labels(labels: Sequence[str], spellings: Spellings, sides: Sequence[C
             continue
         if others := [spelling for spelling, name in spellings.items() if name == label]:
             line += f"; also spelled {', '.join(others)}"
+        doubts = "" if count else "; it cannot be learned"
         if label.lower() in MISSING:
-            line += "; is it a missing value?"
+            doubts = f"; is it a missing value?{doubts}"
         elif not _is_whole_number(label) and (meant := meant_label(label, train_counts)):
-            line += f"; is it {meant}?"
-        report(line if count else f"{line}; it cannot be learned")
+            doubts = f"; is it {meant}?{doubts}"
+        if doubts:
+            notify("suspect_data", line + doubts)
+        else:
+            report(line)
     if trained > SHOWN_LABELS:
         report(f"data: and {trained - SHOWN_LABELS} more labels")
 

@@ -188,7 +188,7 @@ def read_common(
     read = [read_questions(model, config.data, quiet if i else report, toolbox) for i, model in enumerate(models)]
     common = common_questions(read)
     if dropped := max(len(questions.prompts) for questions in read) - len(common[0].prompts):
-        report(f"data: {dropped} prompts are too long for some of the policies, and are skipped for all")
+        notify("skipped_rows", f"{dropped} prompts are too long for some of the policies, and are skipped for all")
     for model, questions in zip(models, common, strict=True):
         warn_of_trained_prompts(Path(str(model.path)).expanduser(), questions.prompts)
     return common

@@ -17,6 +17,7 @@ from torch import Tensor
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
+from rlhf_cli.notices import notify
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards
@@ -65,7 +66,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             loop.models.rewards.restore_stats(store.reward_stats())
             stored = {i: storage.sample_of(prompts[i], row) for i, row in enumerate(rows)}
             return selection_of(config, rows, in_groups(stored), moments)
-        run.say(f"iteration {number}: its prompts are now parsed differently, so it starts again")
+        notify("started_over", f"iteration {number}: its prompts are now parsed differently, so it starts again")
         state.tuning = None
         barrier()  # all ranks have read the responses
         if run.ranks.is_main:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from array import array
 from collections import defaultdict
-from collections.abc import Callable, Container, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Container, Hashable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ import numpy as np
 from rlhf_cli.artifacts import COMPARISONS
 from rlhf_cli.data.rows import template_columns
 from rlhf_cli.files import write_rows
+from rlhf_cli.notices import notify
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
@@ -73,10 +74,7 @@ def _ranking(prompt: dict[str, Any], scores: dict[str, float]) -> dict[str, Any]
 
 
 def summarise(
-    lines: Iterable[dict[str, Any]],
-    settings: ScoreSummaryConfig,
-    report: Callable[[str], None],
-    needs: Sequence[tuple[str, ...]] = (),
+    lines: Iterable[dict[str, Any]], settings: ScoreSummaryConfig, needs: Sequence[tuple[str, ...]] = ()
 ) -> dict[str, float]:
     """Metrics of lines of scores.jsonl; eight bytes are kept per score. With pass_at_k, the rows of one problem (see
     `problem_key`) are samples of one task.
@@ -126,5 +124,5 @@ def summarise(
         if passed:
             metrics[f"pass@{k}"] = np.mean(passed)
         if len(passed) < len(tasks) or not tasks:
-            report(f"pass@{k}: {len(tasks) - len(passed)} of {len(tasks)} problems have fewer than {k} responses")
+            notify("skipped_rows", f"pass@{k}: {len(tasks) - len(passed)} of {len(tasks)} problems have too few scores")
     return {name: float(value) for name, value in metrics.items()}

@@ -17,7 +17,7 @@ from rlhf_cli.artifacts import COMPARISONS
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.files import write_json, write_rows
-from rlhf_cli.notices import kept_with
+from rlhf_cli.notices import kept_with, notify
 from rlhf_cli.plan.reward_models import describe_memory
 from rlhf_cli.reward.distributed import total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, try_sources
@@ -93,11 +93,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
 
     def write() -> dict[str, float]:
         join_parts(run_dir, parts)
-        metrics = (
-            summarise(read_lines(run_dir), config.score, run.say, rewards.needs)
-            | stats
-            | {"seconds": round(seconds, 3)}
-        )
+        metrics = summarise(read_lines(run_dir), config.score, rewards.needs) | stats | {"seconds": round(seconds, 3)}
         assert metrics["rows"] == num_rows, f"{metrics['rows']:g} lines for {num_rows} rows"
         weights = {s.name: settings.weight for s, settings in zip(rewards.sources, config.reward.sources, strict=True)}
         summary.update(make_summary(read_lines(run_dir), weights, rewards.needs))
@@ -125,11 +121,11 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
 
 def _write_comparisons(run: Run[ScoreConfig], rewards: Rewards) -> int:
     if skipped := diverging_rows(run.config.data):
-        run.say(f"score.comparisons: skipped {len(skipped):,} rows whose conversations differ before the last response")
+        notify("skipped_rows", f"score.comparisons: {len(skipped):,} rows differ before their last response")
     is_relative = any(judge.config.weight for judge in ranking_judges(rewards))
     count = write_comparisons(run.run_dir, rewards.needs, is_relative, skipped)
     if not count:
-        run.say(f"score.comparisons: no problem has two responses with different scores; {COMPARISONS} is empty")
+        notify("skipped_rows", f"{COMPARISONS} is empty: no problem has two responses with different scores")
     return count
 
 
