@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 import os
+import shutil
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -23,6 +24,7 @@ NOTE, WARNING, RESULT = "note", "warning", "affects the result"
 CHECK, EVENT, ALARM = "check", "event", "alarm"
 MAX_EVENTS = 5  # of one code; further ones are only logged
 INBOX = "logs/notices"  # in a run directory
+SHOWN = "logs/shown_notices"  # likewise; see `hand_over`
 KEPT = "notices"  # in a folder of reusable results
 # The alarms with which an evaluated policy counts as collapsed.
 COLLAPSE = ("distinct_2_drop", "repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
@@ -176,7 +178,7 @@ class Handler:
         self._store = store
         self._pid = os.getpid()
         self._lock = threading.RLock()
-        self._notices: dict[tuple[str, str], Notice] = {}
+        self._notices = {notice.key: notice for _, notice in _read(run_dir / SHOWN)} if run_dir else {}
 
     @property
     def notices(self) -> list[Notice]:
@@ -270,6 +272,13 @@ def kept_with(results: Path) -> Iterator[None]:
         yield
     finally:
         handler.kept = None
+
+
+def hand_over(run_dir: Path) -> None:
+    """Leave the notices that this process has printed for the run that it starts, which only stores them."""
+    shutil.rmtree(run_dir / SHOWN, ignore_errors=True)
+    for notice in handler.notices:
+        _write(run_dir / SHOWN, notice)
 
 
 def was_raised(*codes: str) -> bool:

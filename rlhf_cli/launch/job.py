@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli import notices
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import Origin
@@ -30,7 +31,6 @@ from rlhf_cli.config.run_dir import (
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout, visible_gpus
-from rlhf_cli.notices import notify
 from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
@@ -57,21 +57,22 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
 def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
     """Check a composed config and run it to its end."""
     composed = _to_run(composed, run_dir)
-    for note in filter(None, [*composed.notes, composed.protections]):
-        tell(note)
-    config = _checked(composed, run_dir)
-    _warn_of_other_inputs(composed)
+    config = _announced(composed, run_dir)
     return start(config, composed.recipe, run_dir, composed.origin, composed.spelling.shown)
 
 
-def _warn_of_other_inputs(composed: Composed) -> None:
-    """For conf=RUN/config.yaml, name the inputs whose content is not what that run read."""
-    if (original := composed.origin.repeated) is None:
-        return
-    with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
-        for named, state in compare_request(original, read_manifest(original), composed.values):
-            if state == "changed":
-                notify("changed_input", f"{named.option}: {named.path} differs from what {original} read")
+def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
+    """Print a request's notes, and check it. For conf=RUN/config.yaml, name the inputs that have changed since."""
+    notices.install(notices.Handler())  # a sweep or a notebook starts many runs
+    for note in filter(None, [*composed.notes, composed.protections]):
+        tell(note)
+    config = _checked(composed, run_dir, weights_needed)
+    if (original := composed.origin.repeated) is not None:
+        with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
+            for named, state in compare_request(original, read_manifest(original), composed.values):
+                if state == "changed":
+                    notices.notify("changed_input", f"{named.option}: {named.path} differs from what {original} read")
+    return config
 
 
 def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
@@ -147,6 +148,7 @@ def start(
         held = lock(where, plan.node)
     else:
         held = acquire(where, found.state, values, origin)
+        notices.hand_over(where)
         processes = "1 process" if ranks == 1 else f"{ranks} processes"
         for note in [*found.notes, f"{found.state} run, {processes}; loading PyTorch"]:
             tell(f"{where}: {note}")
@@ -191,10 +193,7 @@ def _inode(directory: Path) -> int | None:
 def dry_run(stage: str, words: list[str]) -> int:
     """Check everything, open the data and the model, estimate steps and memory; start and write nothing."""
     composed = _to_run(compose_stage(stage, words), None)
-    for note in filter(None, [*composed.notes, composed.protections]):
-        tell(note)
-    config = _checked(composed, None, weights_needed=False)
-    _warn_of_other_inputs(composed)
+    config = _announced(composed, None, weights_needed=False)
     where = _named_run_dir(config, composed.recipe)
     values = composed.values | {"run_dir": str(where)}
     found = run_status(where, values, config.resume, composed.spelling.shown)

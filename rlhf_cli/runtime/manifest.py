@@ -117,6 +117,7 @@ def notice_handler(run_dir: Path, show: Callable[[str], None]) -> Handler:
     handler = Handler(show, run_dir, lambda entries: update_manifest(run_dir, alarms=entries))
     handler.restore(stored_notices(read_manifest(run_dir)))
     handler.collect()
+    handler.save()
     return handler
 
 

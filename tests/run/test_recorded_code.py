@@ -16,6 +16,7 @@ from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import digest_file, read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.notices import stored_notices
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.edited_code import read_code
 from rlhf_cli.run.partial import source_keys
@@ -40,6 +41,7 @@ def project(tmp_path, monkeypatch):
 
 def fake_ranks(run_dir, launch):
     manifest.begin(run_dir, read_yaml(run_dir / "config.yaml"), 1)
+    manifest.notice_handler(run_dir, print)
     (run_dir / "scores.jsonl").touch()
     update_manifest(run_dir, status="complete", output={"kind": "scores", "path": "scores.jsonl"})
     return JobResult(0)
@@ -159,11 +161,16 @@ def test_the_command_has_no_secrets(monkeypatch):
         assert ("from Python" in command) == (run_dir == "runs/c")
 
 
-def test_a_repeat_names_the_inputs_that_differ(notice_handler):
+def test_a_repeat_names_the_inputs_that_differ(capfd):
     job.run("score", [*SCORE, "run_dir=runs/b"])
     job.run("score", ["conf=runs/b/config.yaml", "run_dir=runs/c"])
-    assert notice_handler.notices == []
+    assert not stored_notices(read_manifest(Path("runs/c")))
     Path("scale.py").write_text("A = 2")
     Path("d.jsonl").write_text('{"prompt": "a", "response": "c"}\n')
-    job.run("score", ["conf=runs/b/config.yaml", "run_dir=runs/d"])
-    assert [notice.message.partition(":")[0] for notice in notice_handler.notices] == ["data.path", MODULE]
+    for run_dir in ("runs/d", "runs/e"):  # one process, as in a sweep or a notebook
+        job.run("score", ["conf=runs/b/config.yaml", f"run_dir={run_dir}"])
+        stored = stored_notices(read_manifest(Path(run_dir)))
+        assert [notice.message.partition(":")[0] for notice in stored] == ["data.path", MODULE]
+        assert "".join(capfd.readouterr()).count(stored[0].message) == 1
+    job.run("score", [*SCORE, "run_dir=runs/f"])
+    assert not stored_notices(read_manifest(Path("runs/f")))
