@@ -1,7 +1,4 @@
-"""What rewards say about responses, and how far they can be trusted.
-
-Ranks, selection and soft weights within groups, on tensors; pass@k and the KL of best-of-n; accuracy and calibration of
-reward models, on numpy arrays in fp64.
+"""Ranks and selection within groups, pass@k, win rates, and the accuracy and calibration of reward models.
 
 Shapes: N responses of one iteration, over all ranks, or N predictions; S selected; G groups; C classes. Responses to
 the same prompt have the same number in group_ids; the numbers are any, in any order. A reward of -inf marks a discarded
@@ -32,10 +29,7 @@ def select_top(rewards: Tensor, top_fraction: float, group_ids: Tensor) -> Tenso
 
 
 def response_ranks(rewards: Tensor, group_ids: Tensor) -> Tensor:
-    """(N,) int64: 1 = the best of its group, the lower index among equals. rewards (N,), group_ids (N,) int64.
-
-    Discarded responses come last.
-    """
+    """Rank the responses of each group from 1, (N,). Ties go to the lower index, and discarded responses come last."""
     _check(rewards, group_ids)
     _, group, sizes = torch.unique(group_ids, return_inverse=True, return_counts=True)  # (N,), (G,)
     order = torch.argsort(rewards, descending=True, stable=True)
@@ -109,22 +103,18 @@ def group_minimum(values: Tensor, groups: Tensor, keep_mask: Tensor) -> Tensor:
 
 
 def pairwise_accuracy(differences: Any) -> Any:
-    """r_better - r_worse (N,) -> (N,): 1 where the better side scores higher, ½ where both score the same, else 0.
-
-    Of arrays or tensors. Its mean over scores is the accuracy; over lengths, the accuracy of "the longer one wins".
-    """
+    """Turn an array or tensor of score differences into 1 for a win, ½ for a tie and 0 for a loss."""
     return (differences > 0) + 0.5 * (differences == 0)
 
 
 def ranking_accuracy(scores: np.ndarray, ranks: np.ndarray) -> float:
-    """Accuracy over the pairs of different rank; nan where there is none. scores, ranks (K,): a smaller rank is
-    better."""
+    """Return the accuracy of scores (K,) on the pairs of different rank, smaller being better; NaN without any."""
     better, worse = np.nonzero(ranks[:, None] < ranks[None, :])
     return float(pairwise_accuracy(scores[better] - scores[worse]).mean()) if len(better) else math.nan
 
 
 def pair_confidence(differences: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """(confidence (N,) in [½, 1], correct (N,) in {0, ½, 1}) of a Bradley-Terry model from r_chosen - r_rejected (N,).
+    """Return a Bradley-Terry model's confidence and accuracy on each pair, from r_chosen - r_rejected; (N,) each.
 
     The model predicts the side with the higher score, with probability max(σ(Δ), 1 - σ(Δ)) = σ(|Δ|).
     """
@@ -132,10 +122,7 @@ def pair_confidence(differences: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
 
 
 def class_confidence(logits: np.ndarray, labels: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
-    """(confidence (N,): the highest probability; correct (N,): whether its class is the label).
-
-    logits (N, C), labels (N,).
-    """
+    """Return the highest probability of each row of logits (N, C), and whether its class is the label; (N,) each."""
     shifted = logits.astype(np.float64) - logits.max(1, keepdims=True)
     return 1 / np.exp(shifted).sum(1), (logits.argmax(1) == labels).astype(np.float64)
 

@@ -1,4 +1,4 @@
-"""All reward sources of a config as one: opened, normalised, weighted, summed, clipped; and rewards from Python."""
+"""Open the reward sources of a config, check their data and call them; `open_reward` does so from Python."""
 
 from __future__ import annotations
 

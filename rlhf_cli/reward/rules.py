@@ -18,12 +18,12 @@ def matched_rules(rules: Sequence[RuleConfig], text: str, num_tokens: int) -> di
 
 
 def rule_names(rules: Sequence[RuleConfig]) -> list[str]:
-    """The given names, else what each rule looks for."""
+    """Return each rule's name, which by default describes what it matches."""
     return unique_names([rule.name for rule in rules], [_look_for(rule)[0] for rule in rules])
 
 
 def _look_for(rule: RuleConfig) -> tuple[str, Callable[[str, int], bool]]:
-    """(what, in a few words; whether a text of so many tokens has it)."""
+    """Return a rule's default name, and its test of a text and its number of tokens."""
     pattern, least, times, n = rule.pattern, rule.min_tokens, rule.repeat, rule.ngram
     if pattern is not None:
         return pattern, lambda text, _: re.search(pattern, text) is not None
@@ -36,18 +36,16 @@ def _look_for(rule: RuleConfig) -> tuple[str, Callable[[str, int], bool]]:
 
 
 def has_run(text: str, times: int) -> bool:
-    """Whether one piece of text stands `times` times in a row: 1 to 8 characters without a blank, directly one after
-    the other (ha-ha-ha-ha-, !!!!, an emoji), or a word or emoticon of any length between blanks (very very very).
+    """Whether a word, or 1 to 8 characters without whitespace, occurs `times` >= 2 times in a row.
 
-    Pieces are equal letter by letter. Times >= 2.
+    Examples are "very very very", "ha-ha-ha-" and "!!!!".
     """
     words = max((len(list(same)) for _, same in groupby(text.split())), default=0)
     return words >= times or re.search(rf"(\S{{1,8}})\1{{{times - 1}}}", text) is not None
 
 
 def has_repeated_ngram(text: str, n: int, times: int) -> bool:
-    """Whether some n words in a row occur `times` times, anywhere; words are what stands between blanks. Occurrences
-    may overlap: `a a a a` has `a a` three times."""
+    """Whether an n-gram of words occurs `times` times. Occurrences may overlap: `a a a a` has `a a` three times."""
     words = text.split()
     counts = Counter(zip(*(words[i:] for i in range(n)), strict=False))
     return max(counts.values(), default=0) >= times

@@ -40,8 +40,7 @@ SHOWN_PROMPTS, SHOWN_CHARS = 3, 300  # in the terminal
 
 
 def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[str, Any]:
-    """evaluation.json: figures of each policy with their standard errors over prompts, and how often each one beats the
-    first."""
+    """Return evaluation.json: each policy's metrics, and its win rates against the first policy."""
     first = candidates[0]
     win_rates: dict[str, Any] = {}
     for candidate in candidates[1:]:
@@ -85,17 +84,17 @@ def _shows_sources(config: EvaluateConfig) -> bool:
 
 
 def prompt_means(scores: np.ndarray) -> np.ndarray:
-    """(N, K) scores -> (N,) means of the scored responses; NaN for a prompt without any."""
+    """Average each prompt's known values, (N, K) -> (N,); NaN for a prompt without any."""
     means: np.ndarray = np.ma.masked_invalid(scores).mean(1).filled(np.nan)
     return means
 
 
 def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -> dict[str, float]:
-    """Figures of one policy; distinct_2 is that of the first response to each prompt, in tokens."""
+    """Return a policy's metrics, with errors over prompts. distinct_2 counts the first response to each prompt."""
     settings, samples, metrics = config.evaluate, candidate.samples, dict[str, float]()
 
     def add(name: str, values: Any) -> None:
-        """values: (N,), or N x K, whose means over K are independent of each other; nan = tells nothing."""
+        """Add the mean of values that are ordered by prompt. NaN is skipped."""
         by_prompt = np.asarray(values, np.float64).reshape(len(candidate.questions.prompts), -1)
         metrics.update(mean_of(prompt_means(by_prompt)).metrics(name))
 
@@ -104,7 +103,7 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
         if candidate is not first:
             add(GAIN + name.removeprefix(REWARD), candidate.leads(first, measure))
     for source, name in zip(config.reward.sources, source_names(config.reward.sources), strict=True):
-        if source.weight == 0:  # it is watched: does it see what the reward sees?
+        if source.weight == 0:  # how often it orders two responses as the reward does
             rewards = candidate.values(score_measure(config))
             theirs = candidate.values(f"{REWARD}/{name}")
             by_prompt = zip(theirs, rewards, ~np.isnan(theirs + rewards), strict=True)
@@ -128,7 +127,7 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
 
 
 def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dict[str, Any]]:
-    """responses.jsonl: of each prompt the responses of all policies, with their scores as `rlhf score` writes them."""
+    """Return responses.jsonl: the policies' responses side by side, with the columns of `rlhf score`."""
     rows = []
     for number in range(len(candidates[0].samples)):
         prompt, sample = divmod(number, config.evaluate.samples_per_prompt)
@@ -147,7 +146,7 @@ def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dic
 
 
 def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Candidate], config: EvaluateConfig) -> None:
-    """The table, and the first responses to a few prompts, those first to which the policies answer differently."""
+    """Print the table and the responses to a few prompts, preferring those on which the policies differ."""
     count, per_prompt = evaluation["prompts"], config.evaluate.samples_per_prompt
     names = short_names([Path(candidate.name) for candidate in candidates])
     title = f"{count} prompts, {per_prompt} {'response' if per_prompt == 1 else 'responses'} each; ± standard error"
@@ -163,11 +162,10 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
         display.say(f"position bias of the judge: {position['sentence']}")
     if raters := evaluation.get(RATERS):
         display.say(describe_agreement(raters))
-    answers = [[candidate.texts[i * per_prompt] for candidate in candidates] for i in range(count)]
-    alike = [len({text.transcript for text in texts}) == 1 for texts in answers]
-    on_one_line = lambda text: " ".join(text.split())
+    responses = [[candidate.texts[i * per_prompt] for candidate in candidates] for i in range(count)]
+    alike = [len({text.transcript for text in texts}) == 1 for texts in responses]
     for i in sorted(range(count), key=alike.__getitem__)[:SHOWN_PROMPTS]:
-        display.say(f"\n{prompt_end(on_one_line(answers[i][0].shown_prompt), SHOWN_CHARS)}")
-        for name, text, candidate in zip(names, answers[i], candidates, strict=True):
+        display.say(f"\n{prompt_end(' '.join(responses[i][0].shown_prompt.split()), SHOWN_CHARS)}")
+        for name, text, candidate in zip(names, responses[i], candidates, strict=True):
             score = "" if candidate.scores is None else f"{candidate.values(score_measure(config))[i, 0]:7.2f}"
-            display.say(f"  {name:>{max(map(len, names))}}{score}  {on_one_line(text.transcript)[:SHOWN_CHARS]}")
+            display.say(f"  {name:>{max(map(len, names))}}{score}  {' '.join(text.transcript.split())[:SHOWN_CHARS]}")

@@ -1,10 +1,10 @@
-"""`rlhf evaluate`: several policies answer the same prompts; rewards, win rates, KL, pass@k, and perhaps a judge.
+"""`rlhf evaluate`: compare policies on the same prompts, by reward, win rate, KL, pass@k or a judge.
 
-The policies write one after the other, so that one of them is in memory at a time, and the reward models come later.
-The first policy is the last to write: for the KL it also reads what the others have written. All that is done stays in
-run_dir/.parts, also when the run is finished: a policy, a source or a judge can be added, and only that is done.
+The policies generate in turn, so that only one is in memory, and the reward models are loaded after them. The first
+policy comes last, because it also reads the others' responses for the KL. Results stay in run_dir/.parts, so adding a
+policy, a source or a judge to a finished run computes only what is new.
 
-Shapes: N prompts, K responses of each policy to each; response number i answers prompt i // K.
+Shapes: N prompts, K responses of each policy to each; response i is to prompt i // K.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ SCORED_AT_ONCE = 256  # responses to prompts with images, which a reward functio
 
 
 def evaluate(config: EvaluateConfig, run: Run[EvaluateConfig]) -> dict[str, float]:
-    """Evaluate as the config says. Returns the metrics in the manifest; {} when interrupted."""
+    """Generate, score and judge. Returns the manifest's metrics, or {} if the run was interrupted."""
     run_dir = run.run_dir
     candidates = prompts_from_main(lambda: open_candidates(run, config), run.ranks, run_dir)
     questions = candidates[0].questions
@@ -126,8 +126,7 @@ run = as_rank(evaluate)
 
 
 def dry_run(config: EvaluateConfig, world_size: int) -> None:
-    """Read the prompts for all policies and find the reward sources for a job of `world_size` ranks; print what it
-    would do."""
+    """Check the prompts and the reward sources, and print what a job of `world_size` ranks would do."""
     config = with_environment_reward(resolve_lengths(config))
     models = policy_models(config)
     questions = read_common(models, config, print)
@@ -182,10 +181,10 @@ def open_candidates(run: Run[EvaluateConfig], config: EvaluateConfig) -> list[Ca
 def read_common(
     models: Sequence[ReadModelConfig], config: EvaluateConfig, report: Callable[[str], None]
 ) -> list[Questions]:
-    """common_questions of config.data. What is said of its rows is said once."""
-    quiet = lambda line: None
+    """Read the prompts that all policies have. The data is described only for the first."""
     toolbox = open_toolbox(config.environment)
-    read = [read_questions(model, config.data, quiet if i else report, toolbox) for i, model in enumerate(models)]
+    read = [read_questions(models[0], config.data, report, toolbox)]
+    read += [read_questions(model, config.data, lambda line: None, toolbox) for model in models[1:]]
     common = common_questions(read)
     if dropped := max(len(questions.prompts) for questions in read) - len(common[0].prompts):
         notify("skipped_rows", f"{dropped} prompts are too long for some of the policies, and are skipped for all")
@@ -195,15 +194,14 @@ def read_common(
 
 
 def common_questions(read: Sequence[Questions]) -> list[Questions]:
-    """Of the prompts that each policy reads those that all of them have, in the same order. Raises DataError when there
-    is none."""
+    """Keep the prompts that every policy has, in the same order. Raises DataError if there are none."""
 
     def keys(questions: Questions) -> dict[bytes, int]:
         names = (ascii((prompt.source, prompt.text, prompt.images)) for prompt in questions.prompts)
         return {blake2b(name.encode(), digest_size=16).digest(): index for index, name in enumerate(names)}
 
-    found = [keys(questions) for questions in read]
-    shared = [key for key in found[0] if all(key in prompts for prompts in found)]
+    by_policy = [keys(questions) for questions in read]
+    shared = [key for key in by_policy[0] if all(key in indices for indices in by_policy)]
     if not shared:
         raise DataError(
             "data.path: no prompt is the same for all policies; prompts that are cut from a .txt depend on the"
@@ -211,7 +209,7 @@ def common_questions(read: Sequence[Questions]) -> list[Questions]:
         )
     return [
         questions._replace(prompts=select_prompts(questions.prompts, np.array([indices[key] for key in shared])))
-        for questions, indices in zip(read, found, strict=True)
+        for questions, indices in zip(read, by_policy, strict=True)
     ]
 
 
@@ -236,62 +234,59 @@ def prepare_generation(run: Run[EvaluateConfig], candidates: Sequence[Candidate]
 def generate_all(
     run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequence[Candidate], sampling: WritingConfig
 ) -> None:
-    """Responses of every policy, and their KL to the first. Raises StopRequested."""
+    """Generate every policy's responses, and measure their KL to the first policy. Raises StopRequested."""
     first, per_prompt = candidates[0], config.evaluate.samples_per_prompt
     compared = [c for c in candidates[1:] if config.generation.temperature > 0 and reads_alike(c, first)]
     own: dict[str, np.ndarray] = {}
-    for writer in [*candidates[1:], first]:
-        run.say(f"policy {writer.name}, template {writer.questions.format.template.name}")
-        policy = PolicyLoader(writer.model, config.data.template, sampling, run.ranks, writer.questions.has_images)
-        prompts = writer.questions.prompts
-        with kept_with(writer.folder):
-            generate_responses(run, policy, writer.questions, sampling, writer.folder)
-        writer.samples = read_samples(writer.folder, prompts, per_prompt)
-        warn_of_truncation(run, writer.name, writer.questions, fmean(not s.is_finished for s in writer.samples))
-        writer.texts = [scored_response(sample, writer.questions.format) for sample in writer.samples]
-        if writer in compared:
-            own[writer.name] = logprobs(run, config, policy, writer, writer)
-        for candidate in compared if writer is first else []:
-            candidate.kl = own[candidate.name] - logprobs(run, config, policy, first, candidate)
-            first.kl = np.zeros_like(candidate.kl)
+    for candidate in [*candidates[1:], first]:
+        questions = candidate.questions
+        run.say(f"policy {candidate.name}, template {questions.format.template.name}")
+        policy = PolicyLoader(candidate.model, config.data.template, sampling, run.ranks, questions.has_images)
+        with kept_with(candidate.folder):
+            generate_responses(run, policy, questions, sampling, candidate.folder)
+        candidate.samples = read_samples(candidate.folder, questions.prompts, per_prompt)
+        warn_of_truncation(run, candidate.name, questions, fmean(not s.is_finished for s in candidate.samples))
+        candidate.texts = [scored_response(sample, questions.format) for sample in candidate.samples]
+        if candidate in compared:
+            own[candidate.name] = logprobs(run, config, policy, candidate, candidate)
+        for other in compared if candidate is first else []:
+            other.kl = own[other.name] - logprobs(run, config, policy, first, other)
+            first.kl = np.zeros_like(other.kl)
         policy.release()
 
 
 def reads_alike(candidate: Candidate, first: Candidate) -> bool:
-    """Whether two policies have the same tokens for the same prompts, so that one can read what the other writes."""
-    ours, theirs = candidate.questions, first.questions
-    same_prompt = lambda a, b: np.array_equal(a.token_ids, b.token_ids)
-    same_tokens = ours.format.tokenizer_digest == theirs.format.tokenizer_digest
-    return same_tokens and all(map(same_prompt, ours.prompts, theirs.prompts))
+    """Whether two policies tokenize the prompts alike, so that one can read the other's responses."""
+    pairs = zip(candidate.questions.prompts, first.questions.prompts, strict=True)
+    same_tokenizer = candidate.questions.format.tokenizer_digest == first.questions.format.tokenizer_digest
+    return same_tokenizer and all(np.array_equal(ours.token_ids, theirs.token_ids) for ours, theirs in pairs)
 
 
 def logprobs(
-    run: Run[EvaluateConfig], config: EvaluateConfig, policy: PolicyLoader, reader: Candidate, writer: Candidate
+    run: Run[EvaluateConfig], config: EvaluateConfig, policy: PolicyLoader, reader: Candidate, candidate: Candidate
 ) -> np.ndarray:
-    """(N, K): log p of the whole responses of `writer` under the policy of `reader`, at the temperature that they were
-    written with. policy: opens that of the reader, unless this is known already."""
+    """Return the log-probabilities, (N, K), of `candidate`'s responses under `reader`, whose model `policy` loads."""
     per_prompt = config.evaluate.samples_per_prompt
 
     def measure() -> list[float]:
-        run.phase(f"log-probabilities of the responses of {writer.name}")
+        run.phase(f"log-probabilities of the responses of {candidate.name}")
         with policy.reader() as model:
 
             def of_tokens(batch: ResponseBatch) -> torch.Tensor:
                 return predict_tokens(model, batch, config.generation.temperature).logprobs
 
-            found = measure_tokens(
-                of_tokens, writer.samples, policy.tokenizer.pad_token_id or 0, READ_AT_ONCE, run.ranks
-            )
-        return found.double().sum(1).tolist()
+            pad_id = policy.tokenizer.pad_token_id or 0
+            per_token = measure_tokens(of_tokens, candidate.samples, pad_id, READ_AT_ONCE, run.ranks)
+        return per_token.double().sum(1).tolist()
 
-    return np.array(once(run, ["logprobs", reader.folder.name, writer.folder.name], measure)).reshape(-1, per_prompt)
+    return np.array(once(run, ["logprobs", reader.folder.name, candidate.folder.name], measure)).reshape(-1, per_prompt)
 
 
 # --- scoring
 
 
 def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequence[Candidate]) -> None:
-    """Rewards of all responses; NaN for an unscored one. Raises StopRequested."""
+    """Score the responses of all policies, reusing stored values. Raises StopRequested."""
     if not config.reward.sources:
         return
 

@@ -36,14 +36,13 @@ from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of,
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore
 
-PART = 256  # responses that are scored between two looks at whether to stop, and then are on disk
+PART = 256  # responses that are scored and stored between two checks for a stop request
 
 
 def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selection:
-    """The responses of the next iteration, from disk as far as they were made before.
+    """Generate, score and select the responses of the next iteration, reusing those that are stored.
 
-    Raises StopRequested; what was generated and scored by then is not done again. Raises CheckpointError when what is
-    on disk is damaged, missing, or of other data.
+    Raises StopRequested, or CheckpointError if the stored responses are corrupt, missing or from other data.
     """
     run = loop.run
     state = loop.state
