@@ -135,7 +135,8 @@ def shape(
         moments: Those of earlier rewards. With running normalization, these rewards are added to them first; with
             `plan.freezes_moments`, only until there are enough to give a scale.
         is_held_out: The responses form one group. Existing moments stay fixed, so that evaluations can be compared,
-            and scores are clipped only from below, because a policy outgrows them.
+            and scores are clipped only from below, because a policy outgrows them. `rank_last` is left to
+            `evaluation_of`, which knows the first evaluation.
         costs: Subtracted like a length penalty, (N,).
     """
     has_crashed = torch.tensor([response.has_crashed for response in responses], dtype=torch.bool)
@@ -162,7 +163,7 @@ def shape(
         values = values.fmin(penalty)
         is_guessed = total.isnan() & (tiers > Tier.ORDINARY) & ~values.isnan()
         values = values.where(~is_guessed, values.minimum(group_minimum(values, groups, tiers < Tier.DISCARDED)))
-        return rank_last(values, tiers, groups)
+        return values if is_held_out else rank_last(values, tiers, groups)
 
     def with_bonus(values: Tensor) -> Tensor:
         return fixed.where(fixed > 0, values)
@@ -191,39 +192,31 @@ def shape(
     return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, hits, groups, moments)
 
 
-def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor | None = None) -> Tensor:
+def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor | None = None, is_peer: Tensor | bool = True) -> Tensor:
     """Lower penalized and discarded responses below their group's earlier tiers, and crashes to 0 or the lowest score.
 
-    Without `groups`, all responses are peers.
+    Without `groups`, all responses form one. Only those with `is_peer` set a floor.
     """
     everyone = torch.zeros_like(tiers)
     for tier in (Tier.AS_WRONG, Tier.PENALIZED, Tier.DISCARDED):
-        floor = group_minimum(scores, everyone if groups is None else groups, tiers < tier)
+        floor = group_minimum(scores, everyone if groups is None else groups, (tiers < tier) & is_peer)
         scores = scores.where((tiers != tier) | floor.isinf(), _below(scores, tiers, floor))
     has_crashed = tiers == Tier.CRASHED
-    lowest = group_minimum(scores, everyone, ~has_crashed).clamp(max=0.0)
+    lowest = group_minimum(scores, everyone, ~has_crashed & is_peer).clamp(max=0.0)
     return scores.where(~has_crashed, scores.fmin(lowest))
 
 
 def pair_leads(scores: Tensor, tiers: Tensor) -> Tensor:
     """Subtract each of a second policy's K responses to a prompt from each of a first one's: (2, P, K) -> (P, K, K).
 
-    A response that ranks last lies just below the worst one of its policy, but a single very bad response must not
-    decide many prompts. So of two tiers, the later one only has to stay below the other response. Two of the same
-    later tier are compared on the lower floor, and differ by at most what an earlier tier would gain.
+    The response of a later tier is kept below the other one, as in training.
     """
-
-    def sides(values: Tensor) -> tuple[Tensor, Tensor]:
-        return values[0, :, :, None], values[1, :, None, :]
-
-    ours, theirs = sides(scores)
+    ours, our_tiers = (each[0, :, :, None] for each in (scores, tiers))
+    theirs, their_tiers = (each[1, :, None, :] for each in (scores, tiers))
     if not tiers.any():
         return ours - theirs
-    our_tiers, their_tiers = sides(tiers)
-    within_tier = torch.sub(*sides(rank_last(scores.ravel(), tiers.ravel()).view_as(scores)))
-    leads = within_tier.where(our_tiers == Tier.ORDINARY, within_tier.clamp(-MARGIN, MARGIN))
-    leads = leads.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs) - theirs)
-    leads = leads.where(our_tiers >= their_tiers, ours - _below(theirs, their_tiers, ours))
+    leads = ours.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs))
+    leads -= theirs.where(their_tiers <= our_tiers, _below(theirs, their_tiers, ours))
     return leads.round(decimals=9)  # a floor that was converted from the sources' scale must still tie
 
 

@@ -12,7 +12,7 @@ import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from rlhf_cli.reward.shaping import MARGIN, Response, RunningMoments, Tier, shape
+from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape, weighted_sum
 from rlhf_cli.rl.alarms import find_bonus_alarm
 from rlhf_cli.rl.evaluation.selection import difference, evaluation_of, leads
 from rlhf_cli.rollout.sample import Sample
@@ -149,7 +149,7 @@ def test_training_and_evaluation_order_two_responses_alike(method, data):
 @pytest.mark.parametrize("method", METHODS)
 @examples
 @given(data=st.data())
-def test_a_worse_response_raises_no_other_lead_by_more_than_the_margin(method, data):
+def test_a_worse_response_changes_no_other_lead(method, data):
     case = data.draw(cases(method))
     orders = [list(range(len(case.samples))), *(data.draw(st.permutations(range(len(case.samples)))) for _ in "ab")]
     first = case.scores(is_held_out=True)
@@ -163,8 +163,9 @@ def test_a_worse_response_raises_no_other_lead_by_more_than_the_margin(method, d
     worse.by_source["s0"][0] -= 1e4
     for other in (start, evaluated(rival)):
         before, after = (leads(evaluated(each), other, "score")[1:, 0] for each in (own, worse))
-        ranks_last = torch.tensor(other["tiers"].get("score", [0] * 12))[1:] > 0
-        assert not (after > before + MARGIN * ranks_last + 1e-6).any()
+        # An unscored response that is penalized gets the lowest score.
+        is_scored = ~weighted_sum(own.config.scoring, own.by_source, len(own.samples))[1:].isnan()
+        assert after[is_scored].tolist() == pytest.approx(before[is_scored].tolist(), nan_ok=True)
 
 
 @pytest.mark.parametrize("method", ["ppo", "grpo", "rloo"])
@@ -191,6 +192,10 @@ def test_such_a_change_keeps_the_response_that_raft_prefers_to_a_penalized_one(c
 # --- worked numbers
 
 RULES = [RuleConfig(pattern="#"), RuleConfig(pattern="[+]", score=5.0), RuleConfig(pattern="d", action="discard")]
+
+
+def held_out(texts, rewards, **options):
+    return scores_of(texts, rewards, is_held_out=True, **options)
 
 
 def scores_of(texts, rewards, moments=None, is_held_out=False, **options):
@@ -253,7 +258,7 @@ def test_a_held_out_rule_is_converted_with_fixed_statistics():
 
 
 def test_truncated_responses_count_as_wrong_whether_or_not_an_evaluation_has_a_wrong_one():
-    evaluations = [evaluation_of(0, scores_of("a t t", [first, 1, 1], missing_eos="set:0"), True) for first in (1, 0)]
+    evaluations = [evaluation_of(0, held_out("a t t", [first, 1, 1], missing_eos="set:0"), True) for first in (1, 0)]
     assert difference(*evaluations, "score").mean == pytest.approx(1 / 3)
 
 
@@ -265,15 +270,23 @@ def test_truncated_responses_count_as_wrong_whether_or_not_an_evaluation_has_a_w
         (("c c a a", [0, 0, 1, 1]), ("a a a a", [1, -1, 1, -40]), [1, 0, 0, -41]),
         (("d d", [1, 1]), ("a a", [0, 3]), [0.1, 2]),  # the initial policy has no floor
         (("a a a", [-2, 0, 1]), ("t t a", [9, 9, 3]), [-0.1, -2.1, 2]),  # its floor holds for later policies
-        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 0.1, -2]),
-        (("t t", [0, 0]), ("t a", [3, 4]), [0.1, 4]),  # staying truncated gains no more than finishing can
+        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 5.9, -2]),
+        (("t a a", [9, 1, 1]), ("a t a", [1, 9, -40]), [0.1, -0.1, -41]),  # its own worst response lowers no other
+        (("# a", [0, 0]), ("# a", [-10, 1]), [-9, 1]),
+        (("t t", [0, 0]), ("t t", [0.2, -5]), [0.2, -5]),
     ],
 )
 def test_gains_with_responses_that_rank_last(before, after, expected):
-    start = evaluation_of(0, scores_of(*before, missing_eos="last"), False)
-    later = evaluation_of(1, scores_of(*after, missing_eos="last"), False, start)
+    start = evaluation_of(0, held_out(*before, missing_eos="last"), False)
+    later = evaluation_of(1, held_out(*after, missing_eos="last"), False, start)
     assert leads(later, start, "reward")[:, 0].tolist() == pytest.approx(expected)
     assert leads(start, later, "reward")[:, 0].tolist() == pytest.approx([-gain for gain in expected])
+
+
+def test_logged_scores_rank_last_within_their_own_evaluation_too():
+    start = evaluation_of(0, held_out("a # a", [0, 9, 1]), False)
+    later = evaluation_of(1, held_out("a # d", [-8, 9, 9]), False, start)
+    assert later["values"]["reward"] == pytest.approx([-8, -8.1, -8.2])
 
 
 def test_the_margin_between_evaluations_follows_the_normalization():

@@ -2,17 +2,19 @@
 
 import numpy as np
 import pytest
+import torch
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
-from rlhf_cli.reward.shaping import Tier
+from rlhf_cli.reward.shaping import Response, Tier, shape
 from rlhf_cli.rl.alarms import find_select_by_alarm
-from rlhf_cli.rl.evaluation.selection import beats_last, difference
+from rlhf_cli.rl.evaluation.selection import beats_last, difference, evaluation_of
 from rlhf_cli.rl.evaluation.subsets import pick_prompts, subset_metrics
 from rlhf_cli.runtime.output.plots import RunMetrics, make_charts
-from rlhf_cli.schema import AlarmConfig, PpoConfig, build
+from rlhf_cli.schema import AlarmConfig, PpoConfig, RewardSourceConfig, RuleConfig, build
+from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.schema.stages.rl import EvalConfig
 
 
@@ -31,12 +33,15 @@ def test_a_crash_is_no_better_than_a_later_failure():
     assert found.mean == 0
 
 
-@pytest.mark.parametrize("tier", [Tier.PENALIZED, Tier.DISCARDED])
-def test_an_outlier_does_not_lower_the_penalized_responses_of_only_its_own_evaluation(tier):
-    tiers = [tier] * 3 + [Tier.ORDINARY]
-    first = evaluation(0, [-2.1, -2.1, -2.1, -2], tiers=tiers)
-    second = evaluation(1, [-10.1, -10.1, -10.1, -10], tiers=tiers)
-    assert difference(first, second, "reward").mean == pytest.approx(8 / 4)
+@pytest.mark.parametrize("rule", [{"score": -1}, {"action": "discard"}])
+def test_an_outlier_does_not_lower_the_penalized_responses_of_only_its_own_evaluation(rule):
+    plan = ScorePlan([RewardSourceConfig(type="math")], rules=[RuleConfig(pattern="#", **rule)])
+    evaluations = []
+    for iteration, worst in enumerate([-2.0, -10.0]):
+        by_source = {"math": torch.tensor([0, 0, 0, worst], dtype=torch.float64)}
+        scores = shape(plan, by_source, [Response(text) for text in "###a"], is_held_out=True)
+        evaluations.append(evaluation_of(iteration, scores, False, *evaluations))
+    assert difference(*evaluations, "reward").mean == pytest.approx(8 / 4)
 
 
 @pytest.mark.parametrize("num_prompts", [1, 3, 10, 64, 100])

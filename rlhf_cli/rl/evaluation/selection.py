@@ -12,6 +12,7 @@ from typing import TypedDict
 import numpy as np
 import torch
 from torch import Tensor
+from typing_extensions import NotRequired
 
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores, Tier, pair_leads, rank_last
@@ -26,12 +27,15 @@ class Evaluation(TypedDict):
         iteration: After which it ran.
         values: By measure ("reward", "reward/NAME", "score", "kl"), one for each prompt; None where there is none.
         tiers: Each response's `Tier`, for the measures that rank some responses last.
+        compared: For those measures, the values on the floor of the first evaluation alone. If they followed their
+            own evaluation's worst response, that one would decide many prompts.
         scale: The mean and standard deviation that normalize the measure "reward".
     """
 
     iteration: int
     values: dict[str, list[float | None]]
     tiers: dict[str, list[int]]
+    compared: NotRequired[dict[str, list[float | None]]]
     scale: list[float]
 
 
@@ -39,7 +43,7 @@ def evaluation_of(iteration: int, scores: Scores, has_score: bool, first: Evalua
     """Record held-out scores. A single source is ranked by its own values, so only a crash lowers it.
 
     Args:
-        first: The baseline. Responses that rank last lie below its responses too.
+        first: The first evaluation, which sets the floor for responses that rank last.
     """
     crashes = scores.tiers.where(scores.tiers == Tier.CRASHED, Tier.ORDINARY)
     measures = {f"reward/{name}": (values, crashes) for name, values in scores.by_source.items()}
@@ -53,18 +57,23 @@ def evaluation_of(iteration: int, scores: Scores, has_score: bool, first: Evalua
         tiers={name: tiers.tolist() for name, (_, tiers) in measures.items() if tiers.any()},
         scale=[scores.moments.mean, scores.moments.std],
     )
+    compared = {}
     for name in evaluation["tiers"]:
         baseline = first if first and name in first["values"] else evaluation
         values, tiers, mean, std = _normalized(evaluation, baseline, name)
-        lowered = mean + std * rank_last(values.ravel(), tiers.ravel()).view_as(values)[0]
-        evaluation["values"][name] = nan_to_none(measures[name][0].where(tiers[0] == Tier.ORDINARY, lowered))
+        is_baseline = torch.arange(values.numel()) >= values.shape[1]
+        lowered = rank_last(values.ravel(), tiers.ravel(), is_peer=is_baseline)[~is_baseline]
+        for results, ranked in ((compared, lowered), (evaluation["values"], rank_last(lowered, tiers[0]))):
+            results[name] = nan_to_none(measures[name][0].where(tiers[0] == Tier.ORDINARY, mean + std * ranked))
+    evaluation["compared"] = compared
     return evaluation
 
 
 def _normalized(first: Evaluation, second: Evaluation, measure: str) -> tuple[Tensor, Tensor, float, float]:
     """Return the values on the scale of penalties and the tiers, (2, responses) each, and that scale."""
     pair = (first, second)
-    values = torch.from_numpy(np.array([each["values"][measure] for each in pair], np.float64))
+    columns = [(each["values"] | each.get("compared", {}))[measure] for each in pair]
+    values = torch.from_numpy(np.array(columns, np.float64))
     tiers = torch.tensor([each["tiers"].get(measure, [Tier.ORDINARY] * values.shape[1]) for each in pair])
     mean, std = max(pair, key=itemgetter("iteration"))["scale"] if measure == "reward" else (0.0, 1.0)
     return (values - mean) / std, tiers, mean, std

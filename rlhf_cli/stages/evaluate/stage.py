@@ -330,6 +330,7 @@ def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[
     for name, column in by_source.items():  # a single source is shown as it is, also for a crash
         candidate.evaluation["values"][f"reward/{name}"] = column
         candidate.evaluation["tiers"].pop(f"reward/{name}", None)
+        candidate.evaluation["compared"].pop(f"reward/{name}", None)
     if count := int(candidate.scores.total.isnan().sum()):  # also among scores that an earlier release has stored
         notify("unscored", f"{count} responses of {candidate.name} are unscored", subject="responses")
 
