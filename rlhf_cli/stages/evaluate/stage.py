@@ -318,6 +318,9 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
             scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)
         candidate.reward_stats = scored.get("stats", {})
         record_scores(config, candidate, scored["by_source"], candidates[0])
+    totals = torch.cat([candidate.scores.total for candidate in candidates if candidate.scores])
+    if count := int(totals.isnan().sum()):  # also among scores that an earlier release has stored
+        notify("unscored", f"{count} of {len(totals)} responses are unscored", subject="responses")
 
 
 def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[str, Any], first: Candidate) -> None:
@@ -331,8 +334,6 @@ def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[
         candidate.evaluation["values"][f"reward/{name}"] = column
         candidate.evaluation["tiers"].pop(f"reward/{name}", None)
         candidate.evaluation["compared"].pop(f"reward/{name}", None)
-    if count := int(candidate.scores.total.isnan().sum()):  # also among scores that an earlier release has stored
-        notify("unscored", f"{count} responses of {candidate.name} are unscored", subject="responses")
 
 
 def score_texts(
