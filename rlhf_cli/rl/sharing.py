@@ -8,7 +8,6 @@ from torch import nn
 
 from rlhf_cli.models import router
 from rlhf_cli.models.layout.documents import documents_min_length, use_documents
-from rlhf_cli.notices import notify
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.models import Models
 from rlhf_cli.run.model.attention import prepare_attention
@@ -44,7 +43,7 @@ def choose_batching(models: Models) -> Batching:
     has_groups = config.iterations.group_size > 1
     if reason is not None:
         cost = "prompts are computed again for each response" if has_groups else "micro-batches are padded"
-        notify("slow_setup", f"{cost}: {reason}")
+        models.run.say(f"{cost}: {reason}")
         return unshared
     if has_groups:
         models.run.detail("prompts are computed once for all of their responses in a micro-batch, where that is faster")

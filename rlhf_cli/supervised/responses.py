@@ -20,7 +20,6 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
-from rlhf_cli.notices import notify
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
@@ -70,7 +69,7 @@ class ResponseReader:
             return self
         obstacle = sharing_obstacle(_module(model), model.forward, self.run.ranks)
         if obstacle is not None:
-            notify("slow_setup", f"prompts are computed once for each response: the model {obstacle}")
+            self.run.say(f"prompts are computed once for each response: the model {obstacle}")
             return self
         self.run.detail(f"prompts are computed once for all their responses: {saved:.0%} of the tokens are saved")
         return replace(self, shared_prefixes=prefixes)
