@@ -24,7 +24,6 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, remote_class
 from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, continues_head
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.losses import (
     ComparisonStats,
 )
@@ -185,8 +184,10 @@ class RewardModelObjective(Objective):
         self.run.announce("measuring the mean and std of the scores")
         first_rows = self.data.labelled.part(0, REFERENCE_ROWS)
         evaluation = self._evaluate(engine, first_rows, stoppable=False)
-        origin = f"the mean and std of the scores come from the first {len(first_rows)} training rows"
-        notify("no_held_out", f"no evaluation data: {origin}, and accuracy is not measured")
+        self.run.say(
+            f"no evaluation data: the mean and std of the scores come from the first {len(first_rows)} training rows,"
+            " and accuracy is not measured"
+        )
         report = {"reward": evaluation.report["reward"] | {"verdict": dict(UNMEASURED)}}
         return with_probes(report, self.probes, bool(self.data.num_added))
 
