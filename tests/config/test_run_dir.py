@@ -201,7 +201,7 @@ def test_a_file_system_without_locks(number: int, tmp_path: Path, monkeypatch: p
             acquire(tmp_path, "new", VALUES)
         return
     acquire(tmp_path, "new", VALUES).close()
-    said = f"{tmp_path} cannot be locked ({os.strerror(number)})"
+    said = f"warning: {tmp_path} cannot be locked ({os.strerror(number)})"
     assert capsys.readouterr().err.startswith(said)
 
 

@@ -121,7 +121,7 @@ def test_a_converted_column_is_named_in_the_closing_lines(tmp_path, function, re
     score(tmp_path / "a.csv", function, reference)
     (notice,) = notices.affecting_result(notices.handler.notices)
     assert "'refuse'" in notice.message
-    assert not notices.lasting([notice]), "a resumed run checks its data again"
+    assert notice.kind.lifetime == notices.CHECK, "a resumed run checks its data again"
 
 
 def test_files_of_one_folder_that_differ_in_a_type_are_reported(tmp_path):

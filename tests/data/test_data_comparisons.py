@@ -142,11 +142,11 @@ def test_labels_are_named_in_order(run: Run) -> None:
     assert label_order({"10", "9", "x"}) == ("10", "9", "x")
 
 
-def test_slips_of_the_pen_are_asked_about(run: Run) -> None:
-    counts, lines = {"happy": 20, "hapy": 2, "sad": 3, "glad": 2, "N/A": 1}, []
+def test_slips_of_the_pen_are_asked_about(run: Run, notice_handler) -> None:
+    counts = {"happy": 20, "hapy": 2, "sad": 3, "glad": 2, "N/A": 1}
     names = [label for label, count in counts.items() for _ in range(count)]
-    run(labelled(*((f"t{i}", name) for i, name in enumerate(names))), report=lines.append)
-    asked = {line.split()[2].rstrip(":"): line.split()[-1] for line in lines if line.endswith("?")}
+    run(labelled(*((f"t{i}", name) for i, name in enumerate(names))))
+    asked = {each.message.split()[2].rstrip(":"): each.message.split()[-1] for each in notice_handler.notices}
     assert asked == {"hapy": "happy?", "N/A": "value?"}
 
 

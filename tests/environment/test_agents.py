@@ -37,7 +37,7 @@ from rlhf_cli.rollout.storage import response_line, sample_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import ArchConfig, SourceConfig
 from rlhf_cli.stages.raft.algorithm import training_rows
-from rlhf_cli.stages.score.rows import first_of_each_row
+from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support import ROOT, chat_templates
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
@@ -288,7 +288,7 @@ def test_a_reward_model_reads_the_agents_answer_in_place_of_the_last_turn(agents
     texts = list(map(scored, samples))
     path = tmp_path / "responses.jsonl"
     write_rows(path, [response_columns(scored(sample), sample, "policy", 0) for sample in samples])
-    stored = list(first_of_each_row(SourceConfig(path=[str(path)])))
+    stored = [text for _, (text,) in scorable_rows(SourceConfig(path=[str(path)]))]
     assert [text.transcript for text in stored] == [text.transcript for text in texts]
     for text in texts + stored:
         assert text.conversation.messages[1:] == (Message("assistant", "42"),)
@@ -299,7 +299,7 @@ def test_a_stored_episode_keeps_the_agents_user_messages_in_its_response(agents,
     (sample,), _ = run(agents, ("ask([user(task), ask([user(task)]), user('Observation: 42')])", ["Look.", "42."]))
     path = tmp_path / "responses.jsonl"
     write_rows(path, [response_columns(scored(sample), sample, "policy", 0)])
-    (stored,) = first_of_each_row(SourceConfig(path=[str(path)]))
+    ((_, (stored,)),) = scorable_rows(SourceConfig(path=[str(path)]))
     assert [message.content for message in stored.messages] == ["Look.", "Observation: 42", "42."]
 
 
