@@ -57,7 +57,7 @@ def evaluation_of(iteration: int, scores: Scores, has_score: bool, first: Evalua
         tiers={name: tiers.tolist() for name, (_, tiers) in measures.items() if tiers.any()},
         scale=[scores.moments.mean, scores.moments.std],
     )
-    compared = {}
+    compared: dict[str, list[float | None]] = {}
     for name in evaluation["tiers"]:
         baseline = first if first and name in first["values"] else evaluation
         values, tiers, mean, std = _normalized(evaluation, baseline, name)
