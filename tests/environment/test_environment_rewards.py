@@ -148,6 +148,17 @@ def test_evaluate_gives_a_crash_no_score_from_a_source_that_does_not_apply(root)
     np.testing.assert_array_equal(policy.values("reward/math"), [[1], [np.nan]])
 
 
+def test_unscored_prompts_do_not_lower_the_initial_reward():
+    config = ppo_config(Path("policy"), [{"type": "math"}])
+    state = PpoState("", iteration=1)
+    responses = [Response("", has_crashed=i == 0) for i in range(4)]
+    state.first_eval, state.last_eval = (
+        record_evaluation(config, state, i, {"math": torch.tensor(rewards).double()}, responses, None)[1]
+        for i, rewards in enumerate([[0, 0, 1, 1], [0, 0, torch.nan, torch.nan]])
+    )
+    assert final_metrics(None, state, Outcome(1))["eval_reward_before"] == 0.5
+
+
 def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluations():
     config = ppo_config(Path("policy"), [{"type": "math"}])
     state = PpoState("", best_step=0)

@@ -195,7 +195,8 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
             metrics[f"{name}_before"] = state.first_eval[name]
     for measure in start["tiers"].keys() & {"reward", "score"} if start else ():  # the result may have a lower floor
         name = f"eval_{measure}"
-        if f"{name}_before" in metrics and (gain := paired_gain(state.evaluations, outcome.iteration, measure)):
+        gain = paired_gain(state.evaluations, outcome.iteration, measure)
+        if f"{name}_before" in metrics and gain and gain.num_values == len(state.evaluations[0]["values"][measure]):
             metrics[f"{name}_before"] = min(state.first_eval[name], metrics[name] - gain.mean)
     return metrics | {
         "iterations": float(state.iteration),
