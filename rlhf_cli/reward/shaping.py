@@ -159,11 +159,8 @@ def shape(
         total = total.clamp(-plan.clip, plan.clip)
 
     def ranked(values: Tensor, tiers: Tensor) -> Tensor:
-        # A penalty alone is the highest score that its tier can have, so an unscored response gets the lowest instead.
         values = values.fmin(penalty)
-        is_guessed = total.isnan() & (tiers > Tier.ORDINARY) & ~values.isnan()
-        values = values.where(~is_guessed, values.minimum(group_minimum(values, groups, tiers < Tier.DISCARDED)))
-        return values if is_held_out else rank_last(values, tiers, groups)
+        return values if is_held_out else rank_last(values, tiers, groups, is_unscored=total.isnan())
 
     def with_bonus(values: Tensor) -> Tensor:
         return fixed.where(fixed > 0, values)
@@ -192,15 +189,25 @@ def shape(
     return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, hits, groups, moments)
 
 
-def rank_last(scores: Tensor, tiers: Tensor, groups: Tensor | None = None, is_peer: Tensor | bool = True) -> Tensor:
+def rank_last(
+    scores: Tensor,
+    tiers: Tensor,
+    groups: Tensor | None = None,
+    is_peer: Tensor | bool = True,
+    is_unscored: Tensor | bool = False,
+) -> Tensor:
     """Lower penalized and discarded responses below their group's earlier tiers, and crashes to 0 or the lowest score.
 
-    Without `groups`, all responses form one. Only those with `is_peer` set a floor.
+    Without `groups`, all responses form one. Only those with `is_peer` set a floor. A response that `is_unscored` has
+    only its penalty, which is the highest score of its tier, so it gets the lowest one instead.
     """
     everyone = torch.zeros_like(tiers)
+    groups = everyone if groups is None else groups
     for tier in (Tier.AS_WRONG, Tier.PENALIZED, Tier.DISCARDED):
-        floor = group_minimum(scores, everyone if groups is None else groups, (tiers < tier) & is_peer)
+        floor = group_minimum(scores, groups, (tiers < tier) & is_peer)
         scores = scores.where((tiers != tier) | floor.isinf(), _below(scores, tiers, floor))
+        lowest = group_minimum(scores, groups, (tiers == tier) & is_peer)
+        scores = torch.where((tiers == tier) & is_unscored, scores.minimum(lowest), scores)
     has_crashed = tiers == Tier.CRASHED
     lowest = group_minimum(scores, everyone, ~has_crashed & is_peer).clamp(max=0.0)
     return scores.where(~has_crashed, scores.fmin(lowest))

@@ -12,7 +12,7 @@ import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
-from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape, weighted_sum
+from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
 from rlhf_cli.rl.evaluation.selection import difference, evaluation_of, leads
 from rlhf_cli.rollout.sample import Sample
@@ -163,9 +163,7 @@ def test_a_worse_response_changes_no_other_lead(method, data):
     worse.by_source["s0"][0] -= 1e4
     for other in (start, evaluated(rival)):
         before, after = (leads(evaluated(each), other, "score")[1:, 0] for each in (own, worse))
-        # An unscored response that is penalized gets the lowest score.
-        is_scored = ~weighted_sum(own.config.scoring, own.by_source, len(own.samples))[1:].isnan()
-        assert after[is_scored].tolist() == pytest.approx(before[is_scored].tolist(), nan_ok=True)
+        assert after.tolist() == pytest.approx(before.tolist(), nan_ok=True)
 
 
 @pytest.mark.parametrize("method", ["ppo", "grpo", "rloo"])

@@ -58,30 +58,39 @@ def evaluation_of(iteration: int, scores: Scores, has_score: bool, first: Evalua
         scale=[scores.moments.mean, scores.moments.std],
     )
     compared: dict[str, list[float | None]] = {}
+    is_unscored = scores.total.isnan()
     for name in evaluation["tiers"]:
         baseline = first if first and name in first["values"] else evaluation
-        values, tiers, mean, std = _normalized(evaluation, baseline, name)
+        values, tiers, mean, std = _normalized((evaluation, baseline), name)
         is_baseline = torch.arange(values.numel()) >= values.shape[1]
-        lowered = rank_last(values.ravel(), tiers.ravel(), is_peer=is_baseline)[~is_baseline]
-        for results, ranked in ((compared, lowered), (evaluation["values"], rank_last(lowered, tiers[0]))):
+        lowered = rank_last(values.ravel(), tiers.ravel(), None, is_baseline, is_unscored.repeat(2))[~is_baseline]
+        on_own_floor = rank_last(lowered, tiers[0], is_unscored=is_unscored)
+        for results, ranked in ((compared, lowered), (evaluation["values"], on_own_floor)):
             results[name] = nan_to_none(measures[name][0].where(tiers[0] == Tier.ORDINARY, mean + std * ranked))
     evaluation["compared"] = compared
     return evaluation
 
 
-def _normalized(first: Evaluation, second: Evaluation, measure: str) -> tuple[Tensor, Tensor, float, float]:
-    """Return the values on the scale of penalties and the tiers, (2, responses) each, and that scale."""
-    pair = (first, second)
-    columns = [(each["values"] | each.get("compared", {}))[measure] for each in pair]
+def _normalized(evaluations: Sequence[Evaluation], measure: str) -> tuple[Tensor, Tensor, float, float]:
+    """Return the values on the scale of penalties and the tiers, (evaluations, responses) each, and that scale."""
+    columns = [(each["values"] | each.get("compared", {}))[measure] for each in evaluations]
     values = torch.from_numpy(np.array(columns, np.float64))
-    tiers = torch.tensor([each["tiers"].get(measure, [Tier.ORDINARY] * values.shape[1]) for each in pair])
-    mean, std = max(pair, key=itemgetter("iteration"))["scale"] if measure == "reward" else (0.0, 1.0)
+    tiers = torch.tensor([each["tiers"].get(measure, [Tier.ORDINARY] * values.shape[1]) for each in evaluations])
+    mean, std = max(evaluations, key=itemgetter("iteration"))["scale"] if measure == "reward" else (0.0, 1.0)
     return (values - mean) / std, tiers, mean, std
+
+
+def on_one_floor(evaluations: Sequence[Evaluation], measure: str) -> Tensor:
+    """Return values, (evaluations, responses), in which a response that ranks last is below those of all policies."""
+    values, tiers, mean, std = _normalized(evaluations, measure)
+    lowered = mean + std * rank_last(values.ravel(), tiers.ravel()).view_as(values)
+    own = torch.from_numpy(np.array([each["values"][measure] for each in evaluations], np.float64))
+    return own.where(tiers == Tier.ORDINARY, lowered)
 
 
 def leads(first: Evaluation, second: Evaluation, measure: str, per_prompt: int = 1) -> Tensor:
     """Subtract `second` from `first`, (prompts, pairs of responses); NaN where one has no value. See `pair_leads`."""
-    values, tiers, _, std = _normalized(first, second, measure)
+    values, tiers, _, std = _normalized((first, second), measure)
     return std * pair_leads(values.view(2, -1, per_prompt), tiers.view(2, -1, per_prompt)).flatten(1)
 
 
