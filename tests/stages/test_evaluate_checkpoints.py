@@ -22,7 +22,7 @@ from rlhf_cli.run.steps import origin_of, with_checkpoints
 from rlhf_cli.runtime.output.tables import comparison, in_parts
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.stages.evaluate.candidate import Candidate
-from rlhf_cli.stages.evaluate.results import summarise
+from rlhf_cli.stages.evaluate.results import summarise, to_rows
 from rlhf_cli.stages.evaluate.stage import record_scores
 from tests.support.report_cases import make_run
 from tests.support.rl_cases import Runs, function, rows
@@ -114,8 +114,8 @@ def test_the_steps_of_each_kind_of_run(tmp_path):
     assert f"{raft}/model" in warning.message
 
 
-def evaluated(*policies):
-    """The results for two prompts with two responses each. A policy is its name, its truncations and its rewards."""
+def scored(*policies):
+    """The config and candidates for two prompts with two responses each. A policy is a name, truncations, rewards."""
     options = ["reward.sources=[{type: math}]", "reward.missing_eos=last", "evaluate.samples_per_prompt=2"]
     config = compose_stage("evaluate", options).config
     sample = Sample.from_tokens(np.arange(1), np.arange(2))
@@ -124,7 +124,20 @@ def evaluated(*policies):
         samples = [replace(sample, ending="length" if i < num_truncated else "eos") for i in range(4)]
         candidates.append(Candidate(SimpleNamespace(path=name), SimpleNamespace(prompts="pq"), samples=samples))
         record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
-    return summarise(config, candidates)
+    return config, candidates
+
+
+def evaluated(*policies):
+    return summarise(*scored(*policies))
+
+
+def test_stored_scores_rank_a_truncated_response_below_those_of_other_policies(monkeypatch):
+    """`rlhf annotate` subtracts them."""
+    config, candidates = scored(("a", 3, [5, 5, 5, 1]), ("b", 0, [0.5, 0.5, 0.5, 1]))
+    monkeypatch.setattr("rlhf_cli.stages.evaluate.results.response_columns", lambda *_, score, by_source: score)
+    for candidate in candidates:
+        candidate.texts = [None] * 4
+    assert to_rows(config, candidates) == pytest.approx([0.4, 0.5] * 3 + [1, 1])
 
 
 def test_unscored_responses_count_neither_in_a_gain_nor_in_a_win_rate():

@@ -15,6 +15,7 @@ from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import pairwise_accuracy, pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
+from rlhf_cli.rl.evaluation.selection import on_one_floor
 from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.run.steps import origin_of
 from rlhf_cli.runtime.output.display import Display
@@ -128,13 +129,15 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
 
 def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dict[str, Any]]:
     """Return responses.jsonl: the policies' responses side by side, with the columns of `rlhf score`."""
+    evaluations = [candidate.evaluation for candidate in candidates if candidate.evaluation]
+    shared = on_one_floor(evaluations, score_measure(config)) if evaluations else None  # readers compare policies
     rows = []
     for number in range(len(candidates[0].samples)):
         prompt, sample = divmod(number, config.evaluate.samples_per_prompt)
-        for candidate in candidates:
+        for index, candidate in enumerate(candidates):
             scores: dict[str, Any] = {}
-            if candidate.scores and candidate.evaluation:
-                scores["score"] = candidate.evaluation["values"][score_measure(config)][number]
+            if candidate.scores and shared is not None:
+                scores["score"] = nan_to_none(shared[index, number])
                 if _shows_sources(config):
                     apart = candidate.scores.by_source.items()
                     scores["by_source"] = {name: nan_to_none(values[number]) for name, values in apart}
