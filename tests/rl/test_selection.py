@@ -28,6 +28,12 @@ def test_differences_are_paired_and_skip_missing_scores():
     assert found == pytest.approx((2, 1 / 3**0.5, 3))  # the differences are 1, 2 and 3
 
 
+@pytest.mark.parametrize(("step", "expected"), [(6e-7, 0), (1e-5, 1e-5)])
+def test_the_rounding_of_a_reward_model_breaks_no_tie(step, expected):
+    found = difference(evaluation(1, [1 + step, -1 + step, 1e4 + step]), evaluation(0, [1, -1, 1e4]), "reward")
+    assert found.mean == pytest.approx(expected)
+
+
 def test_a_crash_is_no_better_than_a_later_failure():
     found = difference(evaluation(0, [0, 0], tiers=[Tier.CRASHED] * 2), evaluation(1, [-1, -1]), "reward")
     assert found.mean == 0

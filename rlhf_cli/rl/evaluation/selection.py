@@ -15,7 +15,7 @@ from torch import Tensor
 from typing_extensions import NotRequired
 
 from rlhf_cli.reward.rewards import nan_to_none
-from rlhf_cli.reward.shaping import Scores, Tier, pair_leads, rank_last
+from rlhf_cli.reward.shaping import LEAST_STD, Scores, Tier, pair_leads, rank_last
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.stats.means import ROUNDING, Mean, mean_of
 
@@ -97,7 +97,10 @@ def leads(first: Evaluation, second: Evaluation, measure: str, per_prompt: int =
 def difference(first: Evaluation, second: Evaluation, measure: str) -> Mean:
     """Subtract `second` from `first`, on the prompts that have a value in both."""
     lead = mean_of(leads(first, second, measure).ravel().tolist())
-    return lead._replace(mean=0.0) if abs(lead.mean) < ROUNDING * max(1.0, first["scale"][1]) else lead
+    # A reward model's scores of the same responses differ by rounding, such as after a change of its batches.
+    size = np.median([abs(value) for value in first["values"][measure] if value is not None] or 0.0)
+    is_tie = abs(lead.mean) < max(ROUNDING * max(1.0, first["scale"][1]), LEAST_STD * size)
+    return lead._replace(mean=0.0) if is_tie else lead
 
 
 def paired_gain(evaluations: Sequence[Evaluation], iteration: int, measure: str | None) -> Mean | None:
