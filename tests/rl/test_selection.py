@@ -34,6 +34,12 @@ def test_the_rounding_of_a_reward_model_breaks_no_tie(step, expected):
     assert found.mean == pytest.approx(expected)
 
 
+def test_large_penalties_make_no_tie():
+    tiers = [Tier.PENALIZED] * 3 + [Tier.ORDINARY] * 2
+    start, later = (evaluation(i, [-1e6] * 3 + [i] * 2, tiers=tiers) for i in range(2))
+    assert difference(later, start, "reward").mean == pytest.approx(0.4)
+
+
 def test_a_crash_is_no_better_than_a_later_failure():
     found = difference(evaluation(0, [0, 0], tiers=[Tier.CRASHED] * 2), evaluation(1, [-1, -1]), "reward")
     assert found.mean == 0

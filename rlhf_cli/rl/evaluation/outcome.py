@@ -196,7 +196,8 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
     for measure in start["tiers"].keys() & {"reward", "score"} if start else ():  # the result may have a lower floor
         name = f"eval_{measure}"
         gain = paired_gain(state.evaluations, outcome.iteration, measure)
-        if f"{name}_before" in metrics and gain and gain.num_values == len(state.evaluations[0]["values"][measure]):
+        counts = {num_scored(e, measure) for e in state.evaluations if e["iteration"] in (0, outcome.iteration)}
+        if f"{name}_before" in metrics and gain and counts == {gain.num_values}:
             metrics[f"{name}_before"] = min(state.first_eval[name], metrics[name] - gain.mean)
     return metrics | {
         "iterations": float(state.iteration),

@@ -6,6 +6,7 @@ All evaluations of a run have the same prompts, so the error of a comparison is 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import zip_longest
 from operator import itemgetter
 from typing import TypedDict
 
@@ -85,7 +86,7 @@ def on_one_floor(evaluations: Sequence[Evaluation], measure: str) -> Tensor:
     values, tiers, mean, std = _normalized(evaluations, measure)
     lowered = mean + std * rank_last(values.ravel(), tiers.ravel()).view_as(values)
     own = torch.from_numpy(np.array([each["values"][measure] for each in evaluations], np.float64))
-    return own.where(tiers == Tier.ORDINARY, lowered)
+    return own.where(tiers == Tier.ORDINARY, lowered.minimum(own))
 
 
 def leads(first: Evaluation, second: Evaluation, measure: str, per_prompt: int = 1) -> Tensor:
@@ -98,7 +99,8 @@ def difference(first: Evaluation, second: Evaluation, measure: str) -> Mean:
     """Subtract `second` from `first`, on the prompts that have a value in both."""
     lead = mean_of(leads(first, second, measure).ravel().tolist())
     # A reward model's scores of the same responses differ by rounding, such as after a change of its batches.
-    size = np.median([abs(value) for value in first["values"][measure] if value is not None] or 0.0)
+    rows = zip_longest(first["values"][measure], first["tiers"].get(measure, ()))
+    size = np.median([abs(value) for value, tier in rows if value is not None and not tier] or 0.0)
     is_tie = abs(lead.mean) < max(ROUNDING * max(1.0, first["scale"][1]), LEAST_STD * size)
     return lead._replace(mean=0.0) if is_tie else lead
 

@@ -130,14 +130,16 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
 def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dict[str, Any]]:
     """Return responses.jsonl: the policies' responses side by side, with the columns of `rlhf score`."""
     evaluations = [candidate.evaluation for candidate in candidates if candidate.evaluation]
-    shared = on_one_floor(evaluations, score_measure(config)) if evaluations else None  # readers compare policies
+    # Readers subtract the scores of different policies. Without by_source, the report draws its gains from them.
+    floors = [evaluations] if evaluations and _shows_sources(config) else [[each] for each in evaluations]
+    values = [row for sharing in floors for row in on_one_floor(sharing, score_measure(config))]
     rows = []
     for number in range(len(candidates[0].samples)):
         prompt, sample = divmod(number, config.evaluate.samples_per_prompt)
         for index, candidate in enumerate(candidates):
             scores: dict[str, Any] = {}
-            if candidate.scores and shared is not None:
-                scores["score"] = nan_to_none(shared[index, number])
+            if candidate.scores:
+                scores["score"] = nan_to_none(values[index][number])
                 if _shows_sources(config):
                     apart = candidate.scores.by_source.items()
                     scores["by_source"] = {name: nan_to_none(values[number]) for name, values in apart}
