@@ -10,6 +10,7 @@ import torch
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.reward.shaping import Response, shape
+from rlhf_cli.rl.evaluation.selection import evaluation_of
 from rlhf_cli.run.lengths import with_values
 from rlhf_cli.run.model import response_limit
 from rlhf_cli.run.model.response_limit import choose_limit
@@ -84,7 +85,10 @@ def test_truncated_responses_rank_below_finished_ones(finished, rules, expected,
     plan = ScorePlan([RewardSourceConfig(path="rm")], rules=rules, missing_eos="last")
     responses = [Response(text, is_finished=ends) for text, ends in zip("abcd", finished, strict=True)]
     scores = shape(plan, {"rm": torch.tensor([1, 3, 5, -2]).double()}, responses, is_held_out=is_held_out)
-    assert scores.score.tolist() == scores.reward.tolist() == pytest.approx(expected)
+    values = {"score": scores.score.tolist(), "reward": scores.reward.tolist()}
+    if is_held_out:
+        values = evaluation_of(0, scores, has_score=True)["values"]
+    assert values["score"] == values["reward"] == pytest.approx(expected)
 
 
 def write_policy(run_dir, mean_length, context=1024):
