@@ -1,8 +1,6 @@
-"""Ranks and selection within groups, pass@k, win rates, and the accuracy and calibration of reward models.
+"""Comparisons within groups, pass@k, win rates, and the accuracy and calibration of reward models.
 
-Shapes: N responses of one iteration, over all ranks, or N predictions; S selected; G groups; C classes. Responses to
-the same prompt have the same number in group_ids; the numbers are any, in any order. A reward of -inf marks a discarded
-response: it counts in the size of its group, and is never selected.
+Shapes: N responses or predictions; C classes. The responses of a group have the same number in `groups`.
 """
 
 from __future__ import annotations
@@ -15,44 +13,6 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.stats.means import Z_95, Mean, mean_of
-
-
-def select_top(rewards: Tensor, top_fraction: float, group_ids: Tensor) -> Tensor:
-    """Select the best round(size x top_fraction) responses of each group, at least one (Dong et al., arXiv 2304.06767).
-
-    Discarded responses count in the size but are not replaced. Returns ascending indices, (S,).
-    """
-    ranks = response_ranks(rewards, group_ids)
-    _, group, sizes = torch.unique(group_ids, return_inverse=True, return_counts=True)  # (N,), (G,)
-    quota = (sizes.double() * top_fraction).round().clamp(min=1)[group]
-    return ((ranks <= quota) & torch.isfinite(rewards)).nonzero().squeeze(1)
-
-
-def response_ranks(rewards: Tensor, group_ids: Tensor) -> Tensor:
-    """Rank the responses of each group from 1, (N,). Ties go to the lower index, and discarded responses come last."""
-    _check(rewards, group_ids)
-    _, group, sizes = torch.unique(group_ids, return_inverse=True, return_counts=True)  # (N,), (G,)
-    order = torch.argsort(rewards, descending=True, stable=True)
-    order = order[torch.argsort(group[order], stable=True)]  # group after group, the best of each first
-    first = sizes.cumsum(0) - sizes  # (G,): where each group begins in `order`
-    places = torch.arange(len(order), device=rewards.device) - first[group[order]]
-    return torch.empty_like(order).scatter_(0, order, places + 1)
-
-
-def soft_weights(rewards: Tensor, temperature: float, group_ids: Tensor) -> Tensor:
-    """softmax(rewards / temperature) within each group, (N,) float64.
-
-    rewards (N,), group_ids (N,) int64. Discarded responses have weight 0, also in a group where all are discarded.
-    """
-    _check(rewards, group_ids)
-    assert temperature > 0, temperature
-    scores, kept = rewards.double(), torch.isfinite(rewards)
-    numbers, group = torch.unique(group_ids, return_inverse=True)  # (G,), (N,)
-    best = scores.new_full(numbers.shape, -torch.inf).scatter_reduce(0, group, scores, "amax")
-    # The largest exponent of a group is exactly 0, so that no sum overflows or vanishes.
-    weights = ((scores - best[group]) / temperature).exp().where(kept, 0.0)
-    sums = torch.zeros_like(best).index_add(0, group, weights)
-    return (weights / sums[group]).where(kept, 0.0)  # 0 / 0 where all of a group are discarded
 
 
 def pass_at_k(num_samples: int, num_correct: int, k: int) -> float:
@@ -183,9 +143,3 @@ def correlation(x: np.ndarray, y: np.ndarray) -> float:
         return 0.0
     dx, dy = x.astype(np.float64) - x.mean(dtype=np.float64), y.astype(np.float64) - y.mean(dtype=np.float64)
     return float((dx / np.linalg.norm(dx) * (dy / np.linalg.norm(dy))).sum())
-
-
-def _check(rewards: Tensor, group_ids: Tensor) -> None:
-    assert rewards.ndim == 1, rewards.shape
-    assert group_ids.shape == rewards.shape, (group_ids.shape, rewards.shape)
-    assert (rewards < torch.inf).all(), "a reward that is nan or inf cannot be ranked"  # nan < inf is false, too

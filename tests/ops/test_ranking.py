@@ -1,4 +1,4 @@
-"""Ranks, selection and soft weights, pass@k, accuracy and calibration, by hand."""
+"""pass@k, accuracy and calibration, by hand."""
 
 from __future__ import annotations
 
@@ -7,43 +7,8 @@ from fractions import Fraction
 
 import numpy as np
 import pytest
-import torch
 
 from rlhf_cli.ops import ranking
-
-GONE = -math.inf
-
-
-def test_selection_by_hand() -> None:
-    # Three prompts, K = 4. Of group 5: 2.0 stands at 1 and 6, the first wins. Of group 3 one is left, of 9 none.
-    rewards = torch.tensor([1.0, 2.0, GONE, GONE, -7.0, GONE, 2.0, 0.0, GONE, GONE, GONE, GONE])
-    groups = torch.tensor([5, 5, 3, 3, 3, 3, 5, 5, 9, 9, 9, 9])
-
-    def select(strategy, fraction):
-        return ranking.select_top(rewards, fraction, groups if strategy == "local" else 0 * groups).tolist()
-
-    assert select("local", 0.25) == [1, 4]
-    assert select("local", 0.5) == [1, 4, 6]  # 2 of each: 3 has one to give, 9 none
-    assert select("top", 0.25) == [0, 1, 6]  # 12 were written: the best 3 of all
-    assert select("top", 0.5) == [0, 1, 4, 6, 7]  # 6 places, 5 to fill them
-    assert select("top", 0.01) == [1], "one at least"
-    assert ranking.response_ranks(rewards, groups).tolist() == [3, 1, 2, 3, 1, 4, 2, 4, 1, 2, 3, 4]
-
-
-def test_soft_weights_by_hand() -> None:
-    # Group 5: e^(3001/2) to e^(3003/2), which no float holds, is 1 to e; of group 3 all are discarded
-    rewards, groups = torch.tensor([3001.0, GONE, GONE, 3003.0]), torch.tensor([5, 3, 5, 5])
-    share = 1 / (1 + math.e)
-    assert ranking.soft_weights(rewards, 2.0, groups).tolist() == pytest.approx([share, 0, 0, 1 - share])
-
-
-def test_what_cannot_be_ranked() -> None:
-    for wrong in (math.nan, math.inf):
-        given = {"rewards": torch.tensor([1.0, wrong]), "group_ids": torch.tensor([0, 0])}
-        with pytest.raises(AssertionError, match="cannot be ranked"):
-            ranking.response_ranks(**given)  # and so select_top
-        with pytest.raises(AssertionError, match="cannot be ranked"):
-            ranking.soft_weights(temperature=1.0, **given)
 
 
 @pytest.mark.parametrize("n", [1, 2, 5, 10, 200])

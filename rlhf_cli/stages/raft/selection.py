@@ -1,6 +1,6 @@
 """Rank the responses of a RAFT iteration, and select those to train on.
 
-Shapes: N responses, S selected ones.
+Shapes: N responses, in groups of consecutive ones; S selected.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.ops.ranking import response_ranks, select_top, soft_weights
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, RunningMoments, Scores, Tier, discarding_rules, shape
 from rlhf_cli.reward.source import ResponseFormat, stored_response
@@ -64,17 +63,30 @@ def select(
     costs = settings.kl_coef * kl if settings.kl_coef else 0.0
     scores = shape(plan, by_source, [Response.of(sample) for sample in samples], moments, costs=costs)
     is_ranked = (scores.tiers < Tier.DISCARDED) & ~scores.total.isnan()
-    ranks = response_ranks(scores.score.where(is_ranked, -math.inf), scores.groups).where(is_ranked, 0)
     is_eligible = is_ranked & ~is_below_minimum(plan, scores, settings.min_reward)
-    candidates = scores.score.where(is_eligible, -math.inf)
     weights = None
     if settings.soft_temperature is None:
-        chosen = select_top(candidates, settings.top_fraction, scores.groups)
+        quota = settings.keep if settings.strategy == "local" else settings.batch_size
+        chosen = (is_eligible & (_ranks(scores, is_eligible) <= quota)).nonzero().squeeze(1)
     else:
-        all_weights = soft_weights(candidates, settings.soft_temperature, scores.groups)
-        chosen = (all_weights > NEGLIGIBLE).nonzero().squeeze(1)
+        groups = _groups(scores, is_eligible)
+        all_weights = torch.cat([(group / settings.soft_temperature).softmax(0) for group in groups])
+        chosen = (is_eligible & (all_weights > NEGLIGIBLE)).nonzero().squeeze(1)
         weights = all_weights[chosen]
-    return Selection(samples, scores, kl, ref_logprobs, ranks, is_eligible, chosen, weights)
+    return Selection(samples, scores, kl, ref_logprobs, _ranks(scores, is_ranked), is_eligible, chosen, weights)
+
+
+def _groups(scores: Scores, keep_mask: Tensor) -> Sequence[Tensor]:
+    """Split the scores by group, with -inf for the responses that are not kept."""
+    assert scores.score[keep_mask].isfinite().all(), "a score that is NaN or infinite cannot be ranked"
+    _, sizes = scores.groups.unique_consecutive(return_counts=True)
+    return torch.split(scores.score.where(keep_mask, -math.inf), sizes.tolist())
+
+
+def _ranks(scores: Scores, keep_mask: Tensor) -> Tensor:
+    """Rank the kept responses of each group from 1, and give the others 0; (N,). Ties go to the lower index."""
+    orders = (group.argsort(descending=True, stable=True) for group in _groups(scores, keep_mask))
+    return torch.cat([order.argsort() + 1 for order in orders]).where(keep_mask, 0)
 
 
 def is_below_minimum(plan: ScorePlan, scores: Scores, min_reward: float | str | None) -> Tensor:

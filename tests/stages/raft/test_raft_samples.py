@@ -107,6 +107,39 @@ def test_k_of_k_responses_are_kept_unless_they_fail(rewards, options, chosen):
     assert selected(settings, TEXTS, rewards)[0].chosen.tolist() == chosen
 
 
+@pytest.mark.parametrize("strategy", ["local", "top"])
+@pytest.mark.parametrize("seed", range(8))
+def test_ranks_and_selection_follow_a_plain_sort(strategy, seed):
+    rng = np.random.default_rng(seed)
+    keep = int(rng.integers(1, 4)) if strategy == "local" else 1
+    settings = config(HASH, strategy=strategy, keep=keep, top_fraction=keep / 4, batch_size=3 * keep, min_reward=3.0)
+    rewards = rng.choice([2.0, 3.0, 4.0, NAN], 12).tolist()  # with ties
+    texts = rng.choice(["as", "as", "i#"], 12).tolist()
+    found, *_ = selected(settings, texts, rewards)
+    size, quota = (4, keep) if strategy == "local" else (12, 3)
+    ranks = [0] * 12
+    chosen = []
+    for start in range(0, 12, size):
+        ranked = [i for i in range(start, start + size) if "#" not in texts[i] and not math.isnan(rewards[i])]
+        for rank, i in enumerate(sorted(ranked, key=lambda i: -rewards[i]), start=1):
+            ranks[i] = rank
+            chosen += [i] if rank <= quota and rewards[i] >= 3 else []
+    assert found.ranks.tolist() == ranks
+    assert found.chosen.tolist() == sorted(chosen)
+
+
+def test_soft_weights_survive_large_rewards_and_a_prompt_without_candidates():
+    texts = ["as", "i#", "cd", "i#", "i#", "i#"]
+    found, *_ = selected(config(HASH, soft_temperature=2.0), texts, [3001.0, 0, 3003.0, 0, 0, 0])
+    assert found.chosen.tolist() == [0, 2]
+    assert found.weights.tolist() == pytest.approx([1 / (1 + math.e), math.e / (1 + math.e)])
+
+
+def test_a_response_without_a_kl_is_not_ranked_first():
+    with pytest.raises(AssertionError, match="cannot be ranked"):
+        selected(config(kl_coef=1.0), TEXTS, REWARDS, [NAN, 0, 0, 0, 0, 0])
+
+
 def test_a_failure_is_counted_and_explained_unless_it_has_a_bonus():
     _, metrics, rows = selected(config(), TEXTS, [0, 1, 1, 0, 0, 0])
     assert (metrics["raft/skipped_prompts"], metrics["raft/below_min_reward"]) == (1, 4 / 6)
