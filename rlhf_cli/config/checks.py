@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
@@ -112,35 +112,33 @@ def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, we
     return problems
 
 
-def request_warnings(config: schema.StageConfig) -> Problems:
+def request_warnings(config: schema.StageConfig) -> Iterator[Problem]:
     """What a valid request sets or names, but the run will not use."""
-    warnings = Problems()
     if isinstance(config, schema.ExportConfig):
         found = Problems().ask("", artifacts.find, config.model.path)
         if found and found.head:
-            warnings.add("model.path", f"{found.named} is exported as a policy, without its head {found.head.name}")
+            yield Problem("model.path", f"{found.named} is exported as a policy, without its head {found.head.name}")
     for policy, paths in _evaluated_checkpoints(config).items():
         if not paths:
             advice = "name the directory of a run with e.g. train.save_every=10 train.keep_checkpoints=8"
-            warnings.add("evaluate.checkpoints", f"{policy} has no checkpoint of another step than its model; {advice}")
+            yield Problem("evaluate.checkpoints", f"{policy} has no checkpoint besides its model's step; {advice}")
     reward = _section(config, schema.RewardConfig)
     if reward is None:
-        return warnings
+        return
     for key, message in reward.ignored():
         if not (key == "batch_size" and config.BATCHES_ALL_REWARDS):
-            warnings.add(f"reward.{key}", message)
+            yield Problem(f"reward.{key}", message)
     is_rl = isinstance(config, schema.RlConfig)
     shares_base = isinstance(config, schema.RlConfig) and config.models.shares_base
     for number, source in enumerate(reward.sources):
         key = f"reward.sources[{number}]"
         if source.tokenizer and is_rl:
-            warnings.add(f"{key}.tokenizer", "has no effect in training, where the function gets the policy's tokens")
+            yield Problem(f"{key}.tokenizer", "has no effect in training, which passes the policy's tokens")
         found = Problems().ask(key, artifacts.find, source.path) if source.is_model else None
         if found and found.is_local and source.revision:
-            warnings.add(f"{key}.revision", f"has no effect, since {source.path} is a directory and not a Hub id")
+            yield Problem(f"{key}.revision", f"has no effect, since {source.path} is a directory and not a Hub id")
         if found and found.is_adapter and shares_base and source.dtype != "auto":
-            warnings.add(f"{key}.dtype", "has no effect on an adapter on the shared base, which has model.dtype")
-    return warnings
+            yield Problem(f"{key}.dtype", "has no effect on an adapter on the shared base, which has model.dtype")
 
 
 def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:

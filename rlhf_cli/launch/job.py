@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli import notices
 from rlhf_cli.artifacts import read_manifest, update_manifest
-from rlhf_cli.config.checks import check_request
+from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.run_dir import (
@@ -62,11 +62,13 @@ def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
 
 
 def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
-    """Print a request's notes, and check it. For conf=RUN/config.yaml, name the inputs that have changed since."""
+    """Check a request. Print its notes, its unused options and, for conf=RUN/config.yaml, the changed inputs."""
     notices.install(notices.Handler())  # a sweep or a notebook starts many runs
     for note in filter(None, [*composed.notes, composed.protections]):
         tell(note)
     config = _checked(composed, run_dir, weights_needed)
+    for problem in request_warnings(config):
+        notices.notify("ignored_option", str(problem))
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
             for named, state in compare_request(original, read_manifest(original), composed.values):

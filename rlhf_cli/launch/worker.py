@@ -28,9 +28,7 @@ def main(argv: list[str]) -> int:
         logging.disable(logging.WARNING)  # there is no log for what libraries say
         try:
             module = _imported(stage.module)
-            config = from_file(stage.config, path)
-            _warn_of_unused(config)
-            module.dry_run(config, int(argv[2]))
+            module.dry_run(from_file(stage.config, path), int(argv[2]))
         except Exception as error:
             return tell_error(error)
         return 0
@@ -41,8 +39,6 @@ def main(argv: list[str]) -> int:
     notices.install(notices.Handler(None, path.parent))  # on rank 0, until it has a manifest
     try:
         config = from_file(stage.config, path)
-        if process.rank == 0:
-            _warn_of_unused(config)
         _imported(stage.module).run(config, path.parent, process)
     except BaseException as error:  # whatever it is, the launcher has to show it
         end_rank(report_failure(path.parent, error))
@@ -51,13 +47,6 @@ def main(argv: list[str]) -> int:
     if abandoned.is_set():
         end_rank(0)
     return 0
-
-
-def _warn_of_unused(config: Any) -> None:
-    from rlhf_cli.config.checks import request_warnings  # not before the rank answers stop requests
-
-    for problem in request_warnings(config):
-        notices.notify("ignored_option", str(problem))
 
 
 def _imported(module: str) -> Any:

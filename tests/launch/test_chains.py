@@ -16,7 +16,7 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli import api, cli, files
+from rlhf_cli import api, cli, errors, files
 from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import lock, run_status
@@ -127,6 +127,19 @@ def test_a_changed_input_is_named(rlhf, chain, changes):
     assert "resume=keep" in shown
     assert option in rlhf(chain[-1], "resume=keep")
     assert not replaced()
+
+
+def test_an_unused_option_is_printed_once_and_stored(rlhf, monkeypatch):
+    def ranks(run_dir, launch):
+        result = fake_ranks(run_dir, launch)
+        manifest.notice_handler(run_dir, errors.tell)
+        return result
+
+    rlhf("sft")
+    rlhf("dpo")
+    monkeypatch.setattr(job, "run_job", ranks)
+    assert rlhf("ppo", "reward.batch_size=2").count("warning: reward.batch_size") == 1
+    assert [entry["name"] for entry in read_manifest(Path("runs/ppo"))["alarms"]] == ["ignored_option"]
 
 
 def test_touched_copied_and_deleted_inputs_are_no_change(rlhf, tmp_path, monkeypatch, capsys):

@@ -151,7 +151,7 @@ from rlhf_cli.launch import worker
 from rlhf_cli.runtime.trackers import delivery
 
 atexit.register(os._exit, 7)  # stands for a handler that never returns
-worker.from_file = worker._warn_of_unused = lambda *args: None
+worker.from_file = lambda *args: None
 worker._imported = lambda module: types.SimpleNamespace(run=lambda *args: delivery.abandoned.set())
 sys.exit(worker.main(sys.argv[1:]))
 """
