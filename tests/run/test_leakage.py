@@ -11,6 +11,7 @@ import numpy as np
 import pytest
 
 from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.files import write_json
 from rlhf_cli.plan.supervised import dry_run
@@ -25,6 +26,7 @@ from rlhf_cli.run.data.leakage import (
 )
 from rlhf_cli.schema import ReadModelConfig
 from rlhf_cli.schema.data import PromptSourceConfig
+from rlhf_cli.stages.raft import plan as raft
 from tests.support.stage_cases import compose, words, words_from, write_rows
 
 
@@ -76,6 +78,16 @@ def test_rows_that_their_weight_leaves_out_are_not_trained_on(stage, policy, tmp
     num_trained = int(re.search(r"\((\d+) per epoch", printed)[1])
     assert 0 < num_trained < 16
     assert f"{num_trained} of 16 evaluation rows are also training rows" in printed
+
+
+def test_prompts_that_their_weight_leaves_out_are_not_trained_on(policy, tmp_path, capsys, notice_handler):
+    data = write_rows(tmp_path / "data.jsonl", [{"prompt": "the king" + " sees" * i} for i in range(16)])
+    options = [f"model.path={policy}", f"data.path={data}", f"data.eval_path={data}", "data.weights=[0.5]"]
+    raft.dry_run(compose_stage("raft", [*options, "generation.max_new_tokens=4"]).config, 1)
+    num_trained = int(re.search(r"(\d+) to train on", capsys.readouterr().out)[1])
+    assert 0 < num_trained < 16
+    (message,) = (notice.message for notice in notice_handler.notices if notice.name == "eval_leakage")
+    assert message.startswith(f"{num_trained} of 16 evaluation rows are also training rows")
 
 
 def test_evaluate_names_the_runs_that_trained_on_its_prompts(policy, pairs, tmp_path, notice_handler):

@@ -38,7 +38,7 @@ from rlhf_cli.data.prompts.mapped import MappedFile
 from rlhf_cli.data.prompts.sequence import Prompt as Prompt
 from rlhf_cli.data.prompts.sequence import Reply as Reply
 from rlhf_cli.data.prompts.sequence import longest_prompt
-from rlhf_cli.data.prompts.split import evaluation_rows, report_leakage, split_prompts
+from rlhf_cli.data.prompts.split import evaluation_rows, split_prompts
 from rlhf_cli.data.prompts.table import PromptWriter, StoredPrompts
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.data.read.streams import file_type
@@ -163,8 +163,6 @@ def prepare_prompts(
     report_stats(infos, report, "data.max_prompt_length", reader.limit)
     if tools is not None:
         report_types(infos, "the environment")
-    digests = table.index["digest"]
-    report_leakage(digests[~is_eval], digests[is_eval], bool(eval_sources))
     entries = table.index["source"]
     taken = entries[eval_prompts.row_numbers] if eval_prompts and not eval_sources else None
     trained = entries[np.unique(prompts.row_numbers)]

@@ -8,7 +8,6 @@ from rlhf_cli.data.arrays import repeats_from_weights
 from rlhf_cli.data.prepare.held_out import held_out_per_entry, sample_prompts
 from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.data.prompts.table import StoredPrompts
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import PromptDataConfig
 
 
@@ -33,11 +32,3 @@ def split_prompts(data: PromptDataConfig, table: StoredPrompts, is_eval: np.ndar
         weights = np.array(data.weights)[table.index["source"][train]]
         train = np.repeat(train, repeats_from_weights(weights, table.index["digest"][train], np.arange(len(train))))
     return LazyPrompts(table, train), LazyPrompts(table, held_out)
-
-
-def report_leakage(train: np.ndarray, evaluation: np.ndarray, is_separate: bool) -> None:
-    """Warn of evaluation rows whose digests are among those of the training rows."""
-    if repeated := int(np.isin(evaluation, train).sum()):
-        advice = "Remove them from one side" if is_separate else "Set data.deduplicate=true"
-        overlap = f"{repeated} of {len(evaluation)} evaluation prompts are also in the training data"
-        notify("eval_leakage", f"{overlap}, so evaluation metrics will be optimistic. {advice}")

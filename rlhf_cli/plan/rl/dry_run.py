@@ -7,6 +7,8 @@ import sys
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import TypeVar
 
 import torch
@@ -34,6 +36,7 @@ from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.commands import command_name
 from rlhf_cli.run.data.images import describe_images, for_data, load_text
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
+from rlhf_cli.run.data.leakage import record_prompts
 from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.lengths import resolve_lengths
@@ -69,9 +72,12 @@ def show_plan(
     config = with_micro_batch(requested, world_size)
     toolbox = open_toolbox(config.environment)
     tools_of = toolbox.tools_of if toolbox else None
-    prompts = prompts or prepare_prompts(
-        config.data, bundle.tokenizer, bundle.template, print, tools=tools_of, processor=bundle.processor
-    )
+    if prompts is None:
+        prompts = prepare_prompts(
+            config.data, bundle.tokenizer, bundle.template, print, tools=tools_of, processor=bundle.processor
+        )
+        with TemporaryDirectory() as scratch:
+            record_prompts(Path(scratch), prompts.train, prompts.eval)
     bundle = for_data(bundle, prompts, config)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)

@@ -75,12 +75,12 @@ def prompt_digests(prompts: Sequence[Prompt]) -> np.ndarray:
 
 
 def record_prompts(run_dir: Path, train: Sequence[Prompt], held_out: Sequence[Prompt] | None) -> None:
-    """Store the digests of a run's training prompts, and warn of the earlier RL runs that had its held-out ones."""
+    """Store the digests of a run's training prompts, and warn if it or an earlier RL run has its held-out ones."""
     save_row_digests(run_dir, prompt_digests(train))
     if held_out:
         for leak in find_leaked(run_dir, prompt_digests(held_out), np.arange(len(held_out)), NOT_ANCESTORS):
-            if leak.rows and leak.run_dir != str(run_dir):  # `report_leakage` has reported its own
-                _warn_of_leak(leak, len(held_out), is_own=False)
+            if leak.rows:
+                _warn_of_leak(leak, len(held_out), is_own=leak.run_dir == str(run_dir))
 
 
 def warn_of_trained_prompts(policy: Path, prompts: Sequence[Prompt]) -> None:
@@ -116,7 +116,8 @@ def _warn_of_leak(leak: Leak, total: int, is_own: bool) -> None:
         notify("suspect_data", f"{problem}; evaluation rows may be among them")
     elif is_own:
         problem = f"{leak.rows} of {total} evaluation rows are also training rows"
-        notify("eval_leakage", f"{problem}, {consequence}. Set data.deduplicate=true to drop repeated rows.")
+        advice = "Remove them from one side; if both sides come from data.path, set data.deduplicate=true."
+        notify("eval_leakage", f"{problem}, {consequence}. {advice}")
     else:
         problem = f"{leak.rows} of {total} evaluation rows were trained on in {leak.run_dir}"
         advice = "Use the same validation split in every stage, or set data.eval_path."
