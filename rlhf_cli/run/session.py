@@ -339,9 +339,8 @@ class Run(Generic[ConfigT]):
     def show_closing_lines(self: Run[TrainingConfig], result: Sequence[str], extras: Sequence[str]) -> None:
         """End the output of a complete run; see `show_closing`."""
         if self.display is not None:
-            warnings = notices.affecting_result(notices.handler.notices)
             commands = next_commands(self.config, self.run_dir, read_manifest(self.run_dir))
-            show_closing(self.display, result, warnings, extras, commands, rank_log(self.run_dir, 0))
+            show_closing(self.display, result, extras, commands, rank_log(self.run_dir, 0))
 
     def finish_rows(self, kind: str, path: str, write: Callable[[], dict[str, float]]) -> dict[str, float]:
         """End a stage whose output is a file of rows. Rank 0 calls `write`, whose metrics all ranks return."""

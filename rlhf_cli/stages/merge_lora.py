@@ -72,8 +72,7 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     write_model_card(run_dir, finished)
     display.stop()
     result = [f"{run_dir / 'model'} {same}"]
-    warnings = notices.affecting_result(notices.handler.notices)
-    show_closing(display, result, warnings, [], next_commands(config, run_dir, finished), rank_log(run_dir, 0))
+    show_closing(display, result, [], next_commands(config, run_dir, finished), rank_log(run_dir, 0))
 
 
 def dry_run(config: MergeLoraConfig, world_size: int) -> None:

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rlhf_cli.notices import Notice
+from rlhf_cli.notices import Handler, Notice, install
 from rlhf_cli.runtime.output.closing import describe_metrics, show_closing
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import ESCAPES, Terminal
@@ -133,7 +133,9 @@ def test_a_run_ends_with_at_most_12_lines_and_loses_no_word(reason, warnings, ex
     notices = [Notice(code, 3, sentence(code, size)) for code, size in zip(codes, warnings, strict=False)]
     paragraphs = [sentence(f"extra{number}_", size) for number, size in enumerate(extras)]
     commands = ["rlhf evaluate " + "x" * 100, "rlhf browse runs/ppo", "rlhf report runs/ppo"]
-    show_closing(display, ["gain in reward: +0.500", sentence("why", reason)], notices, paragraphs, commands, LOG)
+    install(handler := Handler())
+    handler.restore(notices)
+    show_closing(display, ["gain in reward: +0.500", sentence("why", reason)], paragraphs, commands, LOG)
     closing = screen.lines[screen.lines.index("gain in reward: +0.500") :]
     assert sum(math.ceil(len(line) / 80) for line in closing) <= 12
     assert closing[1].startswith("why0")

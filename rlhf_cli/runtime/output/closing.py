@@ -9,8 +9,8 @@ from pathlib import Path
 
 from rich.cells import cell_len
 
+from rlhf_cli import notices
 from rlhf_cli.errors import message
-from rlhf_cli.notices import Notice
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema.stages.info import REWARD
 
@@ -40,23 +40,20 @@ def describe_metrics(metrics: Mapping[str, float]) -> str:
 
 
 def show_closing(
-    display: Display,
-    result: Sequence[str],
-    warnings: Sequence[Notice],
-    extras: Sequence[str],
-    commands: Sequence[str],
-    log: Path,
+    display: Display, result: Sequence[str], extras: Sequence[str], commands: Sequence[str], log: Path
 ) -> None:
     """Print at most `MAX_LINES` lines, as the terminal counts them, after any text that they must shorten.
 
+    They repeat the notices that affect the result, or only name them if they are too long.
+
     Args:
         result: Paragraphs, of which the last may be shortened.
-        warnings: If they are too long, the closing lines only name them.
         extras: Paragraphs that are added in this order, as far as they fit, and otherwise logged. Indented lines are
             cut, not wrapped.
         commands: The first is always shown. They are never wrapped, so that they can be pasted.
     """
     width = display.width
+    warnings = notices.affecting_result(notices.handler.notices)
 
     def wrapped(*paragraphs: str) -> list[str]:
         return [line for text in paragraphs for part in message(text).splitlines() for line in _wrap(part, width)]
