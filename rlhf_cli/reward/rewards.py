@@ -77,19 +77,6 @@ class Rewards:
                 rewards.check_columns(PromptColumns(prompts), has_tools)
                 rewards.check_tests(ScoredText(p.messages or p.text, "", p.columns, p.source) for p in prompts)
 
-    def expect_images(self) -> None:
-        """Prepare for data in which some rows have images. Call it before `check_columns`.
-
-        Raises:
-            ModelError: A reward model cannot read them, and is not set to score without them.
-        """
-        self.context.has_images = True
-        for settings, source in zip(self.config.sources, self.sources, strict=True):
-            if isinstance(source, ModelSource):
-                source.expect_images()
-            elif isinstance(source, RewardModelInfo):
-                check_reads_images(settings, source)
-
     @property
     def has_judge(self) -> bool:
         """Whether all ranks must score the same texts together, with `reward.distributed.score_on_all_ranks`."""
@@ -184,14 +171,21 @@ class Rewards:
                     )
 
     def expect_data(self, infos: Sequence[Mapping[str, Any]], has_images: bool = False) -> None:
-        """Call `expect_images`, and warn of the table columns that a function or a server gets; see `report_types`."""
-        if has_images:
-            self.expect_images()
-        for source in self.sources:
+        """Prepare for the data, and warn of the table columns that user code gets. Call it before `check_columns`.
+
+        Raises:
+            ModelError: Some rows have images, which a reward model can neither read nor is set to ignore.
+        """
+        self.context.has_images = has_images
+        for settings, source in zip(self.config.sources, self.sources, strict=True):
             if isinstance(source, HttpSource):
                 report_types(infos, source.who)
             elif isinstance(source, FunctionSource):
                 report_types(infos, f"reward source {source.name!r}", partial(_takes_column, source))
+            elif has_images and isinstance(source, ModelSource):
+                source.expect_images()
+            elif has_images and isinstance(source, RewardModelInfo):
+                check_reads_images(settings, source)
 
     def check_tests(self, texts: Iterable[ScoredText]) -> None:
         """Raise DataError, naming the rows, if a code source cannot run the tests of some. No test is run."""
@@ -254,13 +248,6 @@ def open_rewards(config: RewardConfig, device: torch.device | None, load: LoadMo
         weight = "" if source.weight == 1 else f", weight {source.weight:g}"
         descriptions[f"reward {name}"] = opened.description + weight
     return Rewards(config, sources, descriptions, context)
-
-
-def check_reward_models_read_images(config: RewardConfig) -> None:
-    """The check of `Rewards.expect_images`, without opening any other source."""
-    for number, source in enumerate(config.sources):
-        if source.type in ("model", "classifier"):
-            check_reads_images(source, inspect_model(source, f"reward.sources[{number}]", normalize=False))
 
 
 # --- from Python

@@ -15,7 +15,7 @@ from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.models.policy import open_tokenizer
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.source import load_classifier
-from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
+from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample
@@ -99,17 +99,16 @@ def test_a_model_that_cannot_read_images_is_rejected_unless_it_gets_none(family,
     write_decoder(tmp_path / "rm")
     with_image = [text(write_image(tmp_path, 0))]
     checks = [
-        open_rewards(config(tmp_path / "rm"), None).expect_images,
-        lambda: check_reward_models_read_images(config(tmp_path / "rm")),
+        lambda: open_rewards(config(tmp_path / "rm"), None).expect_data((), has_images=True),
         lambda: scores(tmp_path / "rm", with_image),
     ]
     for check in checks:
         with pytest.raises(ModelError, match=r"llama.*reward.sources\[0\].images=ignore"):
             check()
     with pytest.raises(ModelError, match=r"sources\[0\].template.*chatml"):
-        check_reward_models_read_images(config(family.path, template="chatml"))
+        open_rewards(config(family.path, template="chatml"), None).expect_data((), has_images=True)
     for options in ({"images": "ignore"}, {"sees": "response"}):
-        check_reward_models_read_images(config(tmp_path / "rm", **options))
+        open_rewards(config(tmp_path / "rm", **options), None).expect_data((), has_images=True)
         assert scores(tmp_path / "rm", with_image, **options) == scores(tmp_path / "rm", [text()], **options)
 
 
@@ -131,7 +130,7 @@ def sharded_scores(ranks, path, image):
         return frozen[0].module
 
     rewards = open_rewards(replace(config(path), batch_size=1), CPU, load)
-    rewards.expect_images()
+    rewards.expect_data((), has_images=True)
     with frozen[0].gathered():
         return rewards.score([text()] if ranks.rank else [text(image_ref(Path(image)))] * 2).total.tolist()
 

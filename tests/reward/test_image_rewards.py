@@ -71,7 +71,7 @@ def function(tmp_path, code):
 )
 def test_a_function_gets_each_responses_images_decoded_once(tmp_path, red, blue, code):
     rewards = function(tmp_path, code)
-    rewards.expect_images()
+    rewards.expect_data((), has_images=True)
     rewards.check_columns([{}])
     with mock.patch.object(image_files, "image_bytes", wraps=image_files.image_bytes) as read:
         total = rewards.score([text(red), text(blue), text(red, blue), text()]).total
@@ -150,7 +150,7 @@ def test_the_pairwise_judge_keeps_prompts_with_other_images_apart(red, blue):
 def test_a_scoring_server_gets_data_uris(red, blue):
     server = Server()
     rewards = opened(type="http", url=server.url)
-    rewards.expect_images()
+    rewards.expect_data((), has_images=True)
     rewards.score([text(red, blue), text()])
     rewards.score([text()])
     first, second = server.asked

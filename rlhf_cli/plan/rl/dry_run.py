@@ -29,7 +29,7 @@ from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks
 from rlhf_cli.reward.dry_run import Workload, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
-from rlhf_cli.reward.rewards import check_reward_models_read_images, open_rewards
+from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
 from rlhf_cli.run.advice import few_steps, length_in_iterations
@@ -100,10 +100,9 @@ def show_plan(
         engine = [("generation.engine=auto", NO_ROOM_FOR_VLLM)]
     config = with_overrides(config, choice.overrides)
     found = planned.estimate(config, fit.gpu_bytes())
-    others = [source for source in config.reward.sources if source.type not in ("model", "classifier")]
-    rewards = open_rewards(replace(config.reward, sources=others), device=None)
-    if bundle.has_images:
-        check_reward_models_read_images(config.reward)
+    # For text, a reward model's config is enough, and the memory plan has read that.
+    opened = [source for source in config.reward.sources if bundle.has_images or not source.is_model]
+    rewards = open_rewards(replace(config.reward, sources=opened), device=None)
     rewards.expect_data(prompts.info, bundle.has_images)
     rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
     num_tokens = longest_prompt(prompts.train)
@@ -123,7 +122,7 @@ def show_plan(
     format = response_format(*bundle[:2])
     workload = Workload(config.num_scored, config.iterations.group_size, config.generation.max_new_tokens)
     trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, workload, episode)
-    if prompts.eval and any(source.held_out_only for source in others):
+    if prompts.eval and any(source.held_out_only for source in opened):
         workload = workload._replace(responses=config.num_evaluations(num_held_out) * num_held_out, group_size=1)
         trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, workload, episode)
     rows += [*found.models, *tools, *rewards.descriptions.items(), *trials, *engine]
