@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.data.kept_images import image_paths
-from rlhf_cli.files import read_rows
 
 ROLLOUTS = "rollouts"  # the folder in a run directory
 SOURCE_PREFIX = "reward/"
@@ -82,42 +81,28 @@ def evaluation_files(run_dir: Path) -> dict[int, Path]:
 
 def read_responses(path: Path) -> ResponseFile:
     """Read one of these files. It is empty if a resumed run has just removed it. Raises OSError."""
-    try:
-        rows, corrupt_lines = read_rows(path, _has_response)
-    except FileNotFoundError:
-        return ResponseFile([], [])
-    return ResponseFile(list(_in_groups(rows)), corrupt_lines)
+    corrupt_lines: list[int] = []
+    return ResponseFile(list(stream_responses(path, corrupt_lines.append)), corrupt_lines)
 
 
-def stream_responses(path: Path) -> Iterator[StoredResponse]:
-    """`read_responses` line by line, without a list of the corrupt lines."""
-
-    def rows() -> Iterator[dict[str, Any]]:
-        with suppress(FileNotFoundError), path.open("rb") as file:
-            for line in file:
-                try:
-                    row = json.loads(line)
-                except (ValueError, RecursionError):
-                    continue
-                if isinstance(row, dict) and _has_response(row):
-                    yield row
-
-    return _in_groups(rows())
-
-
-def _has_response(row: Mapping[str, Any]) -> bool:
-    return isinstance(row.get("response"), str | list)
-
-
-def _in_groups(rows: Iterable[Mapping[str, Any]]) -> Iterator[StoredResponse]:
+def stream_responses(path: Path, on_corrupt: Callable[[int], None] = lambda number: None) -> Iterator[StoredResponse]:
+    """`read_responses` line by line. A last line without its end is still being written, and is not corrupt."""
     group = -1
     last_key = None
-    for row in rows:
-        key = (row.get("group"), row.get("prompt_row"), row.get("prompt"))
-        if key != last_key:  # files in samples/ have no column `group`, but a group's rows are consecutive
-            group += 1
-        last_key = key
-        yield response_of(row, group)
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        for number, line in enumerate((line for line in file if line.endswith(b"\n")), start=1):
+            try:
+                row = json.loads(line)
+            except (ValueError, RecursionError):
+                row = None
+            if not (isinstance(row, dict) and isinstance(row.get("response"), str | list)):
+                on_corrupt(number)
+                continue
+            key = (row.get("group"), row.get("prompt_row"), row.get("prompt"))
+            if key != last_key:  # files in samples/ have no column `group`, but a group's rows are consecutive
+                group += 1
+            last_key = key
+            yield response_of(row, group)
 
 
 def response_of(row: Mapping[str, Any], default_group: int = 0) -> StoredResponse:
