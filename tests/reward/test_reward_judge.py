@@ -179,6 +179,13 @@ def test_the_interval_of_the_position_bias_counts_prompts():
     assert MOSTLY_TIES in bias["sentence"]
 
 
+@pytest.mark.parametrize(("num_ties", "num_consistent", "warns"), [(33, 31, True), (32, 32, False), (63, 0, False)])
+def test_a_judge_of_a_file_that_gives_mostly_ties_gets_a_notice(notice_handler, num_ties, num_consistent, warns):
+    verdicts = [("A", "A")] * num_ties + [("A", "B")] * num_consistent
+    position_bias(BothOrders(number, *pair) for number, pair in enumerate(verdicts))
+    assert [notice.name for notice in notice_handler.notices] == ["judge_ties"] * warns
+
+
 @pytest.mark.parametrize(("step", "num_warnings"), [(0, 1), (2, 0)])
 def test_training_warns_once_of_a_judge_that_gives_mostly_ties(server, capsys, step, num_warnings):
     rewards = opened(server.url, mode="rank")

@@ -7,11 +7,13 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.notices import notify
 from rlhf_cli.reward.judge.prompts import CONSISTENT
 from rlhf_cli.stats.intervals import fraction_estimate
 
 FIRST_POSITION = "first_position_rate"
 CONSISTENCY = "order_consistency"
+MIN_PAIRS_TO_WARN = 64  # with fewer, a usable judge may be inconsistent on half of them by chance
 MOSTLY_TIES = (
     "Most verdicts change with the order, and those pairs count as ties, so this judge tells few responses apart."
     " Try another prompt or a stronger judge."
@@ -34,10 +36,17 @@ class BothOrders(NamedTuple):
         return [*decided, (CONSISTENCY, verdicts in CONSISTENT)]
 
 
-def position_bias(pairs: Iterable[BothOrders]) -> dict[str, Any]:
+def warn_of_ties(who: str, consistent: float, total: int, defer: bool = False) -> None:
+    """Warn if a judge gave the same verdict in both orders on fewer than half of the pairs."""
+    if total >= MIN_PAIRS_TO_WARN and consistent < total / 2:
+        text = f"{who} gave the same verdict in both orders on {consistent:.0f} of {total} pairs"
+        notify("judge_ties", f"{text}. {MOSTLY_TIES}", subject=who, defer=defer)
+
+
+def position_bias(pairs: Iterable[BothOrders], who: str = "the judge") -> dict[str, Any]:
     """Both metrics with 95% intervals over prompts, and a sentence, as JSON values. {} if no pair has both verdicts.
 
-    `first_position_rate` is absent if the judge called every pair a tie.
+    `first_position_rate` is absent if the judge called every pair a tie. See also `warn_of_ties`.
     """
     numbers: dict[Hashable, int] = {}
     observed: dict[str, list[tuple[bool, int]]] = {}
@@ -51,6 +60,7 @@ def position_bias(pairs: Iterable[BothOrders]) -> dict[str, Any]:
         values, prompts = np.array(rows).T
         estimate = fraction_estimate(values, prompts)
         result[name] = {"mean": estimate.mean, "low": estimate.low, "high": estimate.high, "count": len(rows)}
+    warn_of_ties(who, sum(value for value, _ in observed[CONSISTENCY]), len(observed[CONSISTENCY]), defer=True)
     return result | {"sentence": _describe(result)}
 
 

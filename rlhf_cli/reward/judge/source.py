@@ -11,17 +11,15 @@ from itertools import combinations
 from statistics import fmean
 
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.columns import column_of, reference_columns, reference_text
 from rlhf_cli.reward.judge import prompts
 from rlhf_cli.reward.judge.client import VERDICTS, Judge, VerdictStore
-from rlhf_cli.reward.judge.position import CONSISTENCY, MOSTLY_TIES, BothOrders
+from rlhf_cli.reward.judge.position import CONSISTENCY, BothOrders, warn_of_ties
 from rlhf_cli.reward.judge.prompts import Question, Task
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, group_indices
 from rlhf_cli.schema import RewardSourceConfig
 
 DEFAULT_RUBRIC_COLUMN = RewardSourceConfig().rubric_column
-MIN_PAIRS_TO_WARN = 64  # with fewer, a usable judge may be inconsistent on half of them by chance
 
 
 class JudgeSource:
@@ -80,14 +78,8 @@ class JudgeSource:
                 self.stats.observe(name, value)
                 self._since_start.observe(name, value)
         if any(text.response_ids is not None for text in texts):  # for a file, `rlhf score` reports on all rows
-            self._warn_of_ties()
+            warn_of_ties(self.judge.who, *self._since_start.sums.get(CONSISTENCY, (0, 0)))
         return [fmean(results[index]) if results[index] else math.nan for index in range(len(texts))]
-
-    def _warn_of_ties(self) -> None:
-        consistent, total = self._since_start.sums.get(CONSISTENCY, (0, 0))
-        if total >= MIN_PAIRS_TO_WARN and consistent < total / 2:
-            text = f"{self.judge.who} gave the same verdict in both orders on {consistent:.0f} of {total} pairs"
-            notify("judge_ties", f"{text}. {MOSTLY_TIES}", subject=self.name)
 
     def stored_comparisons(self, texts: Sequence[ScoredText]) -> Iterator[BothOrders]:
         """The stored verdicts on the pairs that `score` compares among these texts. Nothing is sent."""

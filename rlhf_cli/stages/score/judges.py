@@ -25,6 +25,7 @@ def measure_judges(config: ScoreConfig, rewards: Rewards) -> dict[str, Any]:
     for judge in ranking_judges(rewards):
         parts = in_parts(scorable_rows(config.data), PART_BATCHES * config.reward.batch_size, whole_groups=True)
         batches = ([text for _, texts in part for text in texts] for part in parts)
-        if result := position_bias(pair for batch in batches for pair in judge.stored_comparisons(batch)):
+        pairs = (pair for batch in batches for pair in judge.stored_comparisons(batch))
+        if result := position_bias(pairs, judge.judge.who):
             results[judge.name] = result
     return results
