@@ -14,13 +14,16 @@ from hypothesis import strategies as st
 
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
-from rlhf_cli.rl.evaluation.selection import difference, evaluation_of, leads
+from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
+from rlhf_cli.rl.evaluation.selection import difference, evaluation_of, leads, on_one_floor
+from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import STAGES, RewardSourceConfig, RuleConfig, build
 from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.raft.selection import select
+from rlhf_cli.stats.means import mean_of
 from tests.support import ROOT
 
 NAN = math.nan
@@ -285,6 +288,27 @@ def test_logged_scores_rank_last_within_their_own_evaluation_too():
     start = evaluation_of(0, held_out("a # a", [0, 9, 1]), False)
     later = evaluation_of(1, held_out("a # d", [-8, 9, 9]), False, start)
     assert later["values"]["reward"] == pytest.approx([-8, -8.1, -8.2])
+
+
+@pytest.mark.parametrize("unscored", [[], [NAN]])
+def test_the_initial_reward_is_reported_on_the_floor_of_the_result(unscored):
+    """Only the last two responses change, by -3 and +5, but the first of them lowers the three penalized ones."""
+    texts = "# # # a a" + " a" * len(unscored)
+    state = RlState("", iteration=1)
+    for iteration, rewards in enumerate(([1, 1, 1, 0, 0], [1, 1, 1, -3, 5])):
+        scores = held_out(texts, rewards + unscored)
+        state.evaluations.append(evaluation_of(iteration, scores, False, *state.evaluations))
+        state.last_eval = mean_of(state.evaluations[-1]["values"]["reward"]).metrics("eval_reward")
+        state.first_eval = state.first_eval or state.last_eval
+    metrics = final_metrics(None, state, Outcome(1))
+    assert metrics["eval_reward"] == pytest.approx((3 * -3.1 + 2) / 5)
+    assert metrics["eval_reward"] - metrics["eval_reward_before"] == pytest.approx(2 / 5)
+
+
+def test_one_floor_leaves_an_unscored_penalized_response_at_the_lowest_score_of_its_tier():
+    start = evaluation_of(0, held_out("a # #", [1, -2, -2]), False)
+    later = evaluation_of(1, held_out("a # #", [1, -5, NAN]), False, start)
+    assert on_one_floor([start, later], "reward").tolist() == [[1, -2, -2], [1, -5, -5]]
 
 
 def test_the_margin_between_evaluations_follows_the_normalization():

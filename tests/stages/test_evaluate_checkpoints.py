@@ -140,6 +140,20 @@ def test_stored_scores_rank_a_truncated_response_below_those_of_other_policies(m
     assert to_rows(config, candidates) == pytest.approx([0.4, 0.5] * 3 + [1, 1])
 
 
+def test_a_third_policy_does_not_lower_the_stored_score_of_a_crash(monkeypatch):
+    """With a single source, the report draws its gains from these scores."""
+    config = compose_stage("evaluate", ["reward.sources=[{type: math}]", "evaluate.samples_per_prompt=1"]).config
+    sample = Sample.from_tokens(np.arange(1), np.arange(2))
+    candidates = []
+    for ending, rewards in (("crash", [0, 1]), ("eos", [1, 1]), ("eos", [-50, 1])):
+        samples = [replace(sample, ending=ending), replace(sample, ending="eos")]
+        questions = SimpleNamespace(prompts="pq")
+        candidates.append(Candidate(SimpleNamespace(path="a"), questions, samples=samples, texts=[None] * 2))
+        record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
+    monkeypatch.setattr("rlhf_cli.stages.evaluate.results.response_columns", lambda *_, score: score)
+    assert to_rows(config, candidates) == [0, 1, -50, 1, 1, 1]
+
+
 def test_unscored_responses_count_neither_in_a_gain_nor_in_a_win_rate():
     results = evaluated(("a", 0, [0, 1, 0, 1]), ("b", 0, [1, None, None, None]))
     assert (results["policies"]["b"]["reward"], results["policies"]["b"]["gain"]) == (1, 0.5)
