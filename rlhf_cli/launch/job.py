@@ -68,7 +68,8 @@ def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = 
         tell(note)
     config = _checked(composed, run_dir, weights_needed)
     for problem in request_warnings(config):
-        notices.notify("ignored_option", str(problem))
+        if state_of(composed, run_dir) != "finished":  # its inputs may have been cleaned since
+            notices.notify("ignored_option", str(problem))
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
             for named, state in compare_request(original, read_manifest(original), composed.values):

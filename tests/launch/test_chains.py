@@ -140,6 +140,7 @@ def test_an_unused_option_is_printed_once_and_stored(rlhf, monkeypatch):
     monkeypatch.setattr(job, "run_job", ranks)
     assert rlhf("ppo", "reward.batch_size=2").count("warning: reward.batch_size") == 1
     assert [entry["name"] for entry in read_manifest(Path("runs/ppo"))["alarms"]] == ["ignored_option"]
+    assert "warning" not in rlhf("ppo", "reward.batch_size=2"), "a finished run starts nothing"
 
 
 def test_touched_copied_and_deleted_inputs_are_no_change(rlhf, tmp_path, monkeypatch, capsys):
