@@ -179,6 +179,15 @@ def test_the_interval_of_the_position_bias_counts_prompts():
     assert MOSTLY_TIES in bias["sentence"]
 
 
+def test_judges_on_one_server_get_a_notice_each(server, notice_handler):
+    batch = [replace(text, response_ids=np.zeros(1)) for text in texts("a", "b")]
+    for name in ("style", "facts"):
+        rewards = opened(server.url, mode="rank", name=name)
+        for _ in range(64):
+            scores(rewards, batch)
+    assert [notice.message.split()[2] for notice in notice_handler.notices] == ["'facts'", "'style'"]
+
+
 @pytest.mark.parametrize(("num_ties", "num_consistent", "warns"), [(33, 31, True), (32, 32, False), (63, 0, False)])
 def test_a_judge_of_a_file_that_gives_mostly_ties_gets_a_notice(notice_handler, num_ties, num_consistent, warns):
     verdicts = [("A", "A")] * num_ties + [("A", "B")] * num_consistent

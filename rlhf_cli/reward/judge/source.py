@@ -78,7 +78,7 @@ class JudgeSource:
                 self.stats.observe(name, value)
                 self._since_start.observe(name, value)
         if any(text.response_ids is not None for text in texts):  # for a file, `rlhf score` reports on all rows
-            warn_of_ties(self.judge.who, *self._since_start.sums.get(CONSISTENCY, (0, 0)))
+            warn_of_ties(f"the judge {self.name!r}", *self._since_start.sums.get(CONSISTENCY, (0, 0)))
         return [fmean(results[index]) if results[index] else math.nan for index in range(len(texts))]
 
     def stored_comparisons(self, texts: Sequence[ScoredText]) -> Iterator[BothOrders]:

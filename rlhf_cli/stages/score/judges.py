@@ -26,6 +26,6 @@ def measure_judges(config: ScoreConfig, rewards: Rewards) -> dict[str, Any]:
         parts = in_parts(scorable_rows(config.data), PART_BATCHES * config.reward.batch_size, whole_groups=True)
         batches = ([text for _, texts in part for text in texts] for part in parts)
         pairs = (pair for batch in batches for pair in judge.stored_comparisons(batch))
-        if result := position_bias(pairs, judge.judge.who):
+        if result := position_bias(pairs, f"the judge {judge.name!r}"):
             results[judge.name] = result
     return results
