@@ -32,9 +32,12 @@ def record_findings(run_dir: Path, analyze: Callable[[], Sequence[Analysis]]) ->
         return []
 
 
-def brief_lines(analysis: Analysis) -> list[str]:
-    """A closing line for the strongest finding of each source. Its rates are omitted, since they need caveats."""
-    return [f"finding: {describe_preference(finding)}" for finding in strongest(analysis.favored, 1)]
+def brief_lines(analysis: Analysis, width: int) -> Iterator[str]:
+    """Closing lines: each source's strongest finding, without rates, and its override if that needs no wrapping."""
+    for finding in strongest(analysis.favored, 1):
+        yield f"finding: {describe_preference(finding)}"
+        if finding.rule and len(override := rules_override([*analysis.rules, finding.rule])) <= width:
+            yield f"If that is unwanted, add this to a new run:\n{override}"
 
 
 def summary_lines(analysis: Analysis) -> Iterator[str]:

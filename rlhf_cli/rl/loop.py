@@ -476,13 +476,14 @@ class IterationLoop(Generic[StateT]):
     def _record_findings(self, outcome: Outcome) -> list[str]:
         """Store and log the findings, and return their closing lines. Rank 0 only."""
         run = self.run
+        assert run.display is not None
         analyses = record_findings(run.run_dir, partial(analyze_run, run.run_dir))
         lines = [line for analysis in analyses for line in summary_lines(analysis)]
         if lines and outcome.iteration != self.state.iteration:
             lines.append(f"The findings cover all {self.state.iteration} iterations, also those after model/.")
         for line in lines:
             run.detail(line)
-        return [line for analysis in analyses for line in brief_lines(analysis)]
+        return [line for analysis in analyses for line in brief_lines(analysis, run.display.width)]
 
     def _save_final_state(self) -> None:
         """Try to save a checkpoint. The run is complete already, so neither a full disk nor a kill can lose it."""

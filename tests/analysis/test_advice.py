@@ -1,12 +1,13 @@
 """Which traits get a rule, and whether the printed override can be pasted."""
 
+import shlex
 import subprocess
 
 import pytest
 import yaml
 
 from rlhf_cli.analysis.findings import FINDINGS, analyze_run, read_findings
-from rlhf_cli.analysis.summary import summary_lines
+from rlhf_cli.analysis.summary import brief_lines, summary_lines
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.schema import to_dict
@@ -131,6 +132,14 @@ def test_the_override_composes_and_keeps_the_rules_of_the_run(tmp_path, stage, r
     assert kept == config.reward.rules
     assert (added.pattern, added.action, added.score) == (r"(?i)\bindeed\b", "score", -1)
     assert printed_override(changed) == []
+
+
+def test_the_closing_lines_offer_an_override_only_if_it_fits_in_one_line(tmp_path):
+    analysis = analyzed(tmp_path)
+    finding, advice = brief_lines(analysis, 80)
+    override = advice.splitlines()[1]
+    assert shlex.split(override) == [f"reward.rules=[{analysis.favored[0].rule}]"]
+    assert list(brief_lines(analysis, len(override) - 1)) == [finding]
 
 
 def test_unscored_responses_are_skipped(tmp_path):
