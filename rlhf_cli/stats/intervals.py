@@ -22,10 +22,6 @@ class Estimate(NamedTuple):
     high: float
     num_prompts: int
 
-    def exceeds_error(self) -> bool:
-        """Return whether the mean is positive by more than one standard error."""
-        return self.stderr is not None and self.mean > self.stderr
-
     def as_fraction(self) -> str:
         return f"{self.mean:.3f} ({self.low:.3f} to {self.high:.3f})"
 

@@ -52,6 +52,13 @@ def test_the_best_of_ten_guesses_is_rarely_called_better_than_chance():
     assert passing(10) < 0.06 < 0.1 < passing(1)
 
 
+def test_one_pair_more_than_the_length_baseline_is_no_lead_at_any_size():
+    """Such a lead equals its standard error, so rounding must not decide."""
+    for size in range(40, 80):
+        length = (np.arange(size) >= 3).astype(float)
+        assert verdict(np.arange(size) >= 2, length)["no_better_than"] == "length", size
+
+
 def test_many_pairs_of_few_prompts_prove_little():
     correct = np.repeat([1, 1, 1, 0], 50)
     assert verdict(correct, np.zeros(200))["no_better_than"] is None

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.stats.intervals import Estimate, fraction_estimate, mean_estimate
-from rlhf_cli.stats.means import Z_95
+from rlhf_cli.stats.means import Z_95, Mean
 
 CHANCE = "chance"
 LENGTH = "length"
@@ -68,11 +68,12 @@ def make_verdict(
     for name, baseline in baselines.items():
         own = fraction_estimate(baseline.correct, prompts, weights)
         lead = mean_estimate(correct - baseline.correct, prompts, weights)
+        is_ahead = Mean(lead.mean, lead.stderr, lead.num_prompts).exceeds(1.0)
         if name != CHANCE:
-            outcome = _against_baseline(lead, is_guessing=own.low <= chance)
+            outcome = _against_baseline(lead, is_ahead, is_guessing=own.low <= chance)
         elif _beats_chance(accuracy, chance, num_candidates):
             outcome = BETTER
-        elif lead.exceeds_error() and cross_validated and _beats_chance(cross_validated, chance, MOST_CANDIDATES):
+        elif is_ahead and cross_validated and _beats_chance(cross_validated, chance, MOST_CANDIDATES):
             outcome = PROBABLY_BETTER
         else:
             outcome = NO_BETTER
@@ -105,11 +106,11 @@ def make_verdict(
     }
 
 
-def _against_baseline(lead: Estimate, is_guessing: bool) -> str:
+def _against_baseline(lead: Estimate, is_ahead: bool, is_guessing: bool) -> str:
     """`is_guessing`: the baseline cannot be told from chance, so it explains nothing that the model has learned."""
     if lead.low > 0:
         return BETTER
-    return PROBABLY_BETTER if lead.exceeds_error() or (is_guessing and lead.mean > 0) else NO_BETTER
+    return PROBABLY_BETTER if is_ahead or (is_guessing and lead.mean > 0) else NO_BETTER
 
 
 def _beats_chance(accuracy: Estimate, chance: float, num_candidates: int) -> bool:
