@@ -31,6 +31,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.schema import ScoreConfig
 from rlhf_cli.schema.reward import source_names
+from rlhf_cli.stages.score.judges import ranking_judges
 from rlhf_cli.stages.score.rows import scorable_rows
 
 PROBES_FILE = "probes.jsonl"
@@ -141,13 +142,9 @@ def describe_plan(plan: ProbePlan, rewards: Rewards) -> list[tuple[str, str]]:
     texts = [text for probed in plan.responses[:SAMPLE_ROWS] for text in probed.changed.values()]
     for source in rewards.sources:
         if isinstance(source, JudgeSource) and texts:
-            workload = Workload(2 * plan.num_changed, 2) if _ranks(source) else Workload(total, 1)
+            workload = Workload(2 * plan.num_changed, 2) if source in ranking_judges(rewards) else Workload(total, 1)
             rows.append((f"probe requests to {source.name}", describe_judge(source, texts, workload)))
     return rows
-
-
-def _ranks(source: Any) -> bool:
-    return isinstance(source, JudgeSource) and source.config.mode == "rank"
 
 
 def score_probes(run: Run[ScoreConfig], plan: ProbePlan, rewards: Rewards, parts: Path) -> list[dict[str, Any]]:
@@ -163,7 +160,8 @@ def score_probes(run: Run[ScoreConfig], plan: ProbePlan, rewards: Rewards, parts
                 stored[path] = lines
     written = broadcast_object(set(stored))
     done = sum(len(batch) for path, batch in zip(paths, batches, strict=True) if path in written)
-    work = sum(2 * plan.num_changed if _ranks(s) else plan.num_changed + len(plan.responses) for s in rewards.sources)
+    ranking = ranking_judges(rewards)
+    work = sum(plan.num_changed + (plan.num_changed if s in ranking else len(plan.responses)) for s in rewards.sources)
     progress = Progress(run, done, len(plan.responses), "probed response", len(plan.responses) / max(1, work))
     for path, batch in zip(paths, batches, strict=True):
         if path in written:
@@ -191,7 +189,7 @@ def _probe_lines(
     originals = [probed.original for probed in batch]
     changes = [(index, name, text) for index, probed in enumerate(batch) for name, text in probed.changed.items()]
     pairs = [replace(t, group=group) for group, (i, _, text) in enumerate(changes) for t in (originals[i], text)]
-    unasked = {source.name: dict.fromkeys(range(len(batch)), 0.5) for source in rewards.sources if _ranks(source)}
+    unasked = {source.name: dict.fromkeys(range(len(batch)), 0.5) for source in ranking_judges(rewards)}
     first = score_on_all_ranks(rewards, originals, run.ranks, progress.advance, unasked)
     known = {
         name: {2 * group: float(scores[index]) for group, (index, _, _) in enumerate(changes)}
