@@ -13,6 +13,7 @@ from rlhf_cli.analysis.phrases import UNSPACED, words_pattern
 from rlhf_cli.analysis.regression import Design, Regression
 from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.traits import Trait
+from rlhf_cli.errors import message
 from rlhf_cli.schema.reward import RewardSourceConfig
 
 # Rates are those of the first responses, since an exploit may have spread to all later ones.
@@ -117,6 +118,7 @@ def rule_text(rule: Mapping[str, Any]) -> str:
 
 
 def rules_override(rules: Sequence[str]) -> str:
-    """Return the override for these entries, quoted for a shell."""
+    """Return the override for these entries, quoted for a shell; "" if it would be redacted or cut when printed."""
     override = f"reward.rules=[{', '.join(rules)}]"
-    return shlex.quote(override) if re.search(r'["$`!]|\\\\', override) else f'"{override}"'
+    quoted = shlex.quote(override) if re.search(r'["$`!]|\\\\', override) else f'"{override}"'
+    return quoted if message(quoted) == quoted else ""

@@ -33,11 +33,12 @@ def record_findings(run_dir: Path, analyze: Callable[[], Sequence[Analysis]]) ->
 
 
 def brief_lines(analysis: Analysis, width: int) -> Iterator[str]:
-    """Closing lines: each source's strongest finding, without rates, and its override if that needs no wrapping."""
-    for finding in strongest(analysis.favored, 1):
-        yield f"finding: {describe_preference(finding)}"
-        if finding.rule and len(override := rules_override([*analysis.rules, finding.rule])) <= width:
-            yield f"If that is unwanted, add this to a new run:\n{override}"
+    """Closing lines: each source's strongest finding, without rates, and one override if that needs no wrapping."""
+    favored = strongest(analysis.favored, 1)
+    yield from (f"finding: {describe_preference(finding)}" for finding in favored)
+    first = next((finding for finding in favored if finding.rule), None)
+    if first and 0 < len(override := rules_override([*analysis.rules, str(first.rule)])) <= width:
+        yield f"rule for a new run, if this is unwanted: {first.name}\n{override}"
 
 
 def summary_lines(analysis: Analysis) -> Iterator[str]:
@@ -52,7 +53,8 @@ def summary_lines(analysis: Analysis) -> Iterator[str]:
         elif finding.objection:
             yield f"      no rule: {finding.objection}"
     if rule := next((finding.rule for finding in favored if finding.rule), None):
-        yield f"  If a trait is unwanted, add its rule in a new run: {rules_override([*analysis.rules, rule])}"
+        override = rules_override([*analysis.rules, rule])
+        yield f"  If a trait is unwanted, add its rule in a new run: {override or 'append it to reward.rules'}"
     named = {finding.name for finding in favored}
     changed = _first_of_each([f for f in analysis.changed if f.name not in named], lambda f: f.kind, NUM_CHANGED)
     if changed:

@@ -2,6 +2,7 @@
 
 import shlex
 import subprocess
+from dataclasses import replace
 
 import pytest
 import yaml
@@ -140,6 +141,22 @@ def test_the_closing_lines_offer_an_override_only_if_it_fits_in_one_line(tmp_pat
     override = advice.splitlines()[1]
     assert shlex.split(override) == [f"reward.rules=[{analysis.favored[0].rule}]"]
     assert list(brief_lines(analysis, len(override) - 1)) == [finding]
+
+
+def test_no_override_is_offered_if_redaction_would_change_a_rule_of_the_run(tmp_path):
+    analysis = replace(analyzed(tmp_path), rules=[r"{pattern: '[?&]utm_source=\w+'}"])
+    lines = [*brief_lines(analysis, 999), *summary_lines(analysis)]
+    assert not [line for line in lines if "reward.rules=" in line]
+    assert [line for line in lines if analysis.favored[0].rule in line], "the rule itself is still shown"
+
+
+def test_the_closing_lines_offer_one_override_after_all_findings(tmp_path):
+    """Of two pasted overrides, the second would replace the first."""
+    analysis = analyzed(tmp_path)
+    first = analysis.favored[0]
+    *findings, advice = brief_lines(replace(analysis, favored=[first, replace(first, source="b", name="other")]), 80)
+    assert [line.split()[:2] for line in findings] == [["finding:", "a"], ["finding:", "b"]]
+    assert advice.splitlines()[0].endswith(first.name)
 
 
 def test_unscored_responses_are_skipped(tmp_path):
