@@ -13,7 +13,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, PromptDataConfig, SourceConfig
-from rlhf_cli.stages.score import scorable_rows
+from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.conversations import ASKED, CHAT, FUNCTION, SCHEMA, TOOLS, save, say
 from tests.support.data_tokenizers import byte_bpe
 

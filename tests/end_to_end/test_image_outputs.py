@@ -26,7 +26,7 @@ from rlhf_cli.report.runs import read_run
 from rlhf_cli.reward import open_reward
 from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages.raft.store import ResponseStore
-from rlhf_cli.stages.score import survey_rows
+from rlhf_cli.stages.score.rows import survey_rows
 from tests.support.http_server import Server, completion, sent_reds
 from tests.support.image_data import images_of
 from tests.support.image_families import write_image, write_image_model

@@ -18,7 +18,7 @@ from rlhf_cli.rollout.request import Response
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import PromptDataConfig, RewardConfig, SourceConfig, build
-from rlhf_cli.stages.score import scorable_rows
+from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import write_rows
 

@@ -22,6 +22,8 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig, ScoreConfig, SourceConfig
 from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages import score
+from rlhf_cli.stages.score.results import summarise
+from rlhf_cli.stages.score.rows import survey_rows
 from tests.support.reward_models import write_decoder, write_run
 from tests.support.stage_cases import run_stage, write_pairs, write_rows
 
@@ -128,7 +130,7 @@ def test_a_line_for_every_kind_of_row(run_on_ranks: Any, tmp_path: Path) -> None
 def test_rows_without_a_reply_are_counted_or_end_the_run(tmp_path: Path) -> None:
     def count(*rows: Any, **options: Any) -> dict[str, Any]:
         settings = SourceConfig(path=str(write_rows(tmp_path / "talk.jsonl", rows)), **options)
-        (tally,), _ = score.survey_rows(settings, open_sources(settings, settings.path))
+        (tally,), _ = survey_rows(settings, open_sources(settings, settings.path))
         return tally
 
     rows = {"messages": TALK}, {"messages": TALK[:1]}, {"messages": 3}
@@ -145,7 +147,7 @@ def test_rows_without_a_reply_are_counted_or_end_the_run(tmp_path: Path) -> None
 
 def test_accuracy_by_hand() -> None:
     texts = {"chosen": "a", "rejected": "b", "responses": []}
-    metrics_of = lambda lines: score.summarise([texts | line for line in lines], ScoreSummaryConfig())
+    metrics_of = lambda lines: summarise([texts | line for line in lines], ScoreSummaryConfig())
     scored = [(3.0, 1.0), (0.0, 2.0), (1.0, 1.0)]
     paired = metrics_of([{"chosen_score": a, "rejected_score": b, "score_margin": a - b} for a, b in scored])
     # right: 1, 0 and a tie, which counts half: mean 1/2, std sqrt(1/6), over sqrt(3)
