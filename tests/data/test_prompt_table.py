@@ -26,6 +26,7 @@ from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.run.data import shared_prompts
 from rlhf_cli.run.data.images import has_images
+from rlhf_cli.run.data.leakage import record_prompts
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.schema import EnvironmentConfig, PromptDataConfig
 from tests.support.data_tokenizers import byte_bpe
@@ -120,7 +121,8 @@ def test_a_warm_start_builds_no_row_and_reports_the_same(tmp_path, monkeypatch):
     second = prepare(path, warm.append, **options)
     assert (len(second.train), second.longest(1), has_images(second), second[2:]) == (6, 3, False, first[2:])
     assert [line for line in warm if str(first.entry) not in line] == cold
-    assert "2 of 2 evaluation prompts" in warm[-1]
+    record_prompts(tmp_path, second.train, second.eval)
+    assert "2 of 2 evaluation rows" in warm[-1]
 
 
 def test_a_document_is_stored_and_decoded_once_for_all_its_prompts(tmp_path):
