@@ -213,8 +213,10 @@ def nan_to_none(values: Tensor | np.floating) -> Any:
     return None if math.isnan(plain) else plain
 
 
-def open_rewards(config: RewardConfig, device: torch.device | None, load: LoadModel = load_classifier) -> Rewards:
-    """Open every source of a config, models on `device`. load: makes the models, see LoadModel.
+def open_rewards(
+    config: RewardConfig, device: torch.device | None, load: LoadModel = load_classifier, skips_models: bool = False
+) -> Rewards:
+    """Open the sources of a config, models on `device`. load: makes the models, see LoadModel.
 
     Without a device models are found and checked, but not loaded, and the result has descriptions only.
     Raises RlhfError for a source that cannot be opened.
@@ -225,6 +227,8 @@ def open_rewards(config: RewardConfig, device: torch.device | None, load: LoadMo
         key = f"reward.sources[{number}]"
         opened: Any
         match source.type:
+            case "model" | "classifier" if skips_models:
+                continue
             case "model" | "classifier":
                 opened = info = inspect_model(source, key, config.normalizes_models)
                 if device is not None:
@@ -247,7 +251,8 @@ def open_rewards(config: RewardConfig, device: torch.device | None, load: LoadMo
         sources.append(opened)
         weight = "" if source.weight == 1 else f", weight {source.weight:g}"
         descriptions[f"reward {name}"] = opened.description + weight
-    return Rewards(config, sources, descriptions, context)
+    kept = [source for source in config.sources if not (skips_models and source.is_model)]
+    return Rewards(replace(config, sources=kept), sources, descriptions, context)
 
 
 # --- from Python

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -101,8 +100,7 @@ def show_plan(
     config = with_overrides(config, choice.overrides)
     found = planned.estimate(config, fit.gpu_bytes())
     # For text, a reward model's config is enough, and the memory plan has read that.
-    opened = [source for source in config.reward.sources if bundle.has_images or not source.is_model]
-    rewards = open_rewards(replace(config.reward, sources=opened), device=None)
+    rewards = open_rewards(config.reward, device=None, skips_models=not bundle.has_images)
     rewards.expect_data(prompts.info, bundle.has_images)
     rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
     num_tokens = longest_prompt(prompts.train)
@@ -122,7 +120,7 @@ def show_plan(
     format = response_format(*bundle[:2])
     workload = Workload(config.num_scored, config.iterations.group_size, config.generation.max_new_tokens)
     trials = try_on_prompt(rewards.subset(held_out_only=False), prompts.train, format, workload, episode)
-    if prompts.eval and any(source.held_out_only for source in opened):
+    if prompts.eval and any(source.held_out_only for source in rewards.config.sources):
         workload = workload._replace(responses=config.num_evaluations(num_held_out) * num_held_out, group_size=1)
         trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, workload, episode)
     rows += [*found.models, *tools, *rewards.descriptions.items(), *trials, *engine]

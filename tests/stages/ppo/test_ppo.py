@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.errors import RlhfError
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.alarms import EXPLAINED
@@ -133,6 +134,12 @@ def test_a_tax_on_the_pretraining_text_gets_a_warning(ppo, tmp_path, capsys, tra
     ppo.run(tmp_path / "run", *words)
     for printed in (capsys.readouterr().err, beside(tmp_path / "run", "said").read_text()):
         assert set(re.findall(r"(\d+ of \d+) rows of eval.tax_path", printed)) == ({shared} if shared else set())
+
+
+def test_a_dry_run_names_a_source_by_its_place_in_the_config(ppo):
+    sources = f"reward.sources=[{{path: {ppo.reward}}}, {{type: function, function: math.absent}}]"
+    with pytest.raises(RlhfError, match=r"reward\.sources\[1\]"):
+        dry_run(compose_stage("ppo", ppo.words(sources)).config, 1)
 
 
 # --- cut short, and started again
