@@ -16,10 +16,8 @@ from typing import Any, Generic, TypeVar
 import numpy as np
 from torch import Tensor
 
-from rlhf_cli.analysis.findings import analyze_run
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
-from rlhf_cli.analysis.summary import brief_lines, record_findings, summary_lines
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.agent.terms import Terms
@@ -59,7 +57,7 @@ from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.metrics import Clock, Work, iteration_flops
 from rlhf_cli.rl.models import POLICY, Models
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rl.samples import response_rows, show_samples, write_samples
+from rlhf_cli.rl.samples import report_findings, response_rows, show_samples, write_samples
 from rlhf_cli.rl.scoring import CollectingFailed
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import JobFailed
@@ -459,7 +457,7 @@ class IterationLoop(Generic[StateT]):
             if config.selection and config.selection.rule == "paired":
                 kept_step = max(1, outcome.iteration)  # the responses of iteration 1 are the initial policy's
             run.show_results(metrics, summary, kept_step=kept_step)
-            findings = self._record_findings(outcome)
+            findings = report_findings(run, outcome.iteration, state.iteration)
         selection = selection_entry(config, state, outcome)
         output = self.models.writers[POLICY].output()
         keeps_state = config.models.keeps_final_state and not state.halted
@@ -472,18 +470,6 @@ class IterationLoop(Generic[StateT]):
             result = [*describe_gain(config, state, outcome, metrics), model]
             run.show_closing_lines(result, [*self._describe(outcome, policies), *findings])
         return metrics
-
-    def _record_findings(self, outcome: Outcome) -> list[str]:
-        """Store and log the findings, and return their closing lines. Rank 0 only."""
-        run = self.run
-        assert run.display is not None
-        analyses = record_findings(run.run_dir, partial(analyze_run, run.run_dir))
-        lines = [line for analysis in analyses for line in summary_lines(analysis)]
-        if lines and outcome.iteration != self.state.iteration:
-            lines.append(f"The findings cover all {self.state.iteration} iterations, also those after model/.")
-        for line in lines:
-            run.detail(line)
-        return [line for analysis in analyses for line in brief_lines(analysis, run.display.width)]
 
     def _save_final_state(self) -> None:
         """Try to save a checkpoint. The run is complete already, so neither a full disk nor a kill can lose it."""

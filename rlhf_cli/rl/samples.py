@@ -6,9 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.analysis.findings import Analysis, compare_policies
+from rlhf_cli.analysis.findings import Analysis, analyze_run, compare_policies
 from rlhf_cli.analysis.stored import StoredResponse
-from rlhf_cli.analysis.summary import record_findings, summary_lines
+from rlhf_cli.analysis.summary import brief_lines, record_findings, summary_lines
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.shown_images import prompt_end
@@ -76,6 +76,18 @@ def show_samples(
     assert run.display is not None
     run.display.grid(Table(f"iteration {iteration}", names, cells), lines=True, is_detail=True)
     log.text("samples", for_tensorboard(names, cells), iteration)
+
+
+def report_findings(run: Run[RlConfig], delivered: int, num_iterations: int) -> list[str]:
+    """Store and log the findings of a finished run, and return their closing lines. Rank 0 only."""
+    assert run.display is not None
+    analyses = record_findings(run.run_dir, lambda: analyze_run(run.run_dir))
+    lines = [line for analysis in analyses for line in summary_lines(analysis)]
+    if lines and delivered != num_iterations:
+        lines.append(f"The findings cover all {num_iterations} iterations, also those after model/.")
+    for line in lines:
+        run.detail(line)
+    return [line for analysis in analyses for line in brief_lines(analysis, run.display.width)]
 
 
 def show_changes(run: Run[Any], policies: Mapping[str, Sequence[Sample]]) -> None:
