@@ -54,7 +54,7 @@ def summary_lines(analysis: Analysis) -> Iterator[str]:
             yield f"      no rule: {finding.objection}"
     if rule := next((finding.rule for finding in favored if finding.rule), None):
         override = rules_override([*analysis.rules, rule])
-        yield f"  If a trait is unwanted, add its rule in a new run: {override or 'append it to reward.rules'}"
+        yield "  If a trait is unwanted, add its rule " + (f"in a new run: {override}" if override else "to a new run.")
     named = {finding.name for finding in favored}
     changed = _first_of_each([f for f in analysis.changed if f.name not in named], lambda f: f.kind, NUM_CHANGED)
     if changed:

@@ -216,7 +216,7 @@ def nan_to_none(values: Tensor | np.floating) -> Any:
 def open_rewards(
     config: RewardConfig, device: torch.device | None, load: LoadModel = load_classifier, skips_models: bool = False
 ) -> Rewards:
-    """Open the sources of a config, models on `device`. load: makes the models, see LoadModel.
+    """Open the sources of a config, models on `device`. `skips_models` omits them; that is only for checks.
 
     Without a device models are found and checked, but not loaded, and the result has descriptions only.
     Raises RlhfError for a source that cannot be opened.

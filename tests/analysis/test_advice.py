@@ -147,6 +147,7 @@ def test_no_override_is_offered_if_redaction_would_change_a_rule_of_the_run(tmp_
     analysis = replace(analyzed(tmp_path), rules=[r"{pattern: '[?&]utm_source=\w+'}"])
     lines = [*brief_lines(analysis, 999), *summary_lines(analysis)]
     assert not [line for line in lines if "reward.rules=" in line]
+    assert "  If a trait is unwanted, add its rule to a new run." in lines
     assert [line for line in lines if analysis.favored[0].rule in line], "the rule itself is still shown"
 
 
