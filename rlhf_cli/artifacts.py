@@ -7,20 +7,30 @@ same ModelError. Only manifests, JSON files and the headers of the weights are r
 from __future__ import annotations
 
 import difflib
-import json
 import os
 import re
-import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from datetime import datetime, timezone
+from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.files import Stamps, digest_tree, read_yaml, stamp_files, write_json
+from rlhf_cli.errors import ModelError
+from rlhf_cli.files import Stamps, digest_tree, stamp_files
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
+from rlhf_cli.store.layout import (
+    ADAPTER,
+    CONFIG,
+    LAST_MODEL,
+    MANIFEST,
+    model_files,
+)
+from rlhf_cli.store.locate import find_input, model_in, run_of
+from rlhf_cli.store.manifest import (
+    read_json_object,
+    read_manifest,
+)
 from rlhf_cli.stored_heads import (
     GENERATES,
     VALUE_HEAD,
@@ -32,35 +42,8 @@ from rlhf_cli.stored_heads import (
     stored_moments,
 )
 
-MANIFEST, CONFIG, ADAPTER = "manifest.json", "config.json", "adapter_config.json"
-MANIFEST_VERSION = 2
-MANIFEST_TYPES = {
-    "base_model": str,
-    "base_digest": str,
-    "template": str,
-    "commits": dict,
-    "started_by": str,
-    "derived": dict,
-    "memory_plan": dict,
-    "made_from": dict,
-    "output_files": dict,
-    "last_model": dict,
-    "code_changes": list,
-}
-PARTS_VERSION = 1
-PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
-OLD_PARTS = ".scores"  # the same in a run of score from release 0.1.0
-PARTS_VERSION_FILE = "version.json"  # in PARTS
-JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the same
-EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
-OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see run/out_of_memory.py
-LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest
-REPLACED = ".replaced"  # beside a run: the runs that resume=redo has set aside
-COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
 # Options of a reward source or a judge that affect how it is called, but not its results.
 CALL_OPTIONS = ("timeout", "retries", "parallel", "price", "workers", "dry_run_request")
-_manifest_lock = threading.Lock()  # any thread may store a notice
-RERUN = "; run that stage again in a new run_dir"
 HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)?")
 NAMES = {"policy": "a policy", "reward": "a reward model", "gguf": "a GGUF file"}
 MADE_BY = {"policy": "rlhf sft", "reward": "rlhf rm"}
@@ -76,144 +59,6 @@ TOKENIZER_FILES = ("*token*", "*vocab*", "*.model", "*.tiktoken")  # also of tok
 LOADED_PATTERNS = ("*.safetensors", "*config.json", "tokenizer*", "*.jinja")
 # The files of a base that affect an adapter's outputs, except for generation_config.json.
 BASE_PATTERNS = (*LOADED_PATTERNS, *TOKENIZER_FILES, "merges.txt", "*.py")
-
-
-# --- runs
-
-
-def read_manifest(run_dir: Path) -> dict[str, Any]:
-    """The manifest of a run directory, or {} when there is none (yet). Raises ModelError when it is corrupt."""
-    path = run_dir / MANIFEST
-    if not path.is_file():
-        return {}
-    manifest = _read_json(path, RERUN)
-    output = manifest.get("output") or {}
-    if not (isinstance(output, dict) and all(isinstance(output.get(key, ""), str) for key in ("kind", "path"))):
-        raise ModelError(f"{path} is corrupt (its output is {output!r}){RERUN}")
-    for key, kind in MANIFEST_TYPES.items():
-        if not isinstance(manifest.get(key), kind | None):
-            raise ModelError(f"{path} is corrupt (its {key} is {manifest[key]!r}){RERUN}")
-    return manifest
-
-
-def describe_memory_plan(manifest: Mapping[str, Any]) -> str:
-    """Return the memory options that a run chose at its last start; empty if it chose none."""
-    plan = manifest.get("memory_plan") or {}
-    restarts = f" (after running out of memory in {', '.join(phases)})" if (phases := plan.get("out_of_memory")) else ""
-    return f"{plan.get('arguments', '')}{restarts}"
-
-
-def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a run's nested config, with the numbers that the run derived in place of "auto"."""
-    result = dict(values)
-    for key, number in (manifest.get("derived") or {}).items():
-        section, _, name = key.partition(".")
-        unset = "measured" if key == "generation.max_new_tokens" else "auto"
-        if isinstance(options := result.get(section), Mapping) and options.get(name) == unset:
-            result[section] = {**options, name: number}
-    return result
-
-
-def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
-    """A phrase for each edit of the user's code that a run accepted, without the file's directory."""
-    changes = [change for change in manifest.get("code_changes") or [] if isinstance(change, dict)]
-    phrases = (f"{Path(str(change.get('path'))).name} was edited after step {change.get('step')}" for change in changes)
-    return list(dict.fromkeys(phrases))
-
-
-def update_manifest(run_dir: Path, **changes: Any) -> None:
-    """Change some entries of the manifest; a `status` that ends the run sets `finished`."""
-    with _manifest_lock:
-        manifest = read_manifest(run_dir) | changes
-        if changes.get("status") in ("complete", "failed", "interrupted"):
-            manifest = finished_manifest(run_dir, manifest)
-        write_json(run_dir / MANIFEST, manifest)
-
-
-def finished_manifest(run_dir: Path, manifest: dict[str, Any]) -> dict[str, Any]:
-    """Add the time and, if the run has made a model, its files, so that later runs need not read them to compare."""
-    output = manifest.get("output") or {}
-    has_model = manifest["status"] == "complete" and output.get("format") in ("hf", "peft")
-    files = {"output_files": stamp_files(model_files(run_dir / output["path"]))} if has_model else {}
-    return manifest | files | {"finished": utc_now()}
-
-
-def is_checkpoint(place: Path) -> bool:
-    """Whether a directory is a checkpoint. Once its model is written, it also has the manifest of a finished run."""
-    return (place / "loop_state.json").is_file()
-
-
-def utc_now() -> str:
-    return datetime.now(timezone.utc).isoformat(timespec="seconds")
-
-
-def has_iterations(run_dir: Path) -> bool:
-    """Whether responses of a RAFT iteration are there, from which the run goes on even without a checkpoint."""
-    return any(path.stat().st_size for path in (run_dir / "samples").glob("*iteration_*/*.jsonl"))
-
-
-def run_of(place: Path) -> Path | None:
-    """The run directory that `place` is, or is the model of; None for a directory that no run made."""
-    if read_manifest(place) or ((place / "config.yaml").is_file() and not (place / CONFIG).is_file()):
-        return place
-    output = read_manifest(place.parent).get("output") or {}
-    return place.parent if output.get("path") == place.name else None
-
-
-def model_in(place: Path) -> Path:
-    """The directory of a model's files, given that directory or its run."""
-    with suppress(ModelError):
-        return place / str((read_manifest(place).get("output") or {}).get("path", ""))
-    return place
-
-
-def find_input(
-    run_dir: Path,
-    manifest: Mapping[str, Any],
-    recorded: str,
-    is_same: Callable[[Path], bool],
-    exists: Callable[[Path], bool] = os.path.exists,
-) -> Path:
-    """Find a parent, base or file that a run read: relative to the run first, and then at its recorded path.
-
-    If it is in both places, a copy of a run takes its own, and a moved run the one with the recorded content. The
-    result may be missing or have other content, which the caller reports.
-
-    Args:
-        recorded: The absolute path that it had.
-        is_same: Whether a candidate has the recorded content.
-    """
-    here = run_dir.resolve()
-    if here.parent.name == REPLACED:
-        here = here.parent  # which is beside its parents, as the run was
-    found = []
-    for origin in _origins(here, manifest, Path(recorded)):
-        place = Path(os.path.normpath(here / os.path.relpath(recorded, origin)))
-        if origin != here and exists(place):
-            if os.path.isfile(origin / MANIFEST):
-                return place
-            found.append(place)
-    if not found or (Path(recorded) not in found and exists(Path(recorded))):
-        found.append(Path(recorded))
-    return found[0] if len(found) == 1 else next(filter(is_same, found), found[0])
-
-
-def _origins(run_dir: Path, manifest: Mapping[str, Any], recorded: Path) -> list[Path]:
-    """Where a run may have been when it recorded a path. Releases up to 0.4.0 stored only the run_dir as typed."""
-    with suppress(LookupError, TypeError):
-        return [Path(manifest["made_from"]["run_dir"])]
-    with suppress(DataError, LookupError, TypeError):
-        typed = Path(read_yaml(run_dir / "config.yaml")["run_dir"])
-        typed = typed.joinpath(*run_dir.parts[-2:]) if is_checkpoint(run_dir) else typed
-        origins = list(dict.fromkeys(folder / typed for folder in reversed(recorded.parents)))
-        return [run_dir] if run_dir in origins else origins
-    return []
-
-
-def find_parent(run_dir: Path, manifest: Mapping[str, Any], entry: Mapping[str, Any]) -> Path:
-    """`find_input` for an entry of the manifest's `parents` that has a run_dir."""
-    digest = entry.get("digest")
-    return find_input(run_dir, manifest, entry["run_dir"], lambda run: digest_tree(model_in(run)) == digest)
 
 
 # --- models
@@ -343,7 +188,7 @@ class Artifact(NamedTuple):
         path = Path(self.path) / "tokenizer.json"
         if self.base and not path.is_file():
             path = Path(self.base).expanduser() / "tokenizer.json"
-        file = _read_json(path) if path.is_file() else {}
+        file = read_json_object(path) if path.is_file() else {}
         try:
             found = file["model"]["vocab"]
             if isinstance(found, list):  # Unigram: [token, score] in the order of their ids
@@ -386,7 +231,7 @@ def find(path: str | Path, *kinds: str) -> Artifact:
         manifest = of_run | of_run[LAST_MODEL]
     is_adapter = (folder / ADAPTER).is_file() and not any(folder.glob("model*.safetensors"))
     settings = folder / (ADAPTER if is_adapter else CONFIG)
-    found = Artifact(str(path), str(folder), manifest, _read_json(settings) if settings.is_file() else {})
+    found = Artifact(str(path), str(folder), manifest, read_json_object(settings) if settings.is_file() else {})
     if is_adapter:
         found = _as_adapter(found)
     if kinds and found.kind not in (*kinds, None) and not ("reward" in kinds and found.head):
@@ -398,7 +243,7 @@ def find(path: str | Path, *kinds: str) -> Artifact:
 
 def _as_adapter(found: Artifact) -> Artifact:
     """Read an adapter's settings, and find its base."""
-    settings = _read_json(Path(found.path) / ADAPTER)
+    settings = read_json_object(Path(found.path) / ADAPTER)
     base = str(settings.get("base_model_name_or_path") or "")
     # A run also has adapters beside its result, such as critic/ and last_policy/.
     above = Path(found.path).resolve().parents[:3]
@@ -538,12 +383,6 @@ def near(path: Path) -> str:
     return f" (did you mean {path.parent / close[0]}?)" if close else ""
 
 
-def model_files(folder: Path) -> dict[str, Path]:
-    """The files of a model by name, without hidden ones and documentation; {} if there is no such directory."""
-    paths = sorted([*folder.glob("[!.]*"), *folder.glob("*/*.jinja")]) if folder.is_dir() else []
-    return {str(path.relative_to(folder)): path for path in paths if path.is_file() and path.suffix != ".md"}
-
-
 def model_differs(before: Stamps, now: Stamps) -> bool:
     """Whether a model's files have other content. Deleting some is no change."""
     return any(
@@ -561,7 +400,7 @@ def check_weights(folder: Path, needed: bool = True) -> None:
     if (folder / ADAPTER).is_file():
         if any(folder.glob("model*.safetensors")):
             raise ModelError(f"{folder} holds a model and a LoRA adapter ({ADAPTER}); move one of them elsewhere")
-        base = _read_json(folder / ADAPTER).get("base_model_name_or_path")
+        base = read_json_object(folder / ADAPTER).get("base_model_name_or_path")
         raise ModelError(f"{folder} holds a LoRA adapter of {base}, not a model; run rlhf merge-lora first")
     if not needed or any(path.name != VALUE_HEAD_FILE for path in folder.glob("*.safetensors")):
         return
@@ -642,14 +481,3 @@ def _wrong_kind(found: Artifact, kinds: tuple[str, ...]) -> str:
     holds = ("the adapter of " if found.is_adapter else "") + NAMES.get(str(found.kind), str(found.kind))
     hint = "; ppo and raft take reward models in reward.sources" if found.kind == "reward" else ""
     return f"{found.named}{run} holds {holds}; {wanted} is needed here, a run of {makers}{hint}"
-
-
-def _read_json(path: Path, advice: str = "") -> dict[str, Any]:
-    """A JSON object. Raises ModelError when the file holds none."""
-    try:
-        value = json.loads(path.read_text(encoding="utf-8"))
-    except (OSError, ValueError, RecursionError) as error:
-        raise ModelError(f"{path} is corrupt ({error}){advice}") from None
-    if not isinstance(value, dict):
-        raise ModelError(f"{path} is corrupt (not a JSON object){advice}")
-    return value

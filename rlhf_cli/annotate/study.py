@@ -15,7 +15,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
 
-from rlhf_cli.artifacts import JUDGEMENTS, utc_now
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import IMAGES, image_paths, with_paths, with_text
 from rlhf_cli.data.parse.messages import parse_prompt
@@ -23,6 +22,8 @@ from rlhf_cli.data.rows import plain_prompt
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.files import sync, whole_rows
 from rlhf_cli.schema import AnnotationConfig
+from rlhf_cli.store.layout import JUDGEMENTS
+from rlhf_cli.store.manifest import utc_now
 
 ITEMS = "items.jsonl"
 VERSION = 1  # of a line of judgements.jsonl, and of annotation.json; those without one have the same layout

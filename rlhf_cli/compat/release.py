@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import read_manifest
+from rlhf_cli.store.manifest import read_manifest
 
 
 def started_before(run_dir: Path, release: str = __version__) -> bool:

@@ -27,6 +27,7 @@ from rlhf_cli.run.steps import checkpoints_of
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 from rlhf_cli.schema.reward import RlRewardConfig
+from rlhf_cli.store.layout import MANIFEST, is_checkpoint
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
 CONTINUE_FROM = "ppo.continue_from"
@@ -68,7 +69,7 @@ def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, we
     environment = _section(config, schema.EnvironmentConfig)
     for key in DATA_KEYS:
         for path in paths_of(options.get(key)):
-            if config.READS_SAMPLES and (Path(path) / artifacts.MANIFEST).is_file():
+            if config.READS_SAMPLES and (Path(path) / MANIFEST).is_file():
                 continue  # it takes samples of runs that have made no rows
             try:
                 open_source(schema.SourceConfig(), path, key=key, split="")
@@ -245,7 +246,7 @@ def _check_rewards(problems: Problems, reward: schema.RewardConfig) -> RewardMod
                 models.append((f"{key}.path", source, found))
         elif source.type == "function" and source.path:
             _check_python_file(problems, f"{key}.path", source.path)
-        if source.tokenizer and artifacts.is_checkpoint(Path(source.tokenizer).expanduser()):
+        if source.tokenizer and is_checkpoint(Path(source.tokenizer).expanduser()):
             problems.ask(f"{key}.tokenizer", artifacts.find, source.tokenizer)
         _check_headers(problems, key, source.headers_env)
     return models if len(problems) == before else None

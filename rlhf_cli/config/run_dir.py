@@ -16,23 +16,7 @@ from typing import Any, Literal, NamedTuple, TextIO
 
 import yaml
 
-from rlhf_cli.artifacts import (
-    CALL_OPTIONS,
-    EXPORT_RECORD,
-    JUDGEMENTS,
-    MANIFEST,
-    MANIFEST_VERSION,
-    OLD_PARTS,
-    OUT_OF_MEMORY,
-    PARTS,
-    PARTS_VERSION,
-    PARTS_VERSION_FILE,
-    REPLACED,
-    has_iterations,
-    read_manifest,
-    update_manifest,
-    with_derived_values,
-)
+from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem
@@ -43,6 +27,19 @@ from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten, public, written
 from rlhf_cli.schema.stages.info import applying
 from rlhf_cli.schema.stages.ppo import LAG_CAP
+from rlhf_cli.store.layout import (
+    EXPORT_RECORD,
+    JUDGEMENTS,
+    MANIFEST,
+    OLD_PARTS,
+    OUT_OF_MEMORY,
+    PARTS,
+    PARTS_VERSION,
+    PARTS_VERSION_FILE,
+    REPLACED,
+    has_iterations,
+)
+from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, update_manifest, with_derived_values
 
 # Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
 # its StageInfo.

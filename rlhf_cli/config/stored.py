@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import CALL_OPTIONS, read_manifest, with_derived_values
+from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.compat.old_defaults import REWARD_SOURCE
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.config.choices import Origin, newly_chosen
@@ -26,6 +26,7 @@ from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.schema.options import AUTO, Unread, collect, filled, is_unset, item_class, known_length
+from rlhf_cli.store.manifest import read_manifest, with_derived_values
 
 # These describe one start of a run (where, on which nodes, what it uploads), and are never taken from an earlier one.
 PER_START = (

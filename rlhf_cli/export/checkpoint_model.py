@@ -21,7 +21,6 @@ import torch.distributed as dist
 from safetensors import safe_open
 from torch import Tensor, nn
 
-from rlhf_cli.artifacts import MANIFEST, find_parent, finished_manifest, read_manifest
 from rlhf_cli.errors import ModelError, tell_error
 from rlhf_cli.files import digest_tree, read_yaml, write_json
 from rlhf_cli.models.load import resolve_dtype
@@ -42,6 +41,9 @@ from rlhf_cli.runtime.inputs import as_entry
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import STAGES, DeepspeedConfig, from_file
+from rlhf_cli.store.layout import MANIFEST
+from rlhf_cli.store.locate import find_parent
+from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.supervised.train import OPTIMIZER
 
 

@@ -9,7 +9,6 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from rlhf_cli.artifacts import CONFIG, run_of
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.llama_cpp import INSTALL, SERVER, convert, find_program, run_converter
@@ -23,6 +22,8 @@ from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ExportTargetConfig
+from rlhf_cli.store.layout import CONFIG
+from rlhf_cli.store.locate import run_of
 
 
 def file_name(source: Source, settings: ExportTargetConfig) -> str:

@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import CONFIG, at_key, check_base, find, find_adapter, find_model, run_of
+from rlhf_cli.artifacts import at_key, check_base, find, find_adapter, find_model
 from rlhf_cli.data.render.templates import Template, resolve_template, scored_templates
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.files import check_space, digest_tree
@@ -41,6 +41,8 @@ from rlhf_cli.notices import notify
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.metrics import private_memory_gb
 from rlhf_cli.schema import MergeConfig, ReadModelConfig
+from rlhf_cli.store.layout import CONFIG
+from rlhf_cli.store.locate import run_of
 from rlhf_cli.stored_heads import VALUE_HEAD_FILE, find_head
 
 # Largest difference of a logit, relative to the largest logit. Merging adds in another order, which moves the last of

@@ -13,7 +13,7 @@ from huggingface_hub import snapshot_download
 from torch import nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import CONFIG, Artifact, at_key, find_readable
+from rlhf_cli.artifacts import Artifact, at_key, find_readable
 from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import Encoder, encode_prompt, make_encoder, response_end
@@ -30,6 +30,7 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ExportConfig, MergeConfig, ReadModelConfig
+from rlhf_cli.store.layout import CONFIG
 
 # What a model consists of. Anything else in its directory, such as optimizer states, must not be published with it.
 MODEL_FILES = (

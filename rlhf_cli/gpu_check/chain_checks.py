@@ -11,9 +11,9 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from rlhf_cli.analysis.stored import evaluation_files
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.files import read_rows
 from rlhf_cli.gpu_check.checks import Finding, FinishedRun, below, positive, series
+from rlhf_cli.store.manifest import read_manifest
 
 REWARD_RUN = "chain_rm"
 MERGE_RUN = "chain_merge"

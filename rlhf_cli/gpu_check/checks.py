@@ -11,9 +11,9 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.files import read_rows
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.compose import Composed, compose_stage
@@ -35,6 +34,7 @@ from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig, to_dict
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 
 class Outcome(NamedTuple):

@@ -11,7 +11,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import (
     EXIT_BAD_REQUEST,
     EXIT_DONE,
@@ -33,6 +32,7 @@ from rlhf_cli.launch.sweep_words import combinations, num_parallel
 from rlhf_cli.notices import affecting_result, has_collapsed, stored_notices
 from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.schema import LaunchConfig
+from rlhf_cli.store.manifest import read_manifest
 
 
 def run_sweep(stage: str, words: list[str]) -> int:

@@ -32,7 +32,7 @@ from transformers.integrations import is_deepspeed_zero3_enabled
 from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, cached_file
 
-from rlhf_cli.artifacts import CONFIG, at_key, check_weights, is_hub_id
+from rlhf_cli.artifacts import at_key, check_weights, is_hub_id
 from rlhf_cli.errors import ModelError, UnknownStructure, install_hint
 from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
@@ -40,6 +40,7 @@ from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
 from rlhf_cli.schema.model import MOST_LAYERS
+from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.stored_heads import BACKBONE, stored_tensors
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32, "fp16": torch.float16}

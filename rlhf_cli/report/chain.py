@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.artifacts import find_input, find_parent
 from rlhf_cli.notices import has_collapsed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
+from rlhf_cli.store.locate import find_input, find_parent
 
 BOX_WIDTH = 260
 BOX_HEIGHT = 92

@@ -9,7 +9,6 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import describe_code_changes, utc_now
 from rlhf_cli.errors import DataError, visible
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import RESULT, WARNING, Notice, stored_notices
@@ -26,6 +25,7 @@ from rlhf_cli.report.settings import differences, settings
 from rlhf_cli.runtime.output import plots
 from rlhf_cli.runtime.output.score_tables import best_of_n_charts, judge_remarks, score_remarks
 from rlhf_cli.schema import STAGES
+from rlhf_cli.store.manifest import describe_code_changes, utc_now
 
 
 def write_report(places: Sequence[Path], out: Path, figures: Path | None = None) -> list[RunRecord]:

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar
 
 from rlhf_cli.analysis.stored import evaluation_files, numbered_files
-from rlhf_cli.artifacts import read_manifest, with_derived_values
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
@@ -27,6 +26,7 @@ from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, 
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.schema import flatten, public
 from rlhf_cli.schema.stages.info import Panel
+from rlhf_cli.store.manifest import read_manifest, with_derived_values
 
 T = TypeVar("T")
 STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config

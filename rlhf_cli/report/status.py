@@ -9,13 +9,13 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.artifacts import REPLACED
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
 from rlhf_cli.notices import affecting_result, notify, stored_notices
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import EVAL_REWARD, REWARD
+from rlhf_cli.store.layout import REPLACED
 
 HELP = """\
 usage: rlhf status [DIR ...] [--json]

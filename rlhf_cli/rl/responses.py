@@ -17,7 +17,6 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli import schema
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, with_columns
@@ -55,6 +54,7 @@ from rlhf_cli.run.partial import Progress, code_key, input_digest, open_unfinish
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main, gather_objects, long_work
 from rlhf_cli.schema.options import Unset
+from rlhf_cli.store.manifest import read_manifest
 
 # A rank holds only this many prompts at a time. They far outnumber an engine's batch, so it seldom runs empty.
 PROMPTS_AT_ONCE = 8192

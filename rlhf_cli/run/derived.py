@@ -11,7 +11,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
@@ -19,6 +18,7 @@ from rlhf_cli.run.lengths import with_values
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.schema import RlConfig, SupervisedConfig
 from rlhf_cli.schema.options import AUTO, Unset
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 BATCH = "train.global_batch_size"
 EPOCHS = "train.epochs"

@@ -19,6 +19,7 @@ from rlhf_cli.models.load import read_config
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.schema.data import MAX_PROMPT_LENGTH, MAX_RESPONSE_LENGTH, MAX_SEQUENCE_LENGTH
 from rlhf_cli.schema.options import AUTO, MEASURED, AutoLength, Unset, check, known_length
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 SEQUENCE = "data.max_length"
 PROMPT = "data.max_prompt_length"
@@ -41,11 +42,11 @@ def resolve_run_lengths(config: ConfigT, run_dir: Path, report: Callable[[str], 
     keys = _auto_keys(config)
 
     def choose() -> dict[str, int]:
-        stored = artifacts.read_manifest(run_dir).get("lengths") or {}
+        stored = read_manifest(run_dir).get("lengths") or {}
         if schema.STAGES[config.stage].trains and stored.keys() >= set(keys):
             return {key: stored[key] for key in keys}
         chosen = choose_lengths(config)
-        artifacts.update_manifest(run_dir, lengths=chosen)
+        update_manifest(run_dir, lengths=chosen)
         return chosen
 
     return _apply(config, from_main(choose), report) if keys else config

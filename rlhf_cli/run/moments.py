@@ -7,9 +7,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TypeVar
 
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.reward.model.source import inspect_model
 from rlhf_cli.schema import RlConfig
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.stored_heads import stored_moments
 
 ConfigT = TypeVar("ConfigT", bound=RlConfig)

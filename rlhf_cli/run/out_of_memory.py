@@ -8,12 +8,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.artifacts import OUT_OF_MEMORY
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.files import write_json
 from rlhf_cli.runtime.distributed import PHASE, TRAINING
 from rlhf_cli.runtime.process import RestartRequested
 from rlhf_cli.schema import flatten, public, to_dict
+from rlhf_cli.store.layout import OUT_OF_MEMORY
 
 VERSION = 1
 MAX_RESTARTS = 6  # for each phase

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from rlhf_cli.artifacts import find_input, read_manifest
 from rlhf_cli.compat import old_inputs
 from rlhf_cli.files import Stamps
 from rlhf_cli.runtime.inputs import (
@@ -24,6 +23,8 @@ from rlhf_cli.runtime.inputs import (
 )
 from rlhf_cli.schema import split_function
 from rlhf_cli.schema.options import FromEnv
+from rlhf_cli.store.locate import find_input
+from rlhf_cli.store.manifest import read_manifest
 
 State = Literal["same", "changed", "missing"]
 

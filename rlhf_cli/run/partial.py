@@ -9,7 +9,6 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rlhf_cli.artifacts import OLD_PARTS, PARTS, PARTS_VERSION, PARTS_VERSION_FILE, read_manifest
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.files import digest_file, digest_tree, write_json
@@ -19,6 +18,8 @@ from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.inputs import code_digests, named_inputs, recorded_inputs
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import to_dict
+from rlhf_cli.store.layout import OLD_PARTS, PARTS, PARTS_VERSION, PARTS_VERSION_FILE
+from rlhf_cli.store.manifest import read_manifest
 
 MADE = "made.json"
 FIRST_CODE = "code.json"  # in PARTS, see `code_key`

@@ -19,7 +19,6 @@ from safetensors.torch import load_file, save_file
 from typing_extensions import TypeVar
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import PARTS, read_manifest, update_manifest
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.errors import CheckpointError, RlhfError, RunFailed
@@ -57,6 +56,8 @@ from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, r
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
 from rlhf_cli.schema.options import Unset
+from rlhf_cli.store.layout import PARTS
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.user_code.pinned import pin
 
 ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)

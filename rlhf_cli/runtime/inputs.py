@@ -9,17 +9,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from rlhf_cli.artifacts import (
-    MANIFEST,
-    RERUN,
-    TOKENIZER_FILES,
-    find,
-    is_checkpoint,
-    model_differs,
-    model_files,
-    read_manifest,
-    run_of,
-)
+from rlhf_cli.artifacts import TOKENIZER_FILES, find, model_differs
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.sources import local_files, paths_of
@@ -28,6 +18,9 @@ from rlhf_cli.files import Stamps, stamp_files
 from rlhf_cli.schema import STAGES, flatten, split_function
 from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.schema.options import FromEnv
+from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
+from rlhf_cli.store.locate import run_of
+from rlhf_cli.store.manifest import RERUN, read_manifest
 from rlhf_cli.user_code.imports import Imports
 
 Kind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template"]

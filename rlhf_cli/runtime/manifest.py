@@ -14,17 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import (
-    JUDGEMENTS,
-    MANIFEST,
-    MANIFEST_VERSION,
-    Artifact,
-    find,
-    has_iterations,
-    read_manifest,
-    update_manifest,
-    utc_now,
-)
+from rlhf_cli.artifacts import Artifact, find
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.files import digest_file, digest_tree, write_json
 from rlhf_cli.notices import Handler, notify, stored_notices
@@ -38,6 +28,8 @@ from rlhf_cli.runtime.inputs import (
     variable_names,
 )
 from rlhf_cli.schema import STAGES, flatten, public, split_function
+from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_iterations
+from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, update_manifest, utc_now
 
 SCHEMA_VERSION = MANIFEST_VERSION
 ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary

@@ -19,7 +19,6 @@ from rlhf_cli import notices
 from rlhf_cli.annotate.results import ANNOTATION, write_results
 from rlhf_cli.annotate.server import serve
 from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study, plan
-from rlhf_cli.artifacts import COMPARISONS, JUDGEMENTS, find_parent, read_manifest, update_manifest
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import keep_image, with_paths
 from rlhf_cli.data.prepare.examples import parsed_rows
@@ -44,6 +43,9 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import opinion, short_names
 from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_dict
+from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
+from rlhf_cli.store.locate import find_parent
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 RESULTS_SECONDS = 30.0
 

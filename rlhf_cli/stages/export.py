@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import EXPORT_RECORD, read_manifest, update_manifest
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import hub
@@ -35,6 +34,8 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.schema import ExportConfig, ExportTargetConfig, to_dict
+from rlhf_cli.store.layout import EXPORT_RECORD
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 WORK = ".work"
 OUTPUTS = {

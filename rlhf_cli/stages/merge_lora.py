@@ -9,7 +9,6 @@ from pathlib import Path
 import torch
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.export.merge import (
     describe,
     find_inputs,
@@ -25,6 +24,7 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.schema import MergeLoraConfig, to_dict
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 
 def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:

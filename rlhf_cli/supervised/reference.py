@@ -19,7 +19,6 @@ import torch
 import transformers
 from torch import Tensor, nn
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
@@ -43,6 +42,7 @@ from rlhf_cli.runtime.compiled.probe import compile_model, wants_compiling
 from rlhf_cli.runtime.distributed import REFERENCE, broadcast_object, memory_phase
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.schema import PreferenceConfig
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.responses import policy_reader
 
 Splits = Mapping[str, ComparisonRows | Mismatches]

@@ -14,7 +14,6 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from rlhf_cli.artifacts import LAST_MODEL
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, plain_model
@@ -43,6 +42,7 @@ from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, pa
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.schema import SupervisedConfig
+from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.supervised.loop import Loop, LoopState, Objective
 from rlhf_cli.supervised.outcome import check_outcome
 from rlhf_cli.supervised.tax import TaxMeter, within_training_memory

@@ -17,7 +17,6 @@ pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 
 from rlhf_cli.annotate.results import write_results
 from rlhf_cli.annotate.study import Item, Showing, ShownResponse, Study, plan
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.prepare.examples import parsed_rows
@@ -29,6 +28,7 @@ from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages import annotate
 from rlhf_cli.stages.annotate import read_items
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import write_rows
 from tests.support.studies import ask, item, judge_all, judgement, make_study, served

@@ -12,8 +12,8 @@ from jupyter_client.kernelspec import KernelSpecManager
 from jupyter_client.manager import KernelManager
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.runtime.process import requested_stop
+from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 
 NUM_ITERATIONS = 4

@@ -8,9 +8,9 @@ import threading
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch import job, launcher
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.launch_case import ROOT, until
 
 

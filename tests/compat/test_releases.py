@@ -17,7 +17,6 @@ from safetensors.torch import load_file
 from rlhf_cli import __version__, api, cli
 from rlhf_cli.analysis.findings import read_findings
 from rlhf_cli.analysis.stored import evaluation_files, read_responses, training_files
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.browse.index import Index
 from rlhf_cli.browse.page import Pages
 from rlhf_cli.config.compose import compose_stage
@@ -31,6 +30,7 @@ from rlhf_cli.run.session import Run, saved_state
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless

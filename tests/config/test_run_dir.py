@@ -13,7 +13,7 @@ import pytest
 import yaml
 from safetensors import SafetensorError
 
-from rlhf_cli.artifacts import CALL_OPTIONS, read_manifest
+from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, lock, run_status
 from rlhf_cli.errors import ConfigError, ModelError
@@ -23,6 +23,7 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import read_failures, report_failure
 from rlhf_cli.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
+from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 
 GIVEN = {"model": {"path": "m"}, "data": {"path": "d"}, "optim": {"lr": 2e-5}, "train": {"epochs": 1}}

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from transformers import LlamaConfig
 
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import pack_length
 from rlhf_cli.data.prepare.text import prepare_text
@@ -15,6 +14,7 @@ from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.run.lengths import resolve_lengths, resolve_run_lengths
 from rlhf_cli.schema import DataConfig
 from rlhf_cli.schema.options import AutoLength
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
 

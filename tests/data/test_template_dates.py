@@ -14,7 +14,6 @@ from transformers import AutoTokenizer
 from transformers.utils import chat_template_utils
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.data.prepare import cache, workers
 from rlhf_cli.data.render import clock
 from rlhf_cli.data.render.builtin_templates import CHATML, TEMPLATES, Template
@@ -25,6 +24,7 @@ from rlhf_cli.reward.function.arguments import rendered_prompt_and_query
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support import rl_cases, stage_cases
 from tests.support.ppo_models import write_policy_run
 

@@ -13,10 +13,10 @@ from peft import LoraConfig, PeftModel, PromptTuningConfig, get_peft_model
 from torch.testing import assert_close
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family
 from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, logged, saved_config, tensors
 from tests.support.tiny_models import tiny_tokenizer

@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from rlhf_cli import chat, cli
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import resolve_template
@@ -24,6 +23,7 @@ from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages import annotate
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.raft import algorithm as raft
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ranks import RankFailed

@@ -13,7 +13,7 @@ import pytest
 import torch
 
 from rlhf_cli import cli
-from rlhf_cli.artifacts import find, find_readable, read_manifest
+from rlhf_cli.artifacts import find, find_readable
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.config.stored import read_stored
@@ -29,6 +29,7 @@ from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reward import open_reward
 from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.store.manifest import read_manifest
 from tests.releases import RELEASES, read_json, rewind, unpack
 
 REWARD = """import os, signal, threading

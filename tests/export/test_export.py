@@ -15,7 +15,7 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api, cli
-from rlhf_cli.artifacts import EXPORT_RECORD, find, read_manifest
+from rlhf_cli.artifacts import find
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.merge import parent_entry
@@ -28,6 +28,8 @@ from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import ExportConfig, ExportedModelConfig, ExportTargetConfig, from_file
 from rlhf_cli.stages import export
+from rlhf_cli.store.layout import EXPORT_RECORD
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, projector_header, write_policy
 from tests.support.image_families import TEXT_TEMPLATE, our_processor, write_image_model, write_old_checkpoint
 from tests.support.reward_models import write_run

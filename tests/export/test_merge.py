@@ -20,7 +20,6 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, GenerationConfig
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import merge as merging
@@ -34,6 +33,7 @@ from rlhf_cli.notices import was_raised
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import LoraConfig, MergeConfig, MergeLoraConfig, ModelConfig, ProgressConfig
 from rlhf_cli.stages import merge_lora
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.reward_models import write_run
 from tests.support.tiny_models import noisy, small_config, tiny_model, tiny_tokenizer
 

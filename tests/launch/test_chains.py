@@ -17,7 +17,6 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import api, cli, errors, files
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import lock, run_status
 from rlhf_cli.errors import ConfigError
@@ -32,6 +31,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
 from rlhf_cli.schema import to_dict
 from rlhf_cli.schema.options import filled
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.releases import RELEASES, read_json, unpack
 
 REWARD = "reward.sources=[{type: function, path: reward.py, function: f}]"

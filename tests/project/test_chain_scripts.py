@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.cli import main
 from rlhf_cli.launch.job import request_problems
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.pipeline_scripts import NEEDED, SCRIPTS, recorded, write_tool
 from tests.support.stage_cases import compose, write_rows
 from tests.support.tiny_models import PLAY

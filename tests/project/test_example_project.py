@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.files import read_yaml
 from rlhf_cli.schema import flatten
+from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 from tests.support.pipeline_scripts import write_tool
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli.artifacts import update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json, write_rows
@@ -15,6 +14,7 @@ from rlhf_cli.report import status
 from rlhf_cli.report.page import render
 from rlhf_cli.report.ranking import labeled_settings, rank_settings
 from rlhf_cli.report.runs import find_runs, read_runs
+from rlhf_cli.store.manifest import update_manifest
 from tests.support.report_cases import make_run, parsed
 
 BEFORE = [5.0, -5.0, 9.0, -9.0]  # far apart, so that an unpaired error would hide every gain

@@ -3,9 +3,9 @@
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.rows import Message
 from rlhf_cli.reward.source import ScoredText, group_indices
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import write_rows
 

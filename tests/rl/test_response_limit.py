@@ -7,7 +7,6 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.evaluation.selection import evaluation_of
@@ -16,6 +15,7 @@ from rlhf_cli.run.model import response_limit
 from rlhf_cli.run.model.response_limit import choose_limit
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.schema.reward import RuleConfig, ScorePlan
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.rl_cases import lines, said
 from tests.support.stage_cases import write_prompts

@@ -5,11 +5,11 @@ import re
 import numpy as np
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.report.ranking import rank_settings
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.runtime.output.tables import with_interval
 from rlhf_cli.stats.means import Z_95, t_quantile
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import Runs, function, rows, said
 
 

@@ -8,12 +8,12 @@ import shutil
 import pytest
 from transformers import AutoTokenizer
 
-from rlhf_cli.artifacts import update_manifest
 from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
 from rlhf_cli.run.data.record import read_record
+from rlhf_cli.store.manifest import update_manifest
 from tests.support.rl_cases import Runs
 from tests.support.stage_cases import words, words_from, write_dialogues
 

@@ -10,7 +10,6 @@ import pytest
 import yaml
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.recipes import recipes
@@ -21,6 +20,7 @@ from rlhf_cli.report.runs import read_run
 from rlhf_cli.run.derived import derive, resolve_options, with_micro_batch
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES, flatten, to_dict
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.stage_cases import write_pairs
 
 RUN = "tests.support.stage_cases:run_sft"

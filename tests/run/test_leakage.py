@@ -10,7 +10,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.files import write_json
@@ -27,6 +26,7 @@ from rlhf_cli.run.data.leakage import (
 from rlhf_cli.schema import ReadModelConfig
 from rlhf_cli.schema.data import PromptSourceConfig
 from rlhf_cli.stages.raft import plan as raft
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.stage_cases import compose, words, words_from, write_rows
 
 

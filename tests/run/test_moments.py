@@ -4,11 +4,11 @@ import pytest
 import torch
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.stages.raft.selection import select
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.dry_run_inputs import write_model
 from tests.support.tiny_models import tiny_config
 

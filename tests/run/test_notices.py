@@ -12,7 +12,6 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.notices import KINDS, MAX_EVENTS, Handler, notify, stored_notices
@@ -20,6 +19,7 @@ from rlhf_cli.report import status
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.runtime.manifest import notice_handler
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.supervised.loop import Loop
 from tests.support import ROOT
 from tests.support.notices import record_notices

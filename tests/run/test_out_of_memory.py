@@ -8,7 +8,6 @@ from unittest import mock
 import pytest
 import torch
 
-from rlhf_cli.artifacts import OUT_OF_MEMORY, read_manifest
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
 from rlhf_cli.report.page import write_report
@@ -19,6 +18,8 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.host_memory import total_host_bytes
+from rlhf_cli.store.layout import OUT_OF_MEMORY
+from rlhf_cli.store.manifest import read_manifest
 from tests.support import simulated_gpu
 from tests.support.family_runs import ZERO3, FamilyRuns, logged, run_words, tensors
 from tests.support.ranks import fork_context

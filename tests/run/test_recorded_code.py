@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import digest_file, read_yaml, write_json
 from rlhf_cli.launch import job
@@ -22,6 +21,7 @@ from rlhf_cli.run.edited_code import read_code
 from rlhf_cli.run.partial import source_keys
 from rlhf_cli.runtime import manifest
 from rlhf_cli.schema import PpoConfig, to_dict
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 RUN = Path("runs/a")
 MODULE = "reward.sources[0].path (imports scale.py)"

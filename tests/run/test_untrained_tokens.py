@@ -10,7 +10,6 @@ from peft import PeftModel, get_peft_model
 from torch.testing import assert_close
 from transformers import AutoModelForCausalLM
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.lora import add_lora, load_adapter
@@ -22,6 +21,7 @@ from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.model import untrained_tokens
 from rlhf_cli.runtime.engine import param_groups
 from rlhf_cli.schema import LoraConfig, ReadModelConfig
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import family_model
 from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, gradient_norm, logged, run_words, tensors
 from tests.support.tiny_models import noisy, small_config

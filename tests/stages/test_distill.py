@@ -12,7 +12,6 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
 from rlhf_cli.launch.job import checked
@@ -23,6 +22,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.distill import plan
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.dense_divergence import dense_divergence
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3

@@ -17,7 +17,6 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import best_and_worst
 from rlhf_cli.run import resumable_pass
@@ -27,6 +26,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceLoss, PreferenceObjective
 from rlhf_cli.stages.rm.losses import kwise_reward_loss
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.responses import ResponseReader
 from tests.support.families import write_family
 from tests.support.preference_losses import preference_loss

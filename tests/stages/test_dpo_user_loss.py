@@ -9,12 +9,12 @@ from torch.nn import functional
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DpoMethodConfig
 from rlhf_cli.stages import dpo
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family
 from tests.support.own_objectives import write_objectives
 from tests.support.same_runs import assert_same

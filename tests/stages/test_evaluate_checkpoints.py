@@ -11,7 +11,6 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from rlhf_cli.artifacts import update_manifest
 from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import OutdatedRun, run_status
@@ -24,6 +23,7 @@ from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import summarise, to_rows
 from rlhf_cli.stages.evaluate.stage import record_scores
+from rlhf_cli.store.manifest import update_manifest
 from tests.support.report_cases import make_run
 from tests.support.rl_cases import Runs, function, rows
 

@@ -14,13 +14,13 @@ import torch.nn.functional as F
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.ops.ranking import area_under_curve
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES
 from rlhf_cli.stages.kto import kto_losses
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.preference_losses import preference_loss

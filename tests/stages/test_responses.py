@@ -13,7 +13,6 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM
 
-from rlhf_cli.artifacts import read_manifest, update_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.parse.formats import parse_row
@@ -29,6 +28,7 @@ from rlhf_cli.rl.responses import Questions
 from rlhf_cli.runtime.output.tables import comparison
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages import evaluate, generate
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support import response_runs
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.http_server import Server

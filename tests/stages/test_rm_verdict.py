@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import MANIFEST_VERSION, read_manifest
 from rlhf_cli.cli import main
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import TEMPLATES
@@ -19,6 +18,7 @@ from rlhf_cli.stages.rm.baselines import fit_baselines, held_out_units
 from rlhf_cli.stages.rm.examiner import knows_held_out_rows
 from rlhf_cli.stages.rm.probes import probe_model
 from rlhf_cli.stats.intervals import fraction_estimate
+from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import (
     NOUNS,

@@ -11,7 +11,6 @@ from unittest import mock
 import numpy as np
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.prepare.text import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import RankedRow
@@ -24,6 +23,7 @@ from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages import score
 from rlhf_cli.stages.score.results import summarise
 from rlhf_cli.stages.score.rows import survey_rows
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.reward_models import write_decoder, write_run
 from tests.support.stage_cases import run_stage, write_pairs, write_rows
 

@@ -19,7 +19,6 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.run import session
@@ -30,6 +29,7 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.sft import LanguageModelObjective
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised import train as trainer
 from tests.support.data_tokenizers import chat_bpe
 from tests.support.same_runs import assert_same, changed, metrics

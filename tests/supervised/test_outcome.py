@@ -9,7 +9,6 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.rows import Message
@@ -17,6 +16,7 @@ from rlhf_cli.run.data.readable import last_user_message
 from rlhf_cli.run.movement import policy_movement, preference_movement, score_movement, text_movement
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.metrics import PeakFlops
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised import samples
 from rlhf_cli.supervised.outcome import find_divergence

@@ -10,7 +10,6 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import notices
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.errors import ConfigError, DataError
@@ -23,6 +22,7 @@ from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.raft.state import RaftState
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.loop import Loop
 from rlhf_cli.supervised.tax import TaxMeter, paired_tax, within_training_memory
 from rlhf_cli.supervised.text import TextReader

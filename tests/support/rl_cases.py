@@ -14,7 +14,6 @@ from unittest import mock
 import torch
 from safetensors.torch import load_file
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rl import loop, scoring
@@ -30,6 +29,7 @@ from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.raft import rollout as raft_rollout
 from rlhf_cli.stages.raft.store import ResponseStore
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised import train as trainer
 from tests.support.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.support.stage_cases import run_stage, write_prompts

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest
 
 
 def timeless(metrics: dict[str, Any]) -> dict[str, Any]:

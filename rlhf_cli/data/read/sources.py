@@ -15,7 +15,7 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.artifacts import MANIFEST, near, read_manifest
+from rlhf_cli.artifacts import near
 from rlhf_cli.bundled import or_bundled
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
@@ -29,6 +29,8 @@ from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
+from rlhf_cli.store.layout import MANIFEST
+from rlhf_cli.store.manifest import read_manifest
 
 READERS: dict[str, Callable[[Path, ReadOptions], Rows]] = {
     ".json": read_json,

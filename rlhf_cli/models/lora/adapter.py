@@ -31,7 +31,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from transformers.pytorch_utils import Conv1D
 
-from rlhf_cli.artifacts import ADAPTER, find
+from rlhf_cli.artifacts import find
 from rlhf_cli.errors import ModelError
 from rlhf_cli.files import directory_aside, write_json
 from rlhf_cli.models.architecture import (
@@ -55,6 +55,7 @@ from rlhf_cli.models.save.base import model_folder, warn_on_failure
 from rlhf_cli.models.save.processor import StoredProcessor, write_processor_files
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import LoraConfig
+from rlhf_cli.store.layout import ADAPTER
 from rlhf_cli.stored_heads import find_head
 
 ADAPTER_NAME = "default"

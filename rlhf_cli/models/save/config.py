@@ -9,9 +9,9 @@ from typing import Any
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import CONFIG
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.save.base import edited, read_settings
+from rlhf_cli.store.layout import CONFIG
 
 TEXT = "text_config"
 DTYPE_KEYS = ("torch_dtype", "dtype")

@@ -10,7 +10,6 @@ from typing import Any
 from torch import Tensor
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import CONFIG
 from rlhf_cli.files import directory_aside
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.load import meta_model
@@ -32,6 +31,7 @@ from rlhf_cli.models.save.shards import shards_as_in_base, write_shards
 from rlhf_cli.models.save.tensors import as_in_base, stored_files
 from rlhf_cli.models.save.token_ids import TokenIds, write_generation_config
 from rlhf_cli.models.save.tokenizer import save_tokenizer
+from rlhf_cli.store.layout import CONFIG
 
 
 def save_model(

@@ -7,10 +7,10 @@ from typing import Any
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import CONFIG
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.save.base import edited
 from rlhf_cli.models.save.config import TEXT, load_like
+from rlhf_cli.store.layout import CONFIG
 
 KEYS = {"rope_theta": "rope_theta", "partial_rotary_factor": "partial_rotary_factor"}
 NEOX_KEYS = {"rope_theta": "rotary_emb_base", "partial_rotary_factor": "rotary_pct"}

@@ -15,9 +15,9 @@ from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, dot_natural_key, revert_weight_conversion
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
-from rlhf_cli.artifacts import CONFIG
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.save.base import read_settings
+from rlhf_cli.store.layout import CONFIG
 
 # Attention masks and rotary tables that older versions of transformers stored beside the weights.
 OLD_BUFFER = re.compile(r"(attn|attention)\.(masked_)?bias$|inv_freq$")

@@ -10,7 +10,6 @@ from typing import Any
 
 from transformers import AutoTokenizer, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import ADAPTER, CONFIG
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.save.base import (
     ADDED_TOKENS,
@@ -31,6 +30,7 @@ from rlhf_cli.models.save.base import (
 )
 from rlhf_cli.models.save.chat_template import add_template_files, named_templates, replace_templates
 from rlhf_cli.models.save.code import code_files
+from rlhf_cli.store.layout import ADAPTER, CONFIG
 
 NOT_INHERITED = "the tokenizer is saved in the layout of the installed transformers, not of its base"
 TOKEN_FIELDS = ("content", "single_word", "lstrip", "rstrip", "normalized", "special")

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.artifacts import find, read_manifest
+from rlhf_cli.artifacts import find
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
@@ -48,6 +48,7 @@ from rlhf_cli.schema import (
 )
 from rlhf_cli.schema.data import TokenSourceConfig
 from rlhf_cli.schema.model import ModelConfig, TokenizerConfig
+from rlhf_cli.store.manifest import read_manifest
 
 Dataset = PreparedText | PreparedComparisons
 

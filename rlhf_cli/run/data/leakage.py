@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.artifacts import find_parent, read_manifest, run_of
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
@@ -19,6 +18,8 @@ from rlhf_cli.data.prompts.table import StoredPrompts
 from rlhf_cli.data.rows import DialogueRow, Message, row_digest
 from rlhf_cli.errors import ModelError
 from rlhf_cli.notices import notify
+from rlhf_cli.store.locate import find_parent, run_of
+from rlhf_cli.store.manifest import read_manifest
 
 TRAINED_ROWS = "train_rows.npy"  # in a run directory
 # The roles of parents that a policy's weights do not come from.

@@ -14,7 +14,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from rlhf_cli.artifacts import has_iterations, read_manifest, utc_now
 from rlhf_cli.compat.old_data import changed_counts, open_original, original_entry, parse_leniently
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
@@ -24,6 +23,8 @@ from rlhf_cli.files import write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run, saved_state
 from rlhf_cli.runtime.distributed import from_main, gather_objects, local_first
+from rlhf_cli.store.layout import has_iterations
+from rlhf_cli.store.manifest import read_manifest, utc_now
 
 RECORD = "data.json"
 RECORD_VERSION = 1

@@ -5,13 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.artifacts import find, read_manifest, update_manifest
+from rlhf_cli.artifacts import find
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import PpoConfig, public, to_dict
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.stored_heads import read_object
 
 STATISTICS = "reward_statistics.json"  # in a finished run

@@ -6,13 +6,14 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rlhf_cli import artifacts, schema
+from rlhf_cli import schema
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.lengths import RESPONSE, SHORT_LIMIT, is_measured, with_values
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.schema.options import AUTO, Unset, check
+from rlhf_cli.store.manifest import read_manifest
 
 NUM_TRIALS = 32  # responses on which a policy is measured
 # With more truncated responses, ranking them last acts as a length penalty that outweighs the reward: at 19%, a run on
@@ -38,7 +39,7 @@ def measure_limit(run: Run[Any], template: str, num_responses: int, generate: Ca
     missing_eos = f"{config.stage}.missing_eos"
     keys = [RESPONSE] if is_default else []
     keys += [missing_eos] if dict(schema.flatten(schema.to_dict(config))).get(missing_eos) == AUTO else []
-    derived = from_main(lambda: artifacts.read_manifest(run.run_dir).get("derived") or {})
+    derived = from_main(lambda: read_manifest(run.run_dir).get("derived") or {})
     if not derived.keys() >= set(keys):
         may_rank = missing_eos in keys and config.has_learned_reward
         may_rank = may_rank and not (config.generation.length_sampler or config.scoring.overlong_tokens)

@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.models.architecture import head, plain_model
 from rlhf_cli.models.lora.rows import can_add_rows, declare_rows
@@ -26,6 +25,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
 from rlhf_cli.runtime.engine import gathered
 from rlhf_cli.schema import RlConfig, SupervisedConfig
+from rlhf_cli.store.manifest import read_manifest
 
 # Rows are alike if their distance is below this fraction of the average distance of a row from the mean row. The row
 # nearest to <|im_end|> is at 0.02 in SmolLM2-135M and at 0.2 in its Instruct version; for ordinary tokens, at 0.85.

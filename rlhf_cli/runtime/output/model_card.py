@@ -18,16 +18,7 @@ import yaml
 
 from rlhf_cli.analysis.findings import read_findings
 from rlhf_cli.analysis.summary import describe_change, describe_filters, describe_source, publishable, verb
-from rlhf_cli.artifacts import (
-    ADAPTER,
-    CONFIG,
-    describe_code_changes,
-    describe_memory_plan,
-    find_parent,
-    is_hub_id,
-    read_manifest,
-    with_derived_values,
-)
+from rlhf_cli.artifacts import is_hub_id
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.models.heads.pooled_head import POOLED
@@ -36,6 +27,9 @@ from rlhf_cli.notices import Notice, affecting_result, notify, stored_notices
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
 from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
 from rlhf_cli.schema.stages.info import CONTINUED, applying
+from rlhf_cli.store.layout import ADAPTER, CONFIG
+from rlhf_cli.store.locate import find_parent
+from rlhf_cli.store.manifest import describe_code_changes, describe_memory_plan, read_manifest, with_derived_values
 
 # Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
 SETTINGS = "optim.lr optim.schedule train.global_batch_size train.epochs train.seed data.max_length"

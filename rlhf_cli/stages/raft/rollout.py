@@ -14,7 +14,6 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.notices import notify
@@ -35,6 +34,7 @@ from rlhf_cli.schema import RaftConfig
 from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of, to_rows
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore
+from rlhf_cli.store.manifest import read_manifest
 
 PART = 256  # responses that are scored and stored between two checks for a stop request
 

@@ -12,7 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from rlhf_cli.artifacts import COMPARISONS
 from rlhf_cli.data.rows import template_columns
 from rlhf_cli.files import write_rows
 from rlhf_cli.notices import notify
@@ -21,6 +20,7 @@ from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
 from rlhf_cli.stats.means import mean_of
+from rlhf_cli.store.layout import COMPARISONS
 
 
 def read_lines(run_dir: Path) -> Iterator[dict[str, Any]]:

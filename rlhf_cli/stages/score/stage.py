@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 
-from rlhf_cli.artifacts import COMPARISONS
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.files import write_json, write_rows
@@ -49,6 +48,7 @@ from rlhf_cli.stages.score.probing import (
 from rlhf_cli.stages.score.results import read_lines, summarise, write_comparisons
 from rlhf_cli.stages.score.rows import OUTPUT, diverging_rows, scorable_rows, survey_rows, total
 from rlhf_cli.stages.score.summary import SUMMARY_VERSION, make_summary, summary_metrics
+from rlhf_cli.store.layout import COMPARISONS
 
 
 def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:

@@ -7,11 +7,11 @@ from statistics import fmean, pstdev
 
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.report import status
 from rlhf_cli.run.session import saved_state
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo.state import PpoState
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, assert_same_run, equal, rows, said, weights
 

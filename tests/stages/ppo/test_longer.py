@@ -5,7 +5,6 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.cli import main
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
@@ -14,6 +13,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.run.model.branch import branch_state
 from rlhf_cli.run.session import saved_state
 from rlhf_cli.stages.ppo import dry_run
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, equal, function, lines, rows, run, said, weights
 

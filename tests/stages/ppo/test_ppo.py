@@ -11,12 +11,12 @@ from typing import Any
 import pytest
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.alarms import EXPLAINED
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import Runs, assert_same_run, beside, equal, function, lines, rows, weights
 
 

@@ -11,8 +11,8 @@ import numpy as np
 import pytest
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.artifacts import read_manifest
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.ppo_updates import naive_logprobs
 from tests.support.rl_cases import Runs, assert_same_run, done, equal, function, lines, rows, said, weights
 from tests.support.stage_cases import write_prompts

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.artifacts import has_iterations
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.rows import Message
@@ -32,6 +31,7 @@ from rlhf_cli.stages.raft.algorithm import training_rows
 from rlhf_cli.stages.raft.metrics import report_iteration, sample_metrics
 from rlhf_cli.stages.raft.selection import Selection, select, to_rows
 from rlhf_cli.stages.raft.store import ResponseStore
+from rlhf_cli.store.layout import has_iterations
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.image_data import image_model
 from tests.support.raft_config import config

@@ -1,0 +1,35 @@
+"""The names of the files and folders in a run directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+MANIFEST = "manifest.json"
+CONFIG = "config.json"  # of a full model
+ADAPTER = "adapter_config.json"
+PARTS_VERSION = 1
+PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
+OLD_PARTS = ".scores"  # the same in a run of score from release 0.1.0
+PARTS_VERSION_FILE = "version.json"  # in PARTS
+JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the same
+EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
+OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see run/out_of_memory.py
+LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest
+REPLACED = ".replaced"  # beside a run: the runs that resume=redo has set aside
+COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
+
+
+def is_checkpoint(place: Path) -> bool:
+    """Whether a directory is a checkpoint. Once its model is written, it also has the manifest of a finished run."""
+    return (place / "loop_state.json").is_file()
+
+
+def has_iterations(run_dir: Path) -> bool:
+    """Whether responses of a RAFT iteration are there, from which the run goes on even without a checkpoint."""
+    return any(path.stat().st_size for path in (run_dir / "samples").glob("*iteration_*/*.jsonl"))
+
+
+def model_files(folder: Path) -> dict[str, Path]:
+    """The files of a model by name, without hidden ones and documentation; {} if there is no such directory."""
+    paths = sorted([*folder.glob("[!.]*"), *folder.glob("*/*.jinja")]) if folder.is_dir() else []
+    return {str(path.relative_to(folder)): path for path in paths if path.is_file() and path.suffix != ".md"}

@@ -1,0 +1,103 @@
+"""Read and update manifest.json, the record of a run's status, inputs and output."""
+
+from __future__ import annotations
+
+import json
+import threading
+from collections.abc import Mapping
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.errors import ModelError
+from rlhf_cli.files import stamp_files, write_json
+from rlhf_cli.store.layout import MANIFEST, model_files
+
+MANIFEST_VERSION = 2
+MANIFEST_TYPES = {
+    "base_model": str,
+    "base_digest": str,
+    "template": str,
+    "commits": dict,
+    "started_by": str,
+    "derived": dict,
+    "memory_plan": dict,
+    "made_from": dict,
+    "output_files": dict,
+    "last_model": dict,
+    "code_changes": list,
+}
+_manifest_lock = threading.Lock()  # any thread may store a notice
+RERUN = "; run that stage again in a new run_dir"
+
+
+def read_manifest(run_dir: Path) -> dict[str, Any]:
+    """The manifest of a run directory, or {} when there is none (yet). Raises ModelError when it is corrupt."""
+    path = run_dir / MANIFEST
+    if not path.is_file():
+        return {}
+    manifest = read_json_object(path, RERUN)
+    output = manifest.get("output") or {}
+    if not (isinstance(output, dict) and all(isinstance(output.get(key, ""), str) for key in ("kind", "path"))):
+        raise ModelError(f"{path} is corrupt (its output is {output!r}){RERUN}")
+    for key, kind in MANIFEST_TYPES.items():
+        if not isinstance(manifest.get(key), kind | None):
+            raise ModelError(f"{path} is corrupt (its {key} is {manifest[key]!r}){RERUN}")
+    return manifest
+
+
+def describe_memory_plan(manifest: Mapping[str, Any]) -> str:
+    """Return the memory options that a run chose at its last start; empty if it chose none."""
+    plan = manifest.get("memory_plan") or {}
+    restarts = f" (after running out of memory in {', '.join(phases)})" if (phases := plan.get("out_of_memory")) else ""
+    return f"{plan.get('arguments', '')}{restarts}"
+
+
+def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run's nested config, with the numbers that the run derived in place of "auto"."""
+    result = dict(values)
+    for key, number in (manifest.get("derived") or {}).items():
+        section, _, name = key.partition(".")
+        unset = "measured" if key == "generation.max_new_tokens" else "auto"
+        if isinstance(options := result.get(section), Mapping) and options.get(name) == unset:
+            result[section] = {**options, name: number}
+    return result
+
+
+def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
+    """A phrase for each edit of the user's code that a run accepted, without the file's directory."""
+    changes = [change for change in manifest.get("code_changes") or [] if isinstance(change, dict)]
+    phrases = (f"{Path(str(change.get('path'))).name} was edited after step {change.get('step')}" for change in changes)
+    return list(dict.fromkeys(phrases))
+
+
+def update_manifest(run_dir: Path, **changes: Any) -> None:
+    """Change some entries of the manifest; a `status` that ends the run sets `finished`."""
+    with _manifest_lock:
+        manifest = read_manifest(run_dir) | changes
+        if changes.get("status") in ("complete", "failed", "interrupted"):
+            manifest = finished_manifest(run_dir, manifest)
+        write_json(run_dir / MANIFEST, manifest)
+
+
+def finished_manifest(run_dir: Path, manifest: dict[str, Any]) -> dict[str, Any]:
+    """Add the time and, if the run has made a model, its files, so that later runs need not read them to compare."""
+    output = manifest.get("output") or {}
+    has_model = manifest["status"] == "complete" and output.get("format") in ("hf", "peft")
+    files = {"output_files": stamp_files(model_files(run_dir / output["path"]))} if has_model else {}
+    return manifest | files | {"finished": utc_now()}
+
+
+def utc_now() -> str:
+    return datetime.now(timezone.utc).isoformat(timespec="seconds")
+
+
+def read_json_object(path: Path, advice: str = "") -> dict[str, Any]:
+    """A JSON object. Raises ModelError when the file holds none."""
+    try:
+        value = json.loads(path.read_text(encoding="utf-8"))
+    except (OSError, ValueError, RecursionError) as error:
+        raise ModelError(f"{path} is corrupt ({error}){advice}") from None
+    if not isinstance(value, dict):
+        raise ModelError(f"{path} is corrupt (not a JSON object){advice}")
+    return value
