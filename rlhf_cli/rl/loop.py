@@ -8,13 +8,10 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
-
-import numpy as np
-from torch import Tensor
 
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
@@ -36,6 +33,7 @@ from rlhf_cli.plan.rl.memory import largest_pass
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import TrainerState
+from rlhf_cli.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
 from rlhf_cli.rl.evaluation.held_out import (
     HeldOutPrompts,
     open_tax_meter,
@@ -45,14 +43,7 @@ from rlhf_cli.rl.evaluation.held_out import (
 )
 from rlhf_cli.rl.evaluation.monitor import Monitor
 from rlhf_cli.rl.evaluation.movement import make_probe, measure_probe
-from rlhf_cli.rl.evaluation.outcome import (
-    Outcome,
-    check_worse_than_start,
-    choose_outcome,
-    final_metrics,
-    selection_entry,
-)
-from rlhf_cli.rl.evaluation.summary import describe_gain, show_evaluation
+from rlhf_cli.rl.evaluation.summary import show_evaluation
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.metrics import Clock, Work, iteration_flops
 from rlhf_cli.rl.models import POLICY, Models
@@ -67,8 +58,6 @@ from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
 from rlhf_cli.run.model.response_limit import measure_limit
 from rlhf_cli.run.model.trial import try_largest_pass
-from rlhf_cli.run.model.writer import MODEL
-from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
 from rlhf_cli.run.session import Run, prune_best, saved_state
 from rlhf_cli.runtime.checkpoint import ASSUMED_RATE, NEGLIGIBLE_BYTES, WRITE_FAILURES, CheckpointPart
 from rlhf_cli.runtime.distributed import LOADING, any_rank, memory_phase
@@ -77,12 +66,6 @@ from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.runtime.zero_state import can_hold_weights
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
-
-# Directories of further policies, beside model/.
-LAST = "last_policy"
-BEST = "best_policy"
-SOUND = "last_sound_policy"
-AVERAGED = "averaged_policy"
 
 StateT = TypeVar("StateT", bound=RlState)
 
@@ -439,36 +422,29 @@ class IterationLoop(Generic[StateT]):
         run = self.run
         state = self.state
         config = self.config
-        outcome = choose_outcome(config, state)
-        metrics = final_metrics(config.selection, state, outcome)
+        delivery = Delivery(self.models, state)
+        metrics = delivery.metrics
         run.stop_progress()
         with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
-            check_worse_than_start(config.selection, state, outcome, config.stage)
-            self._check_movement(outcome.iteration, advice)
+            delivery.check(self._measure_probe, advice)
         run.announce("saving the model")
-        policies = self._policies(outcome)
+        policies = delivery.policies(run.load_best)
         with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
             self.models.save(run.run_dir, policies)
         findings = []
         if run.ranks.is_main:
             for name in {LAST, BEST, SOUND, AVERAGED} - policies.keys():  # from before the run was extended
                 shutil.rmtree(run.run_dir / name, ignore_errors=True)
-            kept_step = None  # under the released rules, the manifest has the last iteration's training metrics
-            if config.selection and config.selection.rule == "paired":
-                kept_step = max(1, outcome.iteration)  # the responses of iteration 1 are the initial policy's
-            run.show_results(metrics, summary, kept_step=kept_step)
-            findings = report_findings(run, outcome.iteration, state.iteration)
-        selection = selection_entry(config, state, outcome)
+            run.show_results(metrics, summary, kept_step=delivery.kept_step)
+            findings = report_findings(run, delivery.outcome.iteration, state.iteration)
+        selection = delivery.selection
         output = self.models.writers[POLICY].output()
         keeps_state = config.models.keeps_final_state and not state.halted
         run.close(keeps_best=keeps_state, status="complete", output=output, metrics=metrics, selection=selection)
         if keeps_state:
             self._save_final_state()
         if run.ranks.is_main:
-            reason = outcome.reason or f"the policy from iteration {state.iteration}."
-            model = f"{run.run_dir / MODEL} is {reason} {outcome.advice}".rstrip()
-            result = [*describe_gain(config, state, outcome, metrics), model]
-            run.show_closing_lines(result, [*self._describe(outcome, policies), *findings])
+            delivery.show(policies, findings)
         return metrics
 
     def _save_final_state(self) -> None:
@@ -480,53 +456,6 @@ class IterationLoop(Generic[StateT]):
         run.autosave(self._save, "final state", consequence)
         if run.ranks.is_main:
             prune_best(run.run_dir)
-
-    def _policies(self, outcome: Outcome) -> dict[str, Mapping[str, Tensor] | None]:
-        """The weights to save, by directory; see `Models.save`. All ranks call it."""
-        state = self.state
-        plan = self.config.selection
-        average = self.models.average
-        is_earlier = outcome.iteration != state.iteration
-        is_averaged = average is not None and not outcome.is_best
-        policies: dict[str, Mapping[str, Tensor] | None] = {LAST if is_earlier or is_averaged else MODEL: None}
-        if average is not None:
-            policies[MODEL if is_averaged else AVERAGED] = average.weights()
-        if is_earlier:
-            policies[MODEL] = self.run.load_best(outcome.iteration)
-        elif plan and plan.saves_best and state.best_step is not None and state.best_step != state.iteration:
-            policies[BEST] = self.run.load_best(state.best_step)
-        if state.sound_step is not None and state.sound_step not in (state.iteration, state.best_step):
-            policies[SOUND] = self.run.load_best(state.sound_step)
-        return policies
-
-    def _describe(self, outcome: Outcome, directories: Collection[str]) -> list[str]:
-        """The closing lines about the saved policies, other than model/."""
-        lines = []
-        if self.models.average is not None and AVERAGED not in directories:
-            lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
-        if others := [f"{name}/" for name in directories if name != MODEL]:
-            lines.append(f"Also saved: {', '.join(others)}")
-        if SOUND in directories:
-            lines.append(f"{SOUND}/ is from iteration {self.state.sound_step}, the last one that could be delivered.")
-        if self.models.critic is not None and outcome.iteration != self.state.iteration:
-            lines.append(f"critic/ belongs to {LAST}/.")
-        return lines
-
-    def _check_movement(self, iteration: int, advice: str) -> None:
-        """Warn if the policy of this iteration, the result, is close to the initial one. All ranks call it."""
-        state = self.state
-        if not state.probe:
-            return
-        before = np.array(state.first_probe)
-        kept = last = policy_movement(before, np.array(self._measure_probe()), len(state.probe))
-        if iteration != state.iteration:
-            kept = policy_movement(before, np.array(state.best_probe) if iteration else before, len(state.probe))
-        if not last.is_small or state.halted:
-            option = f"{self.config.stage}.{'alarms.action=warn' if state.halted else 'result=last'}"
-            advice = kept_too_early(f"iteration {iteration}", option)
-        elif "equal_rewards" in state.symptoms:
-            advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
-        check_movement(self.run, iteration, kept, advice)
 
 
 def _require_agent_turns(samples: Sequence[Sample]) -> None:

@@ -11,6 +11,7 @@ import pytest
 from rlhf_cli import notices
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.reward.shaping import Tier
+from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.gain_limit import standardized_gain
 from rlhf_cli.rl.evaluation.outcome import choose_outcome
 from rlhf_cli.rl.loop import IterationLoop
@@ -85,8 +86,8 @@ def test_a_policy_within_the_kl_budget_may_gain_more(gains, kls, result, alarm, 
 def test_a_stop_keeps_the_evaluated_policy_that_causes_it():
     outcome, loop = delivered([1.0, 2.5, 4.0], alarms={"action": "stop"}, ema=0.9)
     assert (outcome.iteration, loop.state.iteration, loop.state.halted) == (2, 2, True)
-    loop.models = SimpleNamespace(average=SimpleNamespace(weights=lambda: "average"))
-    assert loop._policies(outcome) == {"model": None, "averaged_policy": "average"}
+    loop.models = SimpleNamespace(config=loop.config, average=SimpleNamespace(weights=lambda: "average"))
+    assert Delivery(loop.models, loop.state).policies(None) == {"model": None, "averaged_policy": "average"}
 
 
 def test_an_edit_of_other_code_does_not_reset_the_gain():

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.runtime.output import model_card
@@ -22,7 +23,7 @@ def evaluated(rewards, unsaved=(), stage="ppo", **options):
     loop.monitor = monitor_of(stage, [{"type": "math"}], **options)
     loop.config = loop.monitor.config
     loop.state = loop.monitor.state
-    loop.models = SimpleNamespace(policy=None, average=None)
+    loop.models = SimpleNamespace(config=loop.config, average=None)
     for iteration, reward in enumerate(rewards):
         by_prompt = reward if isinstance(reward, list) else [reward] * 2
         evaluate(loop.monitor, iteration, {"reward": by_prompt}, iteration not in unsaved, distinct_2=1.0)
@@ -93,7 +94,7 @@ def test_the_reason_names_the_average_only_if_it_is_the_result():
 def test_result_last_writes_no_best_policy_unless_an_alarm_stops_the_run():
     loop = evaluated([0, 5, 1], result="last", alarms={"action": "stop"})
     assert loop.state.best_step == 1
-    assert list(loop._policies(choose_outcome(loop.config, loop.state))) == ["model"]
+    assert list(Delivery(loop.models, loop.state).policies(None)) == ["model"]
     loop.state.halted = True
     assert choose_outcome(loop.config, loop.state).iteration == 1
 

@@ -1,0 +1,110 @@
+"""The end of an RL run: the policies to save, their entries in the manifest, and the closing lines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+
+import numpy as np
+from torch import Tensor
+
+from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome, final_metrics, selection_entry
+from rlhf_cli.rl.evaluation.summary import describe_gain
+from rlhf_cli.rl.models import Models
+from rlhf_cli.rl.state import RlState
+from rlhf_cli.run.model.writer import MODEL
+from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
+
+# Directories of further policies, beside model/.
+LAST = "last_policy"
+BEST = "best_policy"
+SOUND = "last_sound_policy"
+AVERAGED = "averaged_policy"
+
+Weights = Mapping[str, Tensor]
+
+
+class Delivery:
+    """The result of a run whose iterations are finished. All ranks create it.
+
+    Attributes:
+        metrics, selection: The manifest's entries of these names.
+    """
+
+    def __init__(self, models: Models, state: RlState):
+        self.models = models
+        self.config = models.config
+        self.state = state
+        self.outcome = choose_outcome(self.config, state)
+        self.metrics = final_metrics(self.config.selection, state, self.outcome)
+        self.selection = selection_entry(self.config, state, self.outcome)
+
+    @property
+    def kept_step(self) -> int | None:
+        """The iteration whose training metrics the manifest gets; None for the last one."""
+        plan = self.config.selection
+        if plan is None or plan.rule != "paired":
+            return None
+        return max(1, self.outcome.iteration)  # the responses of iteration 1 are the initial policy's
+
+    def policies(self, load_weights: Callable[[int], Weights]) -> dict[str, Weights | None]:
+        """Return the weights to save, by directory; see `Models.save`. All ranks call it."""
+        state = self.state
+        outcome = self.outcome
+        plan = self.config.selection
+        average = self.models.average
+        is_earlier = outcome.iteration != state.iteration
+        is_averaged = average is not None and not outcome.is_best
+        policies: dict[str, Weights | None] = {LAST if is_earlier or is_averaged else MODEL: None}
+        if average is not None:
+            policies[MODEL if is_averaged else AVERAGED] = average.weights()
+        if is_earlier:
+            policies[MODEL] = load_weights(outcome.iteration)
+        elif plan and plan.saves_best and state.best_step is not None and state.best_step != state.iteration:
+            policies[BEST] = load_weights(state.best_step)
+        if state.sound_step is not None and state.sound_step not in (state.iteration, state.best_step):
+            policies[SOUND] = load_weights(state.sound_step)
+        return policies
+
+    def check(self, measure_probe: Callable[[], list[float]], advice: str) -> None:
+        """Warn if the result is worse than the initial policy, or close to it. All ranks call it.
+
+        Args:
+            advice: What to change if the policy has hardly moved.
+        """
+        state = self.state
+        iteration = self.outcome.iteration
+        check_worse_than_start(self.config.selection, state, self.outcome, self.config.stage)
+        if not state.probe:
+            return
+        before = np.array(state.first_probe)
+        kept = last = policy_movement(before, np.array(measure_probe()), len(state.probe))
+        if iteration != state.iteration:
+            kept = policy_movement(before, np.array(state.best_probe) if iteration else before, len(state.probe))
+        if not last.is_small or state.halted:
+            option = f"{self.config.stage}.{'alarms.action=warn' if state.halted else 'result=last'}"
+            advice = kept_too_early(f"iteration {iteration}", option)
+        elif "equal_rewards" in state.symptoms:
+            advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
+        check_movement(self.models.run, iteration, kept, advice)
+
+    def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
+        """Print the closing lines. Only rank 0 calls it."""
+        run = self.models.run
+        outcome = self.outcome
+        reason = outcome.reason or f"the policy from iteration {self.state.iteration}."
+        model = f"{run.run_dir / MODEL} is {reason} {outcome.advice}".rstrip()
+        result = [*describe_gain(self.config, self.state, outcome, self.metrics), model]
+        run.show_closing_lines(result, [*self._describe(directories), *findings])
+
+    def _describe(self, directories: Collection[str]) -> list[str]:
+        """Return the closing lines about the saved policies, other than model/."""
+        lines = []
+        if self.models.average is not None and AVERAGED not in directories:
+            lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
+        if others := [f"{name}/" for name in directories if name != MODEL]:
+            lines.append(f"Also saved: {', '.join(others)}")
+        if SOUND in directories:
+            lines.append(f"{SOUND}/ is from iteration {self.state.sound_step}, the last one that could be delivered.")
+        if self.models.critic is not None and self.outcome.iteration != self.state.iteration:
+            lines.append(f"critic/ belongs to {LAST}/.")
+        return lines
