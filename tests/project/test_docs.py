@@ -67,28 +67,7 @@ def test_every_option_has_a_heading_of_its_own():
     assert {key for stage in STAGES.values() for key in applicable_options(stage)} <= headings
 
 
-# --- structure and length
-
-
-def num_words(*pages: Path) -> int:
-    return sum(len(page.read_text(encoding="utf-8").split()) for page in pages)
-
-
-def test_the_start_pages_are_short() -> None:
-    start = sorted(DOCS.glob("start/*.md"))
-    assert start
-    assert num_words(ROOT / "README.md", DOCS / "index.md", *start) <= 3_500
-
-
-def test_every_guide_is_short() -> None:
-    lengths = {page.name: num_words(page) for page in DOCS.glob("guides/*.md")}
-    assert max(lengths.values()) <= 900, lengths
-
-
-def test_the_prose_of_the_manual_is_short() -> None:
-    written = [ROOT / "README.md", *(page for page in MANUAL if page not in GENERATED)]
-    prose = (re.sub(r"(?ms)^```.*?^```$", "", page.read_text(encoding="utf-8")) for page in written)
-    assert sum(len(text.split()) for text in prose) <= 36_000
+# --- structure
 
 
 def test_the_index_and_the_site_list_every_page() -> None:

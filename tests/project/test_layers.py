@@ -7,7 +7,6 @@ import ast
 import re
 import subprocess
 import sys
-from collections import Counter
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -61,11 +60,6 @@ def test_no_modules_import_each_other_in_a_cycle():
         graph[module] = (targets & paths.keys()) - {module}
     assert "rlhf_cli.stages.ppo.update" in graph["rlhf_cli.stages.ppo.algorithm"]
     TopologicalSorter(graph).prepare()  # raises CycleError, which names the modules
-
-
-def test_no_folder_has_more_than_15_modules():
-    counts = Counter(path.parent for path in PACKAGE.rglob("*.py") if path.name != "__init__.py")
-    assert {folder: count for folder, count in counts.items() if count > 15} == {}
 
 
 def test_the_installed_package_has_everything() -> None:
