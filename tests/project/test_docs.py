@@ -17,6 +17,7 @@ from rlhf_cli.cli import _split_flags, main
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import examples as shown_on_help_page
+from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.data.parse.formats import to_training
 from rlhf_cli.data.prepare.text import parsed_rows, text_examples
 from rlhf_cli.data.read.sources import open_sources
@@ -119,6 +120,9 @@ def code_lines(page: Path) -> Iterator[tuple[int, str]]:
 def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project = tmp_path / "project"
     assert main(["init", str(project)]) == 0
+    for experiment in ([], ["+experiment=brief"]):  # the project's evaluations take their rewards from these runs
+        ppo = compose_stage("ppo", [f"conf={project}/conf/chain.yaml", *experiment])
+        freeze(project / ppo.config.run_dir, ppo.values)
     wrong = []
     for command, where in {command: where for where, command in commands()}.items():
         monkeypatch.chdir(project if where.startswith(("pipeline.md:", "sweep.md:")) else tmp_path)

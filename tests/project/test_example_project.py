@@ -9,6 +9,7 @@ import pytest
 
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.files import read_yaml
 from rlhf_cli.schema import flatten
 from rlhf_cli.store.manifest import read_manifest
@@ -19,6 +20,13 @@ EXAMPLE = ROOT / "examples" / "chain"
 RUNS = ("sft", "rm", "rm_merged", "ppo", "raft")
 CHAIN = f"conf={EXAMPLE}/conf/chain.yaml"
 STAGES = ("sft", "rm", "merge-lora", "ppo", "raft")
+SIZES = sorted(path.stem for path in EXAMPLE.glob("conf/size/*.yaml"))
+EXPERIMENTS = sorted(path.stem for path in EXAMPLE.glob("conf/experiment/*.yaml"))
+
+
+@pytest.fixture(autouse=True)
+def in_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
 
 
 @pytest.mark.slow
@@ -52,8 +60,30 @@ def options(stage, *words):
     return dict(flatten(composed.values))
 
 
-@pytest.mark.parametrize("experiment", ["careful", "brief"])
+def store_ppo_config(*words):
+    """Write the config of the project's PPO run, from which the evaluation takes its reward."""
+    composed = compose_stage("ppo", [CHAIN, *words])
+    freeze(Path(composed.config.run_dir), composed.values)
+    return composed.config
+
+
+@pytest.mark.parametrize("experiment", [None, *EXPERIMENTS])
+@pytest.mark.parametrize("size", SIZES)
+def test_the_evaluation_has_the_reward_of_training(size, experiment):
+    words = [f"size={size}", *([f"+experiment={experiment}"] if experiment else [])]
+    trained = store_ppo_config(*words, "stages.ppo.generation.max_new_tokens=48")
+    evaluated = compose_stage("evaluate", [CHAIN, *words]).config
+    assert evaluated.reward.sources == trained.reward.sources
+    assert evaluated.reward.normalize == trained.reward.normalize
+    assert evaluated.reward.normalizes_models == trained.reward.normalizes_models == (size in ("tiny", "small"))
+    assert evaluated.generation.max_new_tokens == 48
+    assert evaluated.evaluate.policies[0] == trained.model.path  # its scores set the scale of a normalized total
+
+
+@pytest.mark.parametrize("experiment", EXPERIMENTS)
 def test_an_experiment_changes_only_ppo_and_has_its_own_directories(experiment):
+    store_ppo_config()
+    store_ppo_config(f"+experiment={experiment}")
     for stage in (*STAGES, "evaluate"):
         usual = options(stage, CHAIN)
         changed = options(stage, CHAIN, f"+experiment={experiment}")
@@ -67,7 +97,7 @@ def test_the_toy_sizes_keep_their_released_options():
     released = {"launch.num_processes": 1, "train.seed": 1}
     policy = released | {"generation.max_new_tokens": 32, "reward.normalize": True, "optim.lr": 3e-4}
     expected = {
-        "sft": released | {"run_dir": "runs/chain/sft", "data.template": "hh", "data.max_length": 96, "optim.lr": 3e-3},
+        "sft": released | {"data.template": "hh", "data.max_length": 96, "optim.lr": 3e-3},
         "rm": released | {"lora.enabled": True, "data.template": "hh", "data.max_length": 256, "optim.lr": 2e-3},
         "ppo": policy,
         "raft": policy,
@@ -91,19 +121,19 @@ def test_the_size_for_8_gpus_equals_the_recipes_so_nothing_of_the_toy_is_in_it(s
     assert actual["launch.num_processes"] == 8
 
 
-def test_every_size_composes_and_only_the_toys_share_their_runs():
+def test_every_size_composes_and_has_its_own_runs():
     directories = {}
     for size in (EXAMPLE / "conf/size").glob("*.yaml"):
+        store_ppo_config(f"size={size.stem}")
         runs = [options(stage, CHAIN, f"size={size.stem}")["run_dir"] for stage in (*STAGES, "evaluate")]
         (directories[size.stem],) = {Path(run).parent.name for run in runs}
-    assert directories == {"tiny": "chain", "small": "chain", "smollm2": "smollm2", "gpus8": "gpus8"}
+    assert directories == {"tiny": "tiny", "small": "chain", "smollm2": "smollm2", "gpus8": "gpus8"}
 
 
 def test_no_option_is_both_in_the_chain_and_in_a_size():
     def keys(path):
         """The options of a file, once for each stage to which they apply."""
-        prefix = "stages." if path.read_text().startswith("# @package stages") else ""
-        written = [prefix + key for key, _ in flatten(read_yaml(path)) if key != "defaults"]
+        written = [key for key, _ in flatten(read_yaml(path)) if key != "defaults"]
         stages = (*STAGES, "evaluate")
         return {key if key.startswith("stages.") else f"stages.{stage}.{key}" for key in written for stage in stages}
 

@@ -1,6 +1,4 @@
-# The run directory, seed and processes of the sizes tiny and small.
-vars:
-  runs: runs/chain
+# The seed and processes of the sizes tiny and small.
 train:
   seed: 1
 launch:

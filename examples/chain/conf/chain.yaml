@@ -46,4 +46,4 @@ stages:
     evaluate:
       policies: ["${stages.sft.run_dir}", "${stages.ppo.run_dir}", "${stages.raft.run_dir}"]
     data: {path: "${vars.held_out_prompts}"}
-    reward: {sources: "${vars.reward}"}
+    reward: {run: "${stages.ppo.run_dir}"} # the reward that PPO trained on, with its scale and its rules

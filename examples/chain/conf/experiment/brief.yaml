@@ -13,5 +13,4 @@ stages:
   evaluate:
     run_dir: ${vars.runs}/evaluation_brief
     evaluate:
-      policies: ["${vars.runs}/ppo", "${stages.ppo.run_dir}"]
-    reward: {sources: "${vars.brief_reward}"}
+      policies: ["${stages.sft.run_dir}", "${vars.runs}/ppo", "${stages.ppo.run_dir}"]

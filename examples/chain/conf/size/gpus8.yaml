@@ -5,7 +5,7 @@ defaults:
   - /launch: gpus8
 
 vars:
-  runs: runs/gpus8
+  runs: runs/${hydra:runtime.choices.size} # the name of this file
 
 stages:
   sft:
@@ -29,4 +29,4 @@ stages:
     eval: {num_prompts: 256}
   evaluate:
     data: {max_prompt_length: 1024}
-    generation: {max_new_tokens: 1024, engine: auto}
+    generation: {engine: auto}

@@ -4,22 +4,22 @@ defaults:
   - /base@_global_
   - /data: hh
 
-generation:
-  max_new_tokens: 32
-
 stages:
   sft:
     model:
       init: scratch
       tokenizer: {train: bpe, vocab_size: 768}
     data: {max_length: 96}
+    generation: {max_new_tokens: 32}
     optim: {lr: 3.0e-3}
   rm:
     data: {max_length: 256, validation_split_percentage: 15}
     optim: {lr: 2.0e-3}
   ppo:
+    generation: {max_new_tokens: 32}
     reward: {normalize: true}
     optim: {lr: 3.0e-4}
   raft:
+    generation: {max_new_tokens: 32}
     reward: {normalize: true}
     optim: {lr: 3.0e-4}
