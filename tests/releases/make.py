@@ -3,7 +3,8 @@
     python -m tests.releases.make RELEASE
 
 Run it from the project's root, once for each release, and commit tests/releases/RELEASE.tar.xz. The release's commit
-is read from the table in docs/reference/upgrading.md. It takes about five minutes.
+is read from the table in docs/reference/upgrading.md. Install the DeepSpeed that the release locked in
+scripts/tested-versions.txt first. It takes about five minutes.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from tests.support.tool_cases import write_calling_policy, write_tools
 WORDS = ["red", "green", "blue", "cat", "dog", "bird", "runs", "sleeps", "sings", "here", "there", "today"]
 # Not needed to resume or to read a run, and they name the host.
 OMITTED = {"logs", "tensorboard", "plots", "__pycache__", ".lock"}
+EVALUATED = ("ppo_evaluated", "raft_evaluated")
 
 # Nothing stops `score` at a fixed row, so its reward function copies the run directory when two parts are written.
 REWARD = """import glob, os, shutil
@@ -106,6 +108,9 @@ def commands() -> dict[str, list[str]]:
     agent = "environment.agent=own_agents.py:reward environment.extra_prompt_tokens=64 ppo.lag=1"
     # Enough responses for a significant finding.
     many = "ppo.num_iterations=2 ppo.rollout_batch_size=64 ppo.samples_per_prompt=8"
+    # The default checkpoints and selection, and enough iterations for `interrupt_evaluated`.
+    evaluated = f"model.path=runs/sft {prompts} reward.sources=[{{path:runs/rm_head}}] optim.lr=0.01"
+    evaluated += " data.validation_split_percentage=50 train.eval_every=1"
     lines = {
         "sft": f"{sft} conf=quickstart data.path=sft.jsonl {tiny}",
         "dolly": f"{sft} model.path=runs/sft data.path=dolly.jsonl",
@@ -134,24 +139,42 @@ def commands() -> dict[str, list[str]]:
         "grpo_agent": f"grpo {episodes} {held_out} {groups} {agent}",
         "grpo_findings": f"grpo model.path=runs/sft {prompts} {held_out} train.save_every=1 {many} {brevity}",
         "score_probes": f"score data.path=pairs.jsonl {brevity} score.probes=true",
+        "ppo_evaluated": f"ppo {evaluated} ppo.num_iterations=10 ppo.rollout_batch_size=16 ppo.missing_eos=none",
+        "raft_evaluated": f"raft {evaluated} raft.num_iterations=10 raft.batch_size=8 raft.missing_eos=none",
     }
     return {name: [*line.split(), f"run_dir=runs/{name}"] for name, line in lines.items()}
 
 
-def interrupt_raft(work: Path, environment: dict[str, str]) -> None:
-    """Repeat `raft_environment` in runs/raft_half, and stop it while it trains in its second iteration."""
-    run_dir = work / "runs/raft_half"
-    command = [sys.executable, "-m", "rlhf_cli", *commands()["raft_environment"], "run_dir=runs/raft_half"]
-    with subprocess.Popen(command, cwd=work, env=environment) as process:
-        while process.poll() is None and not (run_dir / "samples/iteration_02").exists():
+def interrupt(name: str, run_dir: Path, trigger: str, environment: dict[str, str]) -> int:
+    """Repeat a run in `run_dir`, stop it soon after it creates the path `trigger`, and keep its newest checkpoint.
+
+    Returns:
+        The number of that checkpoint.
+    """
+    command = [sys.executable, "-m", "rlhf_cli", *commands()[name], f"run_dir=runs/{run_dir.name}"]
+    with subprocess.Popen(command, cwd=run_dir.parent.parent, env=environment) as process:
+        while process.poll() is None and not (run_dir / trigger).exists():
             time.sleep(0.005)
         time.sleep(0.1)
         process.terminate()
     *earlier, newest = sorted(run_dir.glob("checkpoints/step_*"))
-    # An iteration has 80 steps: 40 epochs over two batches.
-    assert 80 < int(newest.name.removeprefix("step_")) < 160, f"not stopped within iteration 2, but at {newest.name}"
     for checkpoint in earlier:
         shutil.rmtree(checkpoint)
+    return int(newest.name.removeprefix("step_"))
+
+
+def interrupt_evaluated(name: str, work: Path, environment: dict[str, str]) -> None:
+    """Repeat a run in runs/NAME_half, and stop it after several of its held-out evaluations."""
+    run_dir = work / f"runs/{name}_half"
+    interrupt(name, run_dir, "samples/eval_00000003.jsonl", environment)
+    assert not (run_dir / "samples/eval_00000009.jsonl").exists(), f"{name} was stopped too late"
+
+
+def interrupt_raft(work: Path, environment: dict[str, str]) -> None:
+    """Repeat `raft_environment` in runs/raft_half, and stop it while it trains in its second iteration."""
+    step = interrupt("raft_environment", work / "runs/raft_half", "samples/iteration_02", environment)
+    # An iteration has 80 steps: 40 epochs over two batches.
+    assert 80 < step < 160, f"not stopped within iteration 2, but at step {step}"
 
 
 def make_runs(tree: Path, work: Path, variables: dict[str, str]) -> None:
@@ -165,6 +188,8 @@ def make_runs(tree: Path, work: Path, variables: dict[str, str]) -> None:
             print(f"omitted: {name}, which this release rejects")
     if "raft_environment" in succeeded:
         interrupt_raft(work, environment)
+    for name in succeeded.keys() & EVALUATED:
+        interrupt_evaluated(name, work, environment)
     (work / "commands.json").write_text(json.dumps(succeeded))
     with (work / "interface.json").open("w") as file:
         subprocess.run([sys.executable, FOLDER / "interface.py"], cwd=work, env=environment, stdout=file, check=True)
@@ -174,10 +199,10 @@ def prune(runs: Path) -> None:
     """Remove the weights that no test reads, which are most of the archive."""
     for run_dir in runs.iterdir():
         unused = sorted(run_dir.glob("checkpoints/step_*"))[1:]
-        unused += [run_dir / "critic", run_dir / "last_policy"]
+        unused += [run_dir / "critic", run_dir / "last_policy", run_dir / "last_sound_policy"]
         if run_dir.name in ("dolly", "solution", "dpo", "grpo", "grpo_tools", "grpo_judge", "kto", "grpo_lag"):
             unused.append(run_dir / "model")
-        if run_dir.name in ("raft_environment", "teacher"):  # raft_half resumes in place of the first
+        if run_dir.name in ("raft_environment", "teacher", *EVALUATED):  # no test resumes these
             unused.append(run_dir / "checkpoints")
         for folder in unused:
             shutil.rmtree(folder, ignore_errors=True)
