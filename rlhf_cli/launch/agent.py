@@ -27,6 +27,7 @@ from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigErro
 from rlhf_cli.files import memory_file, write_text
 from rlhf_cli.launch.layout import threads_per_rank, visible_gpus
 from rlhf_cli.launch.signals import reported_signal
+from rlhf_cli.models.memory.pinned import with_exact_sizes
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
 
@@ -39,7 +40,7 @@ LOST_SECONDS = 30.0
 # milliseconds, so that two runs, or a run and a browser, on the same cores hold each other up: measured with two runs
 # of two threads on two cores, 58 s for what takes 17 s with this, and 6 s alone with or without it.
 SPIN_COUNT = "10000"
-MAX_RESTARTS = 50  # a safeguard: the ranks give up earlier (run/out_of_memory.py)
+MAX_RESTARTS = 60  # a safeguard: the ranks give up earlier (run/out_of_memory.py)
 SETTLE_SECONDS = 0.5  # from reading the nodes' files to answering them, on a slow file system
 
 
@@ -187,6 +188,7 @@ def rank_environment(job: NodeJob, rendezvous: dict[str, str]) -> dict[str, str]
         if not any(name.endswith("ALLOC_CONF") for name in env):
             # Without it, a few small tensors pin large freed segments, and vLLM cannot use that memory.
             env["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"
+        env = with_exact_sizes(env)
     env.setdefault("OMP_NUM_THREADS", str(threads_per_rank(max(1, count))))
     if "OMP_WAIT_POLICY" not in env:
         env.setdefault("GOMP_SPINCOUNT", SPIN_COUNT)
