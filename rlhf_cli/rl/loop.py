@@ -7,7 +7,6 @@ hashes of the seed. So a checkpoint after any iteration is all that a resumed ru
 from __future__ import annotations
 
 import math
-import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -58,12 +57,13 @@ from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle
 from rlhf_cli.run.model.response_limit import measure_limit
 from rlhf_cli.run.model.trial import try_largest_pass
-from rlhf_cli.run.session import Run, prune_best, saved_state
-from rlhf_cli.runtime.checkpoint import ASSUMED_RATE, NEGLIGIBLE_BYTES, WRITE_FAILURES, CheckpointPart
-from rlhf_cli.runtime.distributed import LOADING, any_rank, memory_phase
+from rlhf_cli.run.saving.checkpointer import Checkpointer
+from rlhf_cli.run.saving.contents import held_engine_weights
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.checkpoint import CheckpointPart, saved_state
+from rlhf_cli.runtime.distributed import LOADING, memory_phase
 from rlhf_cli.runtime.output.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.runtime.zero_state import can_hold_weights
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
 
@@ -108,7 +108,8 @@ class IterationLoop(Generic[StateT]):
         state: StateT,
         run: Run[RlConfig],
     ):
-        checkpoint = run.resume(state)
+        self.checkpointer = Checkpointer(run, state)
+        checkpoint = self.checkpointer.restore()
         longest = longest_context(config, prompts)
         config = plan_memory(config, bundle, longest, run)
         run.config = config
@@ -122,10 +123,8 @@ class IterationLoop(Generic[StateT]):
         with memory_phase(LOADING):
             self.models = models = Models(config, bundle, run, checkpoint)
         self._stage_parts: dict[str, CheckpointPart] = {}
-        run.holds_best = can_hold_weights(models.policy)
-        self._checkpoint = checkpoint
-        if checkpoint is not None:
-            run.load_checkpoint(checkpoint, self.parts)
+        self._policy_weights = held_engine_weights(models.policy)
+        self.checkpointer.attach(self._parts, lambda: models.output_bytes(self.num_policies_to_save()))
         models.rewards.expect_data(prompts.info, bundle.has_images)
         models.rewards.check_prompts(prompts.train, prompts.eval, config.environment.is_enabled)
         models.rewards.bind(run.run_dir, run.ranks.rank, self._trainer_state)
@@ -162,20 +161,24 @@ class IterationLoop(Generic[StateT]):
     def _measure_probe(self) -> list[float]:
         return measure_probe(self.passes, self.state.probe, self.generator.prompts)
 
-    @property
-    def parts(self) -> dict[str, CheckpointPart]:
-        """The directories of a checkpoint of the current state."""
+    def _parts(self) -> dict[str, CheckpointPart]:
+        """Return the directories of a checkpoint of the current state."""
         with_moments = self.state.is_training or not self.run.config.models.resets_optimizer
         return self.models.parts(with_moments) | self._stage_parts
 
-    def _save(self) -> None:
-        self.run.save_checkpoint(self.state, self.parts)
+    def num_policies_to_save(self) -> int:
+        """Return how many copies of the policy the run may still write outside its checkpoints."""
+        plan = self.config.selection
+        count = 1 if self.models.average is None else 2
+        if plan is not None and plan.keeps_best:  # the best and the last sound one, which may also wait on the disk
+            count += 2 if self._policy_weights.hold is not None else 4
+        return count
 
     def add_part(self, name: str, part: CheckpointPart) -> None:
         """Keep a further directory in every checkpoint, and read it now if the run has resumed."""
         self._stage_parts[name] = part
-        if self._checkpoint is not None:
-            part.read(self._checkpoint / name)
+        if self.checkpointer.resumed_from is not None:
+            part.read(self.checkpointer.resumed_from / name)
 
     def train(self, iterate: Callable[[], None]) -> bool:
         """Run the remaining iterations, or stop at an alarm (`state.halted`).
@@ -189,13 +192,7 @@ class IterationLoop(Generic[StateT]):
         """
         run = self.run
         state = self.state
-        save_every = self.config.train.save_every
         total = self.config.iterations.num_iterations
-        num_bytes = sum(part.num_bytes for part in self.parts.values())
-        is_negligible = num_bytes < NEGLIGIBLE_BYTES
-        if save_every:  # the first fallback checkpoint does not wait for an estimate
-            run.save_seconds = num_bytes / ASSUMED_RATE
-        is_skipped = False
         run.watch.loop_started()
         if run.display is not None:
             run.display.start(state.iteration, total, "iteration")
@@ -219,24 +216,14 @@ class IterationLoop(Generic[StateT]):
                 stopped = True
             except (CollectingFailed, JobFailed):
                 if state.iteration:  # what failed, a server for one, may come back
-                    self._save()
+                    self.checkpointer.before_failure()
                 if self.log is not None:
                     self.log.close(interrupted=True)
                 raise
-            is_skipped = not (stopped or (save_every and is_negligible) or any_rank(run.is_autosave_due))
-            if stopped or (save_every and state.iteration % save_every == 0 and not is_skipped):
-                self._save()
-            elif not (save_every or is_skipped):
-                run.autosave(self._save)
+            self.checkpointer.after_step(state.iteration, is_last=state.iteration >= total, is_stopping=stopped)
             self._add_time("checkpoint")
-        is_outdated = is_skipped or (not was_evaluated and self._ends_with_extra_candidate())
-        if not stopped and save_every and state.iteration % save_every:
-            self._save()
-        elif not stopped and save_every and is_outdated:
-            try:  # the newest checkpoint predates the last evaluation
-                self._save()
-            except RunFailed as error:
-                notify("write_failed", f"{error}. An extended run cannot return to iteration {state.iteration}")
+        if not stopped:
+            self.checkpointer.after_training(has_changed=not was_evaluated and self._ends_with_extra_candidate())
         if self.log is not None:
             self.log.close(interrupted=stopped)
         if state.halted and not stopped:
@@ -405,7 +392,7 @@ class IterationLoop(Generic[StateT]):
     def _save_weights(self, other_step: int | None) -> bool:
         plan = self.config.selection
         is_optional = other_step is not None or (plan is not None and plan.rule == "paired")
-        return self.run.save_best(self.models.policy, self.state.iteration, True, is_optional, other_step)
+        return self.checkpointer.keep_weights(self._policy_weights, self.state.iteration, other_step, is_optional)
 
     # --- the end
 
@@ -421,41 +408,28 @@ class IterationLoop(Generic[StateT]):
         """
         run = self.run
         state = self.state
-        config = self.config
         delivery = Delivery(self.models, state)
         metrics = delivery.metrics
         run.stop_progress()
-        with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
+        with self.checkpointer.saving_on_failure():
             delivery.check(self._measure_probe, advice)
-        run.announce("saving the model")
-        policies = delivery.policies(run.load_best)
-        with run.checkpoint_on_failure(state, self.parts, WRITE_FAILURES):
-            self.models.save(run.run_dir, policies)
-        findings = []
-        if run.ranks.is_main:
-            for name in {LAST, BEST, SOUND, AVERAGED} - policies.keys():  # from before the run was extended
-                shutil.rmtree(run.run_dir / name, ignore_errors=True)
-            run.show_results(metrics, summary, kept_step=delivery.kept_step)
-            findings = report_findings(run, delivery.outcome.iteration, state.iteration)
-        selection = delivery.selection
-        output = self.models.writers[POLICY].output()
-        keeps_state = config.models.keeps_final_state and not state.halted
-        run.close(keeps_best=keeps_state, status="complete", output=output, metrics=metrics, selection=selection)
-        if keeps_state:
-            self._save_final_state()
-        if run.ranks.is_main:
-            delivery.show(policies, findings)
-        return metrics
+        policies = delivery.policies(self.checkpointer.load_weights)
+        findings: list[str] = []
 
-    def _save_final_state(self) -> None:
-        """Try to save a checkpoint. The run is complete already, so neither a full disk nor a kill can lose it."""
-        run = self.run
-        size = f"{sum(part.num_bytes for part in self.parts.values()) / 1e9:.3g} GB"
-        run.say(f"keeping the final state ({size}) to train longer; `rlhf clean` deletes it")
-        consequence = "the results are saved, and ppo.continue_from can branch from them with a new optimizer"
-        run.autosave(self._save, "final state", consequence)
+        def describe(written: list[str]) -> dict[str, Any]:
+            run.show_results(metrics, summary, kept_step=delivery.kept_step)
+            findings[:] = report_findings(run, delivery.outcome.iteration, state.iteration)
+            return {"output": self.models.writers[POLICY].output(), "metrics": metrics, "selection": delivery.selection}
+
+        written = self.checkpointer.finalize(
+            self.models.outputs(policies),
+            describe,
+            outdated=(LAST, BEST, SOUND, AVERAGED),
+            keeps_final_state=self.config.models.keeps_final_state and not state.halted,
+        )
         if run.ranks.is_main:
-            prune_best(run.run_dir)
+            delivery.show([name for name in policies if name in written], findings)
+        return metrics
 
 
 def _require_agent_turns(samples: Sequence[Sample]) -> None:

@@ -18,7 +18,6 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
-from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -54,11 +53,12 @@ from rlhf_cli.run.model.start import Start, find_start, load_base, load_referenc
 from rlhf_cli.run.model.untrained_tokens import warn_of_untrained_tokens
 from rlhf_cli.run.model.writer import ModelWriter
 from rlhf_cli.run.revisions import pinned
-from rlhf_cli.run.session import Run, engine_part
+from rlhf_cli.run.saving.contents import Output, Weights, WeightSource, engine_part, engine_weights, with_replaced
+from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart
-from rlhf_cli.runtime.distributed import GENERATION, SCORING, gather_objects, memory_phase
+from rlhf_cli.runtime.checkpoint import CheckpointPart
+from rlhf_cli.runtime.distributed import GENERATION, SCORING, memory_phase
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
@@ -204,38 +204,38 @@ class Models:
             )
         return parts
 
-    def save(self, run_dir: Path, policies: Mapping[str, Mapping[str, Tensor] | None]) -> None:
-        """Save policies, and the critic if there is one. All ranks call it.
+    def outputs(self, policies: Mapping[str, Mapping[str, Tensor] | None]) -> dict[str, Output]:
+        """Return the models to save by directory: these policies, and the critic if there is one.
 
         Args:
-            policies: Trained weights by directory name, or None for the current ones. Only rank 0 needs the tensors.
-
-        Raises:
-            RunFailed: On all ranks, if a file cannot be written.
+            policies: Trained weights by directory, or None for the current ones. Only rank 0 needs the tensors.
         """
-        jobs = [(self.policy, self.writers[POLICY], policies)]
+        write = partial(self.writers[POLICY].write, model=self.policy.module)
+        outputs = {name: Output(partial(self._gather_policy, trained), write) for name, trained in policies.items()}
         if self.critic is not None:
-            jobs.append((self.critic, self.writers[CRITIC], {CRITIC: None}))
-        failure: str | None = None
-        for engine, writer, results in jobs:
-            weights = engines.gathered_state_dict(engine, only_trainable=writer.base is not None)
-            if not engine.ranks.is_main or failure is not None:
-                continue  # no error before the last collective
-            if engine is self.critic and writer.base is not None:
-                # An adapter has no config to hold the scale of its values, so the head itself is scaled.
-                factor = self.value_scale.factor
-                weights = {n: t * factor if reward_head.HEAD in n.split(".") else t for n, t in weights.items()}
-            for name, instead in sorted(results.items(), key=lambda result: result[1] is not None):  # ours come first
-                for parameter, value in (instead or {}).items():
-                    weights[parameter].copy_(value)  # in place: names that share a tensor change together
-                try:
-                    writer.write(run_dir / name, weights, engine.module)
-                except WRITE_FAILURES as error:
-                    failure = f"{run_dir / name} could not be written: {error}"
-                    break
-        failures = [text for text in gather_objects(failure) if text is not None]
-        if failures:
-            raise RunFailed(failures[0])
+            outputs[CRITIC] = Output(self._gather_critic, partial(self.writers[CRITIC].write, model=self.critic.module))
+        return outputs
+
+    def output_bytes(self, num_policies: int) -> int:
+        """Return the disk space for this many policies, and the critic if there is one."""
+        critic_bytes = 0 if self.critic is None else self._saved_weights(CRITIC).num_bytes
+        return num_policies * self._saved_weights(POLICY).num_bytes + critic_bytes
+
+    def _saved_weights(self, role: str) -> WeightSource:
+        engine = self.critic if role == CRITIC else self.policy
+        assert engine is not None
+        return engine_weights(engine, only_trainable=self.writers[role].base is not None)
+
+    def _gather_policy(self, trained: Mapping[str, Tensor] | None) -> Weights:
+        return with_replaced(self._saved_weights(POLICY).gather(), trained or {})
+
+    def _gather_critic(self) -> Weights:
+        weights = self._saved_weights(CRITIC).gather()
+        if self.writers[CRITIC].base is None:
+            return weights
+        # An adapter has no config to hold the scale of its values, so the head itself is scaled.
+        factor = self.value_scale.factor
+        return {n: t * factor if reward_head.HEAD in n.split(".") else t for n, t in weights.items()}
 
     def _load_policy(self) -> Engine:
         config = self.config

@@ -35,9 +35,6 @@ LOOP_STATE = "loop_state.json"
 DIGESTS = "digests.json"
 ASIDE, OLD = ".tmp-", ".old-"  # before the name of a checkpoint that is being written, and of one that is replaced
 HEADROOM_BYTES = 64 * 2**20  # index, RNG and loop state, and room for the log files beside them
-MAX_TIME_FRACTION = 0.05  # of a run, for the checkpoints of train.save_every=auto
-ASSUMED_RATE = 1e9  # bytes per second, until a checkpoint has been timed
-NEGLIGIBLE_BYTES = 16 * 2**20  # so small a checkpoint is not spaced, which keeps the files of toy runs repeatable
 
 WRITE_FAILURES = (OSError, SafetensorError, RunFailed)  # safetensors reports a full disk as an error of its own
 
@@ -54,29 +51,32 @@ class CheckpointPart(NamedTuple):
 Parts = Mapping[str, CheckpointPart]
 
 
-def spacing_seconds(save_seconds: float) -> float:
-    """Return the least time to train between two checkpoints that take `save_seconds` each."""
-    return save_seconds * (1 - MAX_TIME_FRACTION) / MAX_TIME_FRACTION
+def step_dir(run_dir: Path, step: int) -> Path:
+    return run_dir / DIRECTORY / f"step_{step:08d}"
+
+
+def saved_state(path: Path) -> dict[str, Any]:
+    """Read the training loop's state from a checkpoint."""
+    return json.loads((path / LOOP_STATE).read_text(encoding="utf-8"))["loop"]
 
 
 @memory_phase(SAVING)
-def save(
-    run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[str, Any], keep: int, unasked: bool = False
-) -> None:
+def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[str, Any], keep: int) -> None:
     """Write checkpoints/step_<step> and remove older ones beyond the newest `keep`. All ranks call it.
 
-    loop_state: JSON values, the same on all ranks; unasked: nobody has asked for it, so the first one has to leave as
-    much room again for the results. Raises RunFailed on every rank when the disk has too little room (then nothing was
-    written) or a write failed.
+    Args:
+        loop_state: JSON values, the same on all ranks.
+
+    Raises:
+        RunFailed: On every rank, if the disk has too little space or a write fails. Nothing is left of the attempt.
     """
     root = run_dir / DIRECTORY
-    final = root / f"step_{step:08d}"
+    final = step_dir(run_dir, step)
     aside = root / f"{ASIDE}{final.name}"
     with failing_together():
         if ranks.is_main:
             num_bytes = sum(part.num_bytes for part in parts.values())
-            num_bytes *= 2 if unasked and not _newest_first(root) else 1  # later ones take its place
-            _check_space(root, num_bytes + HEADROOM_BYTES, unasked)
+            check_space(root, num_bytes + HEADROOM_BYTES, "a checkpoint")
             shutil.rmtree(aside, ignore_errors=True)
             for directory in (aside, *(aside / name for name in parts)):
                 directory.mkdir()
@@ -100,23 +100,12 @@ def save(
                 for directory in {(aside / file).parent for file in files}:
                     sync(directory)
                 put_in_place(aside, final, final.with_name(OLD + final.name))
-                # Later steps can only be damaged: the run would have gone on from them. They go, too.
-                found = _newest_first(root)
-                older = [path for path in found if path.name < final.name]
-                for path in {*found} - {final, *older[: keep - 1]}:
-                    shutil.rmtree(path)
+                for path in superseded(run_dir, step, keep):
+                    if path != final:
+                        remove(path)
     except RunFailed:
         if ranks.is_main:
             shutil.rmtree(aside, ignore_errors=True)  # a full disk: what is half written must not keep it full
-        raise
-
-
-def _check_space(root: Path, num_bytes: int, unasked: bool) -> None:
-    try:
-        check_space(root, num_bytes, "a checkpoint")
-    except RunFailed:
-        if unasked:  # the run continues, so the advice to restart it does not apply
-            raise RunFailed(f"not enough disk space in {root} for a checkpoint of {num_bytes / 1e9:.2f} GB") from None
         raise
 
 
@@ -133,17 +122,29 @@ def _write(directory: Path, ranks: Ranks, parts: Parts) -> None:
     write_json(_rng_file(directory, ranks.rank), rng_state())
 
 
-def _newest_first(root: Path) -> list[Path]:
-    return sorted(root.glob("step_" + 8 * "[0-9]"), reverse=True)
+def newest_first(run_dir: Path) -> list[Path]:
+    return sorted((run_dir / DIRECTORY).glob("step_" + 8 * "[0-9]"), reverse=True)
 
 
-def remove_all(run_dir: Path) -> None:
-    for path in _newest_first(run_dir / DIRECTORY):
-        shutil.rmtree(path)
+def superseded(run_dir: Path, step: int, keep: int) -> list[Path]:
+    """Return the checkpoints that one of this step replaces.
+
+    They include those of later steps, which must be corrupt, or the run would have resumed from them.
+    """
+    paths = newest_first(run_dir)
+    older = [path for path in paths if path < step_dir(run_dir, step)]
+    return [path for path in paths if path not in older[: keep - 1]]
+
+
+def remove(path: Path) -> None:
+    """Delete a checkpoint. It is renamed first, so that a kill leaves nothing that looks like a checkpoint."""
+    temp_dir = path.with_name(ASIDE + path.name)
+    shutil.rmtree(temp_dir, ignore_errors=True)
+    shutil.rmtree(path.rename(temp_dir))
 
 
 @contextmanager
-def failing_together() -> Iterator[None]:
+def failing_together(what: str = "a checkpoint") -> Iterator[None]:
     """When the body cannot write on one rank, all raise RunFailed; the others would wait for it until the timeout."""
     failure = None
     try:
@@ -151,7 +152,7 @@ def failing_together() -> Iterator[None]:
     except RunFailed as error:
         failure = str(error)
     except WRITE_FAILURES as error:
-        failure = f"could not write a checkpoint: {error}"
+        failure = f"could not write {what}: {error}"
     if failures := [text for text in gather_objects(failure) if text is not None]:
         raise RunFailed(failures[0])
 
@@ -172,7 +173,7 @@ def newest_valid(run_dir: Path) -> Path | None:
             leftover.rename(final)  # killed between the two renames of `put_in_place`
     for leftover in root.glob(f"{ASIDE}step_*"):
         shutil.rmtree(leftover)
-    found = _newest_first(root)
+    found = newest_first(run_dir)
     for path, older in zip_longest(found, found[1:]):
         damage = find_damage(path)
         if damage is None:

@@ -206,11 +206,11 @@ def restore_state(engine: Engine, held: HeldState) -> None:
 
 
 def can_hold_weights(engine: Engine) -> bool:
-    """Whether the ranks train on GPUs, and their nodes can spare the memory for `hold_weights`. All ranks call it."""
+    """Return whether all nodes can spare the memory for `hold_weights`. All ranks call it."""
     ranks = engine.ranks
     num_bytes = sum(full_shape(p).numel() * p.itemsize for p in engine.module.parameters() if p.requires_grad)
     on_node = 2 * num_bytes * (ranks.local_rank + 1) / ranks.world_size  # as the node's last rank counts
-    return ranks.device.type == "cuda" and not any_rank(on_node > HELD_FRACTION * total_host_bytes())
+    return not any_rank(on_node > HELD_FRACTION * total_host_bytes())
 
 
 def hold_weights(engine: Engine) -> Callable[[], dict[str, Tensor]]:

@@ -22,6 +22,7 @@ from rlhf_cli.models import router
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.run.movement import Movement
+from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.runtime.engine import Engine
@@ -208,7 +209,8 @@ class Loop:
         learning_rate: Gives the rate of a step; the first is number 0.
         write_line: Receives the metrics of each logged step.
         before_step: Called before each step. It may replace `engine`.
-        save_checkpoint, save_best: Called on all ranks when a checkpoint is due, and after the best evaluation so far.
+        checkpointer: None if the caller saves the run, as RAFT does.
+        save_best: Called on all ranks after the best evaluation so far.
         measure_tax: Adds the alignment tax to each evaluation, and is also called before the first step.
         flops_per_token, peak: For perf/mfu; `peak` is that of one rank.
         tokens, flops, samples, seconds: Totals since the last logged line.
@@ -222,7 +224,7 @@ class Loop:
     learning_rate: Callable[[int], float]
     write_line: Callable[[dict[str, Any]], None] = lambda line: None
     before_step: Callable[[], None] = lambda: None
-    save_checkpoint: Callable[[], None] = lambda: None
+    checkpointer: Checkpointer | None = None
     save_best: Callable[[], None] = lambda: None
     measure_tax: Callable[[Engine, int], Metrics] | None = None
     flops_per_token: float = 0.0
@@ -244,25 +246,15 @@ class Loop:
         eval_every = config.eval_every or self.objective.eval_every
         if self.run.display is not None:
             self.run.display.start(state.step, total_steps)
-        if state.step == 0 and (self.objective.evaluates_first or self.measure_tax is not None):
-            line: dict[str, Any] = {"step": 0, "epoch": 0.0}
-            if not self._evaluate(line):
-                return "interrupted"  # there is nothing to checkpoint yet
-            if state.first_eval:
-                self._say_evaluation(line)
-                self.write_line(line | {"seconds": round(state.seconds, 3)})
-        if state.unevaluated is not None:
-            line = state.unevaluated
-            if not self._evaluate(line):
-                return "interrupted"  # the checkpoint is still current
-            self._show(line)
+        if not self._evaluate_at_start():
+            return "interrupted"
         if self.run.display is not None:
             self.run.display.restart_clock()
         while state.step < total_steps:
             if 0 < config.early_stopping.patience <= state.evaluations_without_gain:
                 return "early_stopped"
             self.before_step()
-            line, stop, is_unsaved = self._step()
+            line, stop = self._step()
             notices.handler.collect()
             last = state.step == total_steps
             due = last or (eval_every > 0 and state.step % eval_every == 0)
@@ -273,21 +265,31 @@ class Loop:
                 stop = stop or not self._evaluate(line)
             if state.unevaluated is None:
                 self._show(line)
+            if self.checkpointer is not None:
+                self.checkpointer.after_step(state.step, is_last=last, is_stopping=stop)
             if stop:
-                self.save_checkpoint()
                 return "interrupted"
-            if config.save_every and (state.step % config.save_every == 0 or last):
-                self.save_checkpoint()
-            elif is_unsaved and not (config.save_every or last):
-                self.run.autosave(self.save_checkpoint)
         return "finished"
 
-    def _step(self) -> tuple[dict[str, Any], bool, bool]:
-        """Run one optimizer step.
+    def _evaluate_at_start(self) -> bool:
+        """Run the initial evaluation, or one that a stop has cut short. Returns False if it is interrupted."""
+        state = self.state
+        if state.step == 0 and (self.objective.evaluates_first or self.measure_tax is not None):
+            line: dict[str, Any] = {"step": 0, "epoch": 0.0}
+            if not self._evaluate(line):
+                return False  # there is nothing to checkpoint yet
+            if state.first_eval:
+                self._say_evaluation(line)
+                self.write_line(line | {"seconds": round(state.seconds, 3)})
+        if state.unevaluated is not None:
+            line = state.unevaluated
+            if not self._evaluate(line):
+                return False  # the checkpoint is still current
+            self._show(line)
+        return True
 
-        Returns:
-            Its metrics, whether any rank was asked to stop, and whether `Run.is_autosave_due` holds on any rank.
-        """
+    def _step(self) -> tuple[dict[str, Any], bool]:
+        """Run one optimizer step, and return its metrics and whether any rank was asked to stop."""
         began = time.monotonic()
         state = self.state
         ranks = self.run.ranks
@@ -309,12 +311,10 @@ class Loop:
         grad_norm = self.engine.step(lr)
         if ranks.repeats_batches:
             sums = {name: torch.zeros_like(total) for name, total in sums.items()}
-        # One collective for all metrics, and for the flags that all ranks must agree on.
+        # One collective for all metrics, and for the flag that all ranks must agree on.
         sums["stop"] = torch.tensor(float(self.run.watch.requested), device=ranks.device)
-        sums["unsaved"] = torch.tensor(float(self.run.is_autosave_due), device=ranks.device)
         totals = dict(zip(sums, sum_over_ranks(torch.stack(list(sums.values()))).tolist(), strict=True))
         stop = totals.pop("stop") > 0
-        is_unsaved = totals.pop("unsaved") > 0
         mean_loss = totals.pop("loss") / data.normaliser
         state.step += 1
         state.tokens += data.tokens
@@ -341,7 +341,7 @@ class Loop:
         self.flops += self._flops(data)
         self.samples += data.samples
         self.seconds += seconds
-        return line, stop, is_unsaved
+        return line, stop
 
     def _flops(self, data: StepData) -> float:
         """The work of a step on all ranks, without recomputation. A backward pass counts as two forward passes."""

@@ -5,14 +5,13 @@ A stage calls `prepare_run`, and then `train_model` with its `Objective`.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.errors import ConfigError, Problem
@@ -20,7 +19,6 @@ from rlhf_cli.models.architecture import context_length, hidden_size, plain_mode
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.plan.supervised import RowSizes, plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
@@ -33,11 +31,13 @@ from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_p
 from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
 from rlhf_cli.run.model.trial import try_largest_pass
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
-from rlhf_cli.run.session import Run, TrainingConfig, engine_part
+from rlhf_cli.run.saving.checkpointer import Checkpointer
+from rlhf_cli.run.saving.contents import Output, Weights, engine_part, engine_weights, with_replaced
+from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime import zero_state
-from rlhf_cli.runtime.checkpoint import WRITE_FAILURES, CheckpointPart, Parts
+from rlhf_cli.runtime.checkpoint import CheckpointPart, Parts
 from rlhf_cli.runtime.compiled.probe import compile_model
-from rlhf_cli.runtime.distributed import LOADING, memory_phase
+from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
@@ -116,7 +116,8 @@ def train_model(
     uses_lisa = config.model.trainable.mode == "lisa"
     dtype = resolve_dtype(config.model.dtype, run.ranks.device)
     state = LoopState(data_digest=data.digest)
-    checkpoint = run.resume(state, needs_best=config.keeps_best)
+    checkpointer = Checkpointer(run, state)
+    checkpoint = checkpointer.restore(needs_weights=config.keeps_best)
     few_steps(length_in_epochs(config.train, int(data.train.repeats.sum()), run.ranks.world_size))
     if labels:
         run.update_manifest(labels=list(labels))  # for export/checkpoint_model.py
@@ -138,7 +139,8 @@ def train_model(
     engine.module.train()
     base = model_path(config) if config.lora.enabled else None
     writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD)
-    if checkpoint is not None and not run.load_checkpoint(checkpoint, checkpoint_parts(engine, writer, uses_lisa)):
+    result_bytes = _result_bytes(config, engine)
+    if not checkpointer.attach(lambda: checkpoint_parts(engine, writer, uses_lisa), lambda: result_bytes):
         run.say("the number of ranks has changed, so dropout masks differ from those of an uninterrupted run")
 
     is_compiled = compile_model(engine.module, engine.forward, config.model.compile, run.ranks, run.say)
@@ -154,28 +156,27 @@ def train_model(
         state,
         config.train,
         learning_rate=lambda step: learning_rate(config.optim, step, objective.total_steps),
+        checkpointer=checkpointer,
         flops_per_token=flops_per_token(*multiplied_parameters(engine.module)),
         peak=PeakFlops(lambda: measured_peak_flops(run.ranks.device, dtype)),
     )
 
-    def parts() -> Parts:
-        return checkpoint_parts(loop.engine, writer, uses_lisa)  # LISA replaces the engine
-
-    def save_checkpoint() -> None:
-        run.save_checkpoint(state, parts())
+    def switch_blocks() -> None:
+        nonlocal engine  # the checkpointer must save the new one
+        redraw_lisa(loop, config, dtype)
+        engine = loop.engine
 
     def save_best() -> None:
         state.best_probe = objective.probe(loop.engine)
         objective.examine(loop.engine, state.step)
-        run.save_best(loop.engine, state.step, only_trainable=not uses_lisa)
+        checkpointer.keep_weights(engine_weights(loop.engine, only_trainable=not uses_lisa), state.step)
 
-    loop.save_checkpoint = save_checkpoint
     if config.keeps_best:
         loop.save_best = save_best
     if tax_text is not None:
         loop.measure_tax = TaxMeter(tax_text, state, run).evaluate
     if uses_lisa:
-        loop.before_step = partial(redraw_lisa, loop, config, dtype)
+        loop.before_step = switch_blocks
     if state.step == 0:
         state.first_probe = objective.probe(engine)
         objective.begin(engine)
@@ -193,10 +194,20 @@ def train_model(
         return run.interrupted(f"step {state.step}")
     if ending == "early_stopped":
         run.say(f"stopped early after step {state.step}; the best evaluation was after step {state.best_step}")
-    return finish(config, loop, writer, parts())
+    else:
+        checkpointer.after_training()
+    return finish(config, loop, writer, checkpointer)
 
 
-def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Parts) -> dict[str, float]:
+def _result_bytes(config: SupervisedConfig, engine: Engine) -> int:
+    """Return the most disk space that the results need, including the best weights and a last reward model."""
+    num_copies = 1
+    if config.keeps_best:
+        num_copies += 2 if config.HAS_SCORE_HEAD else 1
+    return num_copies * engine_weights(engine, only_trainable=config.lora.enabled).num_bytes
+
+
+def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, checkpointer: Checkpointer) -> dict[str, float]:
     """Save the model (the best one if the stage keeps it), plot the metrics, print the summary and close the manifest.
 
     Raises:
@@ -209,12 +220,12 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
     best_step = state.best_step if config.keeps_best else None
     kept_step = state.step if best_step is None else best_step
     run.stop_progress()
-    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):
+    with checkpointer.saving_on_failure():
         if best_step is None:
             loop.objective.examine(engine, kept_step)
-    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):
+    with checkpointer.saving_on_failure():
         evaluation = loop.objective.conclude(engine, kept_step)
-    with run.checkpoint_on_failure(state, parts, WRITE_FAILURES):  # a failure must not precede a collective
+    with checkpointer.saving_on_failure():  # a failure must not precede a collective
         check_outcome(config, loop, kept_step, evaluation)
     reward = evaluation.get("reward") if writer.is_reward_model else None
     metrics = dict(state.last_eval) if best_step is None else state.best_eval | {"best_step": float(best_step)}
@@ -222,20 +233,28 @@ def finish(config: SupervisedConfig, loop: Loop, writer: ModelWriter, parts: Par
         if name in state.first_eval:
             metrics[f"{name}_before"] = state.first_eval[name]
     metrics |= {"steps": float(state.step), "tokens": float(state.tokens), "seconds": round(state.seconds, 3)}
-    run.announce("saving the model")
-    weights = gathered_state_dict(engine, only_trainable=config.lora.enabled)
-    last: dict[str, Any] = {}
-    with run.checkpoint_on_failure(state, parts, Exception):  # only rank 0 works here, so any error must be shared
-        if run.ranks.is_main:
-            best = {} if best_step is None else run.load_best(best_step)
-            by_tensor = {id(weights[name]): value for name, value in best.items()}  # tied embeddings have two names
-            kept = {name: by_tensor.get(id(value), value).to(value.dtype) for name, value in weights.items()}
-            writer.write(run.run_dir / MODEL, kept, engine.module, reward)
-            last = _write_last_model(loop, writer, weights, kept_step)
-            run.show_results(metrics, SUMMARY, evaluation)
-    run.close(status="complete", output=writer.output(), reward=reward, metrics=metrics, **last)
+    last_reward = None if kept_step == state.step else from_main(lambda: loop.objective.last_reward(state.step))
+
+    def write_model(directory: Path, weights: Weights) -> None:
+        best = {} if best_step is None else checkpointer.load_weights(best_step)  # from the disk, without a collective
+        writer.write(directory, with_replaced(weights, best), engine.module, reward)
+
+    def describe(written: list[str]) -> dict[str, Any]:
+        run.show_results(metrics, SUMMARY, evaluation)
+        entries = {"output": writer.output(), "reward": reward, "metrics": metrics}
+        if LAST_MODEL in written:
+            last_metrics = state.last_eval | {"steps": float(state.step)}
+            output = writer.output() | {"path": LAST_MODEL}
+            entries[LAST_MODEL] = {"reward": last_reward, "metrics": last_metrics, "output": output}
+        return entries
+
+    gather = engine_weights(engine, only_trainable=config.lora.enabled).gather
+    outputs = {MODEL: Output(gather, write_model)}
+    if last_reward:
+        outputs[LAST_MODEL] = Output(gather, partial(writer.write, model=engine.module, reward=last_reward))
+    written = checkpointer.finalize(outputs, describe, outdated=[LAST_MODEL] if writer.is_reward_model else [])
     if run.ranks.is_main:
-        _show_closing_lines(loop, metrics, kept_step, (reward or {}).get("verdict"), bool(last))
+        _show_closing_lines(loop, metrics, kept_step, (reward or {}).get("verdict"), LAST_MODEL in written)
     return metrics
 
 
@@ -251,23 +270,6 @@ def _show_closing_lines(
         run.detail("\n\n".join(comparison))
     result = [model, f"verdict: {verdict['text']}"] if verdict else [describe_metrics(metrics), model]
     run.show_closing_lines(result, comparison[1:2])
-
-
-def _write_last_model(loop: Loop, writer: ModelWriter, weights: dict[str, Tensor], kept_step: int) -> dict[str, Any]:
-    """Try to save the last reward model beside an earlier result, and return the manifest's entry. Rank 0 only."""
-    directory = loop.run.run_dir / LAST_MODEL
-    step = loop.state.step
-    if writer.is_reward_model:
-        shutil.rmtree(directory, ignore_errors=True)  # from before the run was extended
-    if step == kept_step or not (reward := loop.objective.last_reward(step)):
-        return {}
-    try:
-        writer.write(directory, weights, loop.engine.module, reward)
-    except WRITE_FAILURES as error:
-        notify("write_failed", f"{error}; model/ is saved, but {LAST_MODEL}/ is not", subject=LAST_MODEL)
-        return {}
-    metrics = loop.state.last_eval | {"steps": float(step)}
-    return {LAST_MODEL: {"reward": reward, "metrics": metrics, "output": writer.output() | {"path": LAST_MODEL}}}
 
 
 def checkpoint_parts(engine: Engine, writer: ModelWriter, with_weights: bool) -> Parts:

@@ -56,8 +56,7 @@ from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.derived import with_micro_batch
-from rlhf_cli.run.session import AUTOSAVE_SECONDS
-from rlhf_cli.runtime.checkpoint import spacing_seconds
+from rlhf_cli.run.saving.schedule import AUTOSAVE_SECONDS, spacing_seconds
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.update import mini_batches
 from rlhf_cli.stages.raft.rollout import PART

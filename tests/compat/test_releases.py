@@ -26,7 +26,8 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.run.data.record import load_on_all_ranks
 from rlhf_cli.run.outdated import compare_request
-from rlhf_cli.run.session import Run, saved_state
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig

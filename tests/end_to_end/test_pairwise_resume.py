@@ -20,7 +20,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.run.out_of_memory import read_failures, record_failure
-from rlhf_cli.run.session import saved_state
+from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import pairwise_inputs as inputs

@@ -15,7 +15,7 @@ import torch
 from safetensors.numpy import load_file
 
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.run.session import engine_part
+from rlhf_cli.run.saving.contents import engine_part
 from rlhf_cli.runtime import checkpoint, zero_state
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime.checkpoint import CheckpointPart

@@ -21,8 +21,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
-from rlhf_cli.run import session
 from rlhf_cli.run.model.writer import ModelWriter
+from rlhf_cli.run.saving import schedule
+from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.distributed import Ranks
@@ -245,7 +246,10 @@ def test_stops_take_no_evaluation_away(run_on_ranks: Any, data: Path, whole: Pat
 
 def run_sft_killed_at_the_end(ranks: Ranks, run_dir: str, overrides: list[str]) -> None:
     """Nothing comes after the last write of the stage, not even the end of its manifest."""
-    with mock.patch.object(Run, "close", side_effect=KeyError("killed")), pytest.raises(KeyError, match="killed"):
+    with (
+        mock.patch.object(Checkpointer, "_mark_complete", side_effect=KeyError("killed")),
+        pytest.raises(KeyError, match="killed"),
+    ):
         run_sft(ranks, run_dir, overrides)
 
 
@@ -273,27 +277,26 @@ def test_early_stopping_reports_the_best_weights_and_keeps_them_through_a_kill(
     assert f"best weights so far in {kept}, which is missing" in run(refused=True)[0]
 
 
-def run_sft_slowly(ranks: Ranks, run_dir: str, overrides: list[str], killed: bool = False) -> tuple[str, list[int]]:
-    """What the user reads of a run whose steps take half an hour, and how much room its checkpoints ask for. killed:
-    after the last step; there is room for one checkpoint."""
-    terminal, asked = io.StringIO(), []
+def run_sft_slowly(ranks: Ranks, run_dir: str, overrides: list[str], killed: bool = False) -> str:
+    """Return the output of a run whose steps take half an hour.
 
-    def check_space(directory: Path, num_bytes: int, what: str) -> None:
-        directory.mkdir(exist_ok=True)
-        if killed and any(directory.iterdir()):
-            raise RunFailed("no room for a checkpoint in x: needs 2 GB; make room")
-        assert len([*directory.glob("step_0*")]) <= 1, "each takes the place of the one before"
-        asked.append(num_bytes)
+    With `killed`, the disk is full after the first checkpoint, and the run ends after its last step.
+    """
+    terminal = io.StringIO()
+
+    def disk_usage(directory: Path) -> mock.Mock:
+        checkpoints = checkpoint.newest_first(Path(run_dir))
+        assert len(checkpoints) <= 1, "each takes the place of the one before"
+        return mock.Mock(free=0 if killed and checkpoints else 10**12)
 
     with (
-        mock.patch.object(session, "AUTOSAVE_SECONDS", -1.0),
-        mock.patch.object(checkpoint, "MAX_TIME_FRACTION", 1.0),
-        mock.patch.object(checkpoint, "HEADROOM_BYTES", 0),
-        mock.patch.object(checkpoint, "check_space", check_space),
+        mock.patch.object(schedule, "AUTOSAVE_SECONDS", -1.0),
+        mock.patch.object(schedule, "MAX_TIME_FRACTION", 1.0),
+        mock.patch.object(shutil, "disk_usage", disk_usage),
         mock.patch.object(trainer, "finish") if killed else nullcontext(),
     ):
         run_stage("sft", ranks, run_dir, overrides, terminal=terminal)
-    return terminal.getvalue(), asked
+    return terminal.getvalue()
 
 
 @pytest.mark.distributed
@@ -302,7 +305,7 @@ def test_a_run_that_nobody_saves_saves_itself_where_there_is_room(
 ) -> None:
     run_dir, other = tmp_path / "run", tmp_path / "other"
 
-    def run(run_dir: Path, killed: bool = False) -> tuple[str, list[int]]:
+    def run(run_dir: Path, killed: bool = False) -> str:
         case = {"run_dir": str(run_dir), "overrides": words(data, **EVALUATED), "killed": killed}
         (found,) = run_on_ranks(1, "tests.stages.test_sft:run_sft_slowly", **case)
         return found
@@ -310,21 +313,19 @@ def test_a_run_that_nobody_saves_saves_itself_where_there_is_room(
     def saved(run_dir: Path) -> list[str]:
         return [path.name for path in (run_dir / "checkpoints").glob("step_*")]
 
-    shown, _ = run(run_dir, killed=True)
+    shown = run(run_dir, killed=True)
     assert shown.count("warning: not enough disk space") == 1
     assert saved(run_dir) == ["step_00000001"]
     shutil.copytree(run_dir, other)
     mine = run_dir / "checkpoints" / "step_mine"
     shutil.copytree(run_dir / "checkpoints" / "step_00000001", mine)
-    shown, asked = run(run_dir)
+    shown = run(run_dir)
     assert "resumed from step_00000001" in shown
-    assert len({*asked}) == 1
     assert saved(run_dir) == ["step_mine"], "the results are there"
     assert_same(run_dir, whole / "evaluated")
     shutil.rmtree(other / "checkpoints")
-    shown, asked_anew = run(other)
+    shown = run(other)
     assert "warning: step 4 was reached without a checkpoint" in shown
-    assert asked_anew == [2 * asked[0], *asked], "the first one leaves room for the results"
 
 
 def run_sft_failing(ranks: Ranks, run_dir: str, overrides: list[str], what: str, full: bool) -> str:

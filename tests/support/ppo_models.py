@@ -20,6 +20,7 @@ from rlhf_cli.rl.forward import measure_tokens, predict_tokens, response_batches
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import gathered_for_generation, gathered_state_dict
@@ -169,7 +170,8 @@ def open_train_read(ranks: Ranks, run_dir: str, config: PpoConfig, steps: int) -
     result = before, trained_weights(models), readings(models, ranks)
     if models.average is not None:
         models.value_scale = ScoreScale(2.0, 0.5)
-        models.save(Path(run_dir), {"last_policy": None, "model": models.average.weights()})
+        outputs = models.outputs({"last_policy": None, "model": models.average.weights()})
+        Checkpointer(models.run, None).save_models(outputs)
     close(models)
     return result
 

@@ -21,7 +21,7 @@ from rlhf_cli.rl.evaluation.held_out import EVALUATION
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout import driver, storage
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.run import session
+from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics
@@ -134,7 +134,7 @@ PHASES: dict[str, tuple[Any, str]] = {
     "evaluate": (loop.IterationLoop, "evaluate"),
     "checkpoint": (checkpoint, "put_in_place"),
     "save": (trainer.ModelWriter, "write"),
-    "end": (session.Run, "close"),
+    "end": (Checkpointer, "_mark_complete"),
 }
 
 

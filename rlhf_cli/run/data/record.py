@@ -21,7 +21,8 @@ from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, parser_vers
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.files import write_json
 from rlhf_cli.notices import notify
-from rlhf_cli.run.session import Run, saved_state
+from rlhf_cli.run.session import Run
+from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import from_main, gather_objects, local_first
 from rlhf_cli.store.layout import has_iterations
 from rlhf_cli.store.manifest import read_manifest, utc_now

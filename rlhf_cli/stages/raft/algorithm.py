@@ -15,7 +15,6 @@ same directory.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any
@@ -83,6 +82,13 @@ class RaftLoop(IterationLoop[RaftState]):
         names = {"eval_reward": "raft/reward_eval", "eval_reward_stderr": "raft/reward_eval_stderr"}
         return metrics | {own: metrics[name] for name, own in names.items() if name in metrics}
 
+    def num_policies_to_save(self) -> int:
+        """Also count those of `raft.keep_models`."""
+        assert isinstance(self.config, RaftConfig)
+        settings = self.config.raft
+        num_kept = settings.num_iterations - self.state.iteration if settings.keep_models else 0
+        return super().num_policies_to_save() + num_kept
+
 
 def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     """Run all iterations and save the policy. Returns the final metrics, or {} if the run was interrupted."""
@@ -140,7 +146,7 @@ def train_on_rollout(config: RaftConfig, loop: IterationLoop[RaftState], selecti
         steps, tuning_metrics = tune_on_selected(models, config, rows, selection.weights, state, run, counts, may_join)
         num_trained = int(rows.lengths.sum()) * settings.epochs
     if settings.keep_models:
-        models.save(run.run_dir, {f"{ITERATIONS}/iteration_{state.iteration + 1:02d}": None})
+        loop.checkpointer.save_models(models.outputs({f"{ITERATIONS}/iteration_{state.iteration + 1:02d}": None}))
     clock.lap("train")
 
     state.cursor += settings.num_prompts
@@ -270,7 +276,7 @@ def tune_on_selected(
     def rate(step: int) -> float:
         return learning_rate(config.optim, first + step, total)
 
-    quiet = replace(run, display=None, last_autosave_time=math.inf)
+    quiet = replace(run, display=None)
     loop = Loop(quiet, models.policy, objective, loop_state, settings, rate, write_line)
     if loop.train() == "interrupted":
         state.tuning = {"loop": asdict(loop_state), "losses": losses, "grad_norms": grad_norms}

@@ -11,7 +11,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.run.model.branch import branch_state
-from rlhf_cli.run.session import saved_state
+from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3

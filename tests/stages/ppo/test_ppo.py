@@ -169,7 +169,7 @@ def test_two_ranks_end_where_one_does_whatever_happens_to_them(ppo: Runs, tmp_pa
     assert "the server is gone" in ppo.run(two, *words, phase="source", iteration=1, how="fail", ranks=2)
     assert [path.name for path in (two / "checkpoints").iterdir()] == ["step_00000001"]
     told = ppo.run(two, *words, phase="save", iteration=1, how="fail", ranks=2)
-    assert "last_policy could not be written: File too large. A checkpoint of the last step is kept" in told
+    assert "results could not be written: File too large. A checkpoint of the last step is kept" in told
     ppo.run(two, *words, ranks=2)
 
     responses = [[row["response"] for row in samples(run_dir)] for run_dir in (one, two)]

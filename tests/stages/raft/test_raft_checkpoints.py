@@ -8,11 +8,8 @@ from unittest import mock
 import pytest
 from safetensors.torch import load_file
 
-from rlhf_cli import api
-from rlhf_cli.rl import loop
-from rlhf_cli.run import session
+from rlhf_cli.run.saving import checkpointer, kept_weights, schedule
 from rlhf_cli.runtime import checkpoint
-from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.raft import algorithm
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, equal, said
@@ -22,7 +19,7 @@ OPTIONS = ("raft.num_iterations=7", "optim.lr=0.001")
 
 
 def run_with_clock(ranks, run_dir, words, cut):
-    """Run as on GPUs, which hold the best weights. Returns the iterations of the checkpoints and of written weights.
+    """Run RAFT, and return the iterations of the checkpoints and of written weights.
 
     On rank 0, an iteration takes 10 seconds and a checkpoint 1. The clocks of other ranks stand still.
     """
@@ -42,22 +39,13 @@ def run_with_clock(ranks, run_dir, words, cut):
 
     with ExitStack() as stack:
         for patch in (
-            mock.patch.object(session, "time", SimpleNamespace(monotonic=lambda: now[0])),
-            mock.patch.object(loop, "NEGLIGIBLE_BYTES", 0),
-            mock.patch.object(loop, "can_hold_weights", return_value=True),
+            mock.patch.object(checkpointer, "time", SimpleNamespace(monotonic=lambda: now[0])),
+            mock.patch.object(schedule, "NEGLIGIBLE_BYTES", 0),
             timed(algorithm, "iterate", 10),
             timed(checkpoint, "save", 1, lambda _, step, *args: saved.append(step / STEPS)),
-            timed(session.Run, "_write_best", 0, lambda run, weights, step, *others: written.append(step)),
+            timed(kept_weights.KeptWeights, "_write", 0, lambda kept, gather, step, *args: written.append(step)),
         ):
             stack.enter_context(patch)
-        opened = session.open_run
-
-        def open_run(*args):
-            run = opened(*args)
-            run.last_autosave_time = now[0]
-            return run
-
-        stack.enter_context(mock.patch.object(session, "open_run", open_run))
         (rl_cases.run_cut if cut else rl_cases.run)(ranks, "raft", run_dir, words, **cut)
     return saved, written
 
@@ -123,26 +111,7 @@ def test_ranks_agree_on_checkpoints_and_join_their_held_weights(raft, tmp_path):
     run_dir = tmp_path / "run"
     found = start(raft, run_dir, *words, ranks=2)
     assert [saved for saved, _ in found] == [[1, 2]] * 2, "the second is the final one"
-    joined = load_file(session.best_dir(run_dir, 2) / "weights.safetensors")
+    joined = load_file(kept_weights.best_dir(run_dir, 2) / "weights.safetensors")
     assert equal(joined, rl_cases.weights(run_dir, "models/iteration_02"))
     ((saved, _),) = start(raft, run_dir, *words, "raft.num_iterations=4", "train.save_every=1")
     assert saved == [3, 4], "an explicit interval ignores the cost"
-
-
-@pytest.mark.parametrize(
-    ("stage", "words", "save_seconds", "wait"),
-    [
-        ("sft", [], 10, 1800),
-        ("sft", [], 200, 3800),
-        ("ppo", [], 200, 3800),
-        ("raft", [], 10, 190),
-        ("ppo", ["train.save_every=0"], 200, 1800),
-        ("rm", ["defaults_of=0.5.0"], 200, 1800),
-        ("raft", ["defaults_of=0.5.0"], 200, 0),
-    ],
-)
-def test_the_wait_for_the_next_checkpoint(stage, words, save_seconds, wait, monkeypatch):
-    run = session.Run(api.compose(stage, words), None, Ranks(0, 1, 0, None), None, None, 0.0, save_seconds)
-    for seconds in (wait - 1, wait + 1):
-        monkeypatch.setattr(session, "time", SimpleNamespace(monotonic=lambda seconds=seconds: seconds))
-        assert run.is_autosave_due == (seconds > wait)

@@ -1,0 +1,1 @@
+"""Checkpoints, kept weights and the results of a training run."""
