@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from safetensors.torch import save_file
 from torch import Tensor
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
@@ -90,6 +91,23 @@ def save_model(
             apply_processor(processor, aside)
         if check is not None:
             check(aside)
+
+
+def save_without_weights(
+    config: PretrainedConfig,
+    directory: Path,
+    tokenizer: PreTrainedTokenizerBase,
+    processor: StoredProcessor | None = None,
+) -> None:
+    """Write the files of `save_model` that a dry run reads, and a weight file without tensors."""
+    base = model_folder(config)
+    config.save_pretrained(directory)
+    save_file({}, directory / "model.safetensors")
+    save_tokenizer(tokenizer, directory, base)
+    if base is not None:
+        _copy_other_files(config, base, directory)
+    if processor is not None:
+        apply_processor(processor, directory)
 
 
 def _checked_shell(config: PretrainedConfig, state_dict: dict[str, Tensor]) -> PreTrainedModel:

@@ -41,7 +41,7 @@ class ModelWriter:
             weights = with_scaled_head(weights, model, reward[HEAD_FACTOR])
         check_space(directory.parent, sum(t.nbytes for t in weights.values()), f"{directory.name}/")
         tokenizer, stop = self.bundle.tokenizer, self.bundle.template.stop
-        tokenizer.chat_template = self._chat_template()
+        tokenizer.chat_template = self.chat_template()
         processor = self.bundle.processor
         if self.base is not None:
             # An absolute path is found from anywhere; a hub id stays one.
@@ -61,7 +61,7 @@ class ModelWriter:
         kind, layout = (kind, "hf") if self.base is None else ("adapter", "peft")
         return {"kind": kind, "task": task, "path": MODEL, "format": layout}
 
-    def _chat_template(self) -> str | dict[str, str] | None:
+    def chat_template(self) -> str | dict[str, str] | None:
         """The chat template to save, so that the tokenizer writes dialogues as they were trained."""
         template, tokenizer = self.bundle.template, self.bundle.tokenizer
         if template.name == "none" and not tokenizer.chat_template:
