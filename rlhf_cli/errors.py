@@ -18,6 +18,8 @@ from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeout
 from typing import NamedTuple, TypeVar
 
+from rlhf_cli.stage_prefix import with_stage
+
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST = 0, 1, 2
 TRACEBACK_VARIABLE = "RLHF_TRACEBACK"
 LONGEST = 4000  # characters of one message: two screens. Exceptions may quote a whole file.
@@ -196,9 +198,9 @@ def tell_error(error: Exception) -> int:
     if isinstance(error, ConfigError) and len(error.problems) > 1:
         tell(f"error: {len(error.problems)} problems, nothing was started:")
         for problem in error.problems:
-            tell(f"  - {problem}")
+            tell(f"  - {with_stage(str(problem))}")
     else:
-        tell(f"error: {error}")
+        tell(f"error: {with_stage(str(error))}")
     return error.exit_code
 
 

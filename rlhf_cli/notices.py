@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import errors
+from rlhf_cli.stage_prefix import with_stage
 
 NOTE, WARNING, RESULT = "note", "warning", "affects the result"
 # A check is made again at each start. An event is kept when the run resumes. An alarm is an event that is raised once.
@@ -259,7 +260,7 @@ def notify(code: str, message: str, *, step: int = 0, subject: str = "", defer: 
         defer: Print it only in the run's closing lines. For a verdict on the result, which rank 0 reaches.
     """
     assert code in KINDS, code
-    handler.emit(Notice(code, step, errors.message(message), errors.message(subject)), defer)
+    handler.emit(Notice(code, step, errors.message(with_stage(message)), errors.message(subject)), defer)
 
 
 @contextmanager

@@ -15,6 +15,7 @@ from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.traits import Trait
 from rlhf_cli.errors import message
 from rlhf_cli.schema.reward import RewardSourceConfig
+from rlhf_cli.stage_prefix import with_stage
 
 # Rates are those of the first responses, since an exploit may have spread to all later ones.
 MAX_RATE = 0.4
@@ -119,6 +120,6 @@ def rule_text(rule: Mapping[str, Any]) -> str:
 
 def rules_override(rules: Sequence[str]) -> str:
     """Return the override for these entries, quoted for a shell; "" if it would be redacted or cut when printed."""
-    override = f"reward.rules=[{', '.join(rules)}]"
+    override = f"{with_stage('reward.rules')}=[{', '.join(rules)}]"
     quoted = shlex.quote(override) if re.search(r'["$`!]|\\\\', override) else f'"{override}"'
     return quoted if message(quoted) == quoted else ""

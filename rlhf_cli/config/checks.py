@@ -39,7 +39,14 @@ RewardModels = list[tuple[str, schema.RewardSourceConfig, Artifact]]
 
 
 class Problems(list[Problem]):
-    """What is wrong with a request so far."""
+    """What is wrong with a request so far.
+
+    Args:
+        pending: Run directories that earlier stages of a chain have yet to write. Paths in them are not checked.
+    """
+
+    def __init__(self, pending: Sequence[Path] = ()):
+        self.pending = pending
 
     def add(self, key: str, message: str) -> None:
         self.append(Problem(key, message))
@@ -48,7 +55,7 @@ class Problems(list[Problem]):
         self, key: str, question: Callable[..., Artifact], path: str | None, *kinds: str, **options: Any
     ) -> Artifact | None:
         """What `artifacts` answers about a path. None for no path, and for one that it refuses, which is a problem."""
-        if path is None:
+        if path is None or is_within(path, self.pending):
             return None
         try:
             prepare_checkpoint(path, read_stored)
@@ -58,17 +65,26 @@ class Problems(list[Problem]):
             return None
 
 
-def check_request(config: schema.StageConfig, world_size: int, has_gpu: bool, weights_needed: bool) -> Problems:
+def is_within(path: str, directories: Sequence[Path]) -> bool:
+    """Return whether a path is one of the directories, or inside one. None of them has to exist."""
+    return any(Path(path).expanduser().resolve().is_relative_to(folder.resolve()) for folder in directories)
+
+
+def check_request(
+    config: schema.StageConfig, world_size: int, has_gpu: bool, weights_needed: bool, pending: Sequence[Path] = ()
+) -> Problems:
     """Everything that can be known to be wrong before a process starts.
 
-    weights_needed: False for a dry run, which needs a model's config only.
+    weights_needed: False for a dry run, which needs a model's config only. pending: see `Problems`.
     """
-    problems = Problems()
+    problems = Problems(pending)
     options = dict(schema.flatten(schema.to_dict(config)))
     reward = _section(config, schema.RewardConfig)
     environment = _section(config, schema.EnvironmentConfig)
     for key in DATA_KEYS:
         for path in paths_of(options.get(key)):
+            if is_within(path, pending):
+                continue
             if config.READS_SAMPLES and (Path(path) / MANIFEST).is_file():
                 continue  # it takes samples of runs that have made no rows
             try:
@@ -235,7 +251,7 @@ def _check_merge(problems: Problems, merge: schema.MergeConfig) -> None:
 
 
 def _check_rewards(problems: Problems, reward: schema.RewardConfig) -> RewardModels | None:
-    """The reward models among the sources; None when something is wrong with a source."""
+    """The reward models among the sources; None when something is wrong with a source, or it is pending."""
     before, models = len(problems), RewardModels()
     for number, source in enumerate(reward.sources):
         key = f"reward.sources[{number}]"
@@ -249,7 +265,8 @@ def _check_rewards(problems: Problems, reward: schema.RewardConfig) -> RewardMod
         if source.tokenizer and is_checkpoint(Path(source.tokenizer).expanduser()):
             problems.ask(f"{key}.tokenizer", artifacts.find, source.tokenizer)
         _check_headers(problems, key, source.headers_env)
-    return models if len(problems) == before else None
+    is_pending = any(is_within(source.path, problems.pending) for source in reward.sources if source.path)
+    return models if len(problems) == before and not is_pending else None
 
 
 def _check_environment(problems: Problems, environment: schema.EnvironmentConfig) -> None:
@@ -415,7 +432,7 @@ def _why_no_reader(found: Artifact, policy: Artifact, config: schema.RlConfig, r
         advice = "use a model trained from the policy or from its base model (rlhf sft, rlhf rm)"
     elif ours and theirs and ours != theirs and is_builtin:
         wrong = f"was trained with the template {theirs}, and the policy uses {ours} (data.template)"
-        advice = f"run `rlhf {found.manifest.get('stage')}` with data.template={ours} first"
+        advice = f"run `rlhf {found.manifest.get('stage')} data.template={ours}` first"
     else:
         return None
     return f"{found.named} {wrong}, but {reason}; {advice}"

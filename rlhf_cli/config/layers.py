@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import yaml
@@ -15,12 +15,14 @@ import yaml
 from rlhf_cli.config.defaults_list import Entry
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import unknown_option
+from rlhf_cli.config.owners import option_owners
 from rlhf_cli.config.recipes import default_choices
 from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, StageInfo, flatten
 from rlhf_cli.schema.options import nearest, nested
+from rlhf_cli.stage_prefix import with_stage
 
 VARS = "vars"
 BY_STAGE = "stages"
@@ -62,6 +64,12 @@ class Layer(NamedTuple):
 
 def not_a_stage(name: str) -> str:
     return f"is not a stage; {nearest(name, STAGES)}stages: {', '.join(STAGES)}"
+
+
+def listed_stages(layers: Sequence[Layer]) -> list[StageInfo]:
+    """Return the stages that have a section under `stages`, in the order of the last file that lists them."""
+    names = dict.fromkeys(name for layer in reversed(layers) for name in layer.values.get(BY_STAGE, ()))
+    return [STAGES[name] for name in names]
 
 
 def file_layers(stage: StageInfo, entry: Entry, problems: list[Problem]) -> list[Layer]:
@@ -128,7 +136,8 @@ def _typos(stage: StageInfo, layer: Layer) -> Iterator[Problem]:
     unknown = {key: value for key, value in unknown.items() if not str(value).startswith("${")}  # may be a section
     spelling = Spelling(stage, layer.written)
     for key, message in spelling.applied(unknown_options(spelling, unknown)):
-        yield Problem(f"{layer.section}.{key}", f"{message} (in {layer.place(key)})")
+        advice = with_stage(message, option_owners(stage))
+        yield Problem(f"{layer.section}.{key}", f"{advice} (in {layer.place(key)})")
 
 
 def _normalized(stage: StageInfo, layer: Layer, problems: list[Problem]) -> Layer:

@@ -15,15 +15,16 @@ from omegaconf.errors import OmegaConfBaseException
 from rlhf_cli.compat import old_defaults
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
-from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers
+from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers, listed_stages
 from rlhf_cli.config.merge import Merged, Sources, merge, serves_several_stages
+from rlhf_cli.config.owners import option_owners, with_owners_named
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
 from rlhf_cli.config.stored import mark_given, upgraded
 from rlhf_cli.config.words import Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
-from rlhf_cli.schema import StageInfo
+from rlhf_cli.schema import STAGES, StageInfo
 from rlhf_cli.schema.options import nested
 from rlhf_cli.schema.sections import mapping
 
@@ -91,6 +92,9 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
     if files.unknown_groups and not serves_several_stages(layers):
         problems += files.unknown_groups.values()
         layers = [layer for layer in layers if layer.file and layer.file.path not in files.unknown_groups]
+    listed = listed_stages(layers)
+    if stage in listed:
+        words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
 
     line = shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
     origin = _origin(stage, layers, words, files)._replace(line=line)
@@ -106,6 +110,18 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
     problems += search.problems
     notes = [f"{path} hides the shipped preset" for path in search.hiding_files()]
     return Request(name, words, search.directories, layers, own_layers, problems, hydra, origin, notes)
+
+
+def owners_in(stage_name: str, arguments: list[str]) -> dict[str, str]:
+    """Return the owners for `with_stage` in a command's messages; none unless its config lists it among others."""
+    stage = STAGES[stage_name]
+    if not any(word.startswith(CONF) for word in arguments):
+        return {}
+    try:
+        listed = listed_stages(read_request(stage, arguments).layers)
+    except ConfigError:  # reported when the config is composed
+        return {}
+    return option_owners(stage, listed) if stage in listed and len(listed) > 1 else {}
 
 
 def _in_config_dir(conf: str, search: SearchPath) -> Path | None:

@@ -15,6 +15,7 @@ from hydra.errors import HydraException
 
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
 from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, not_a_stage
+from rlhf_cli.config.owners import option_owners
 from rlhf_cli.config.recipes import default_choices, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
@@ -23,6 +24,7 @@ from rlhf_cli.files import MAX_YAML_LEVELS
 from rlhf_cli.schema import STAGES, StageInfo
 from rlhf_cli.schema.bare_paths import with_quoted_paths
 from rlhf_cli.schema.options import item_class, known_keys, nearest
+from rlhf_cli.stage_prefix import with_stage
 
 FREE_FORM = (
     "deepspeed.json.",
@@ -133,7 +135,8 @@ def _read_for_stage(
         return Problem(f"{BY_STAGE}.{name}", f"is a section; name one of its options, e.g. {BY_STAGE}.{name}.run_dir")
     alone = Words()
     if problem := _read(other, prefix + rest, search, {rest.partition("=")[0]: rest.partition("=")[2]}, alone):
-        return problem._replace(key=f"{BY_STAGE}.{name}.{problem.key}".rstrip("."))
+        message = with_stage(problem.message, option_owners(other))
+        return Problem(f"{BY_STAGE}.{name}.{problem.key}".rstrip("."), message)
     values = alone.written | dict.fromkeys(alone.deleted, "???")
     parsed.by_stage |= {f"{BY_STAGE}.{name}.{canonical(other, key)}": value for key, value in values.items()}
     return _read(stage, prefix + rest, search, given, parsed) if other is stage else None

@@ -27,6 +27,7 @@ from typing import Literal, NamedTuple, NoReturn, TextIO, cast
 
 from rlhf_cli.errors import EXIT_FAILED, RlhfError, RunFailed, message
 from rlhf_cli.notices import INBOX
+from rlhf_cli.stage_prefix import with_stage
 
 # Set by the agent for its ranks: GPUs of their node; absent when there are none, or none are to be used.
 NUM_GPUS_VARIABLE = "RLHF_COUNTED_GPUS"
@@ -148,7 +149,10 @@ def report_failure(run_dir: Path, error: BaseException) -> int:
     if any(words in text for words in DISK_FULL) and not isinstance(error, RlhfError):
         error = RunFailed(f"the disk is full ({error}); free some space for {run_dir} and run the same command again")
     if isinstance(error, RlhfError):
-        kind, text, frames, exit_code = "user", str(error), "", error.exit_code
+        kind = "user"
+        text = with_stage(str(error))
+        frames = ""
+        exit_code = error.exit_code
     if isinstance(error, RestartRequested):
         kind = "restart"
     rank, host = int(os.environ["RANK"]), socket.gethostname()

@@ -228,7 +228,7 @@ ppo | data.template=alpaca | ppo.ref=other_hh | ppo.critic=rm_hh
     ppo.ref: other_hh was trained with the template hh, and the policy uses alpaca (data.template), but the KL
     ppo.critic: rm_hh was trained with the template hh
 ppo | lora.enabled=true | ppo.sharing=hydra | reward.sources=[{path: lora_hh}] | data.template=alpaca
-    they share their embeddings; run `rlhf rm` with data.template=alpaca first
+    they share their embeddings; run `rlhf rm data.template=alpaca` first
 ppo | model.path=sft_alpaca | ppo.ref=other_hh | ppo.critic=mood
     ppo.ref: other_hh was trained with the template hh, and the policy uses alpaca (data.template), but the KL
     ppo.critic: mood has 2 labels (angry, happy); a critic has one score

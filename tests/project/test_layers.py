@@ -15,11 +15,36 @@ from tests.support import ROOT
 PACKAGE = ROOT / "rlhf_cli"
 # From the bottom up; each may import those before it. Read from the syntax trees, so that lazy imports count too.
 LAYERS = [
-    *("errors", "notices", "bundled", "install", "download", "files", "schema", "stored_heads", "artifacts"),
+    *(
+        "stage_prefix",
+        "errors",
+        "notices",
+        "bundled",
+        "install",
+        "download",
+        "files",
+        "schema",
+        "stored_heads",
+        "store",
+        "artifacts",
+    ),
     *("sandbox", "user_code", "serving", "stats"),
     *("ops", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
     *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages", "terminal", "chat"),
-    *("config", "report", "launch", "browse", "help", "quickstart", "init", "gpu_check", "api", "cli", "__main__"),
+    *(
+        "config",
+        "report",
+        "launch",
+        "chain",
+        "browse",
+        "help",
+        "quickstart",
+        "init",
+        "gpu_check",
+        "api",
+        "cli",
+        "__main__",
+    ),
 ]
 
 

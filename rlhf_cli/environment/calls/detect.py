@@ -34,7 +34,7 @@ PROBE_TOOL = {
 
 def find_format(renderer: Renderer, tokenizer: Any) -> CallFormat:
     """The format in which the chat template renders calls. Raises ModelError if there is none, or it is unknown."""
-    advice = "or fine-tune the model with data.template=chatml_tools"
+    advice = "or fine-tune the model with `rlhf sft data.template=chatml_tools`"
     unsupported = f"environment: the chat template ({renderer.template.name}) does not support tools"
     call = {"id": CALL_ID, "type": "function", "function": {"name": FUNCTION, "arguments": PROBE_ARGUMENTS}}
     messages = [ASKED, Message("assistant", "", tool_calls=(call,))]

@@ -105,7 +105,7 @@ def token_mismatch(
         ours = bundle.template.name
         return (
             f"was trained with the template {template.name}, but the policy uses {ours}; train it again with"
-            f" data.template={ours}"
+            f" `rlhf {found.manifest.get('stage')} data.template={ours}`"
         )
     return image_mismatch(bundle, path, revision)
 

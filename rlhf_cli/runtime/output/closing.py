@@ -13,6 +13,7 @@ from rlhf_cli import notices
 from rlhf_cli.errors import message
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema.stages.info import REWARD
+from rlhf_cli.stage_prefix import with_stage
 
 MAX_LINES = 12
 HELD_OUT = {
@@ -53,6 +54,8 @@ def show_closing(
         commands: The first is always shown. They are never wrapped, so that they can be pasted.
     """
     width = display.width
+    result = [with_stage(text) for text in result]
+    extras = [with_stage(text) for text in extras]
     warnings = notices.affecting_result(notices.handler.notices)
 
     def wrapped(*paragraphs: str) -> list[str]:
