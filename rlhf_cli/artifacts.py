@@ -28,9 +28,12 @@ from rlhf_cli.store.layout import (
 )
 from rlhf_cli.store.locate import find_input, model_in, run_of
 from rlhf_cli.store.manifest import (
+    has_result,
     read_json_object,
     read_manifest,
 )
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.versions import in_other_versions, set_aside_versions
 from rlhf_cli.stored_heads import (
     GENERATES,
     VALUE_HEAD,
@@ -211,7 +214,7 @@ def find(path: str | Path, *kinds: str) -> Artifact:
             return Artifact(str(path), str(path))
         allowed = "a run directory, a model directory, or a hub id"
         raise ModelError(f"{path} does not exist{near(local)}; allowed: {allowed}")
-    manifest: dict[str, Any] = {}
+    manifest: Manifest = {}
     folder = local
     if run_dir := run_of(local):
         manifest = read_manifest(run_dir)
@@ -220,6 +223,8 @@ def find(path: str | Path, *kinds: str) -> Artifact:
             wrong = f"{run_dir} is a run of `rlhf {stage}` that is not finished (status: {status or 'not started'})"
             newest = max(run_dir.glob("checkpoints/step_*"), default=None)
             instead = f", or name its newest checkpoint: {newest}" if newest else ""
+            if earlier := next(filter(has_result, set_aside_versions(run_dir)), None):
+                instead += f". Its last finished result is {earlier}"
             raise ModelError(f"{wrong}; run its command again to finish it{instead}")
         if not output or not {"kind", "path"} <= output.keys():
             wrong = f"{run_dir / MANIFEST} is corrupt: it does not name the output of the run"
@@ -228,7 +233,7 @@ def find(path: str | Path, *kinds: str) -> Artifact:
         if not folder.exists():
             raise ModelError(f"{run_dir} is finished, but {folder} is missing; run its command again")
     elif local.resolve().name == LAST_MODEL and LAST_MODEL in (of_run := read_manifest(local.resolve().parent)):
-        manifest = of_run | of_run[LAST_MODEL]
+        manifest = of_run | of_run["last_model"]
     is_adapter = (folder / ADAPTER).is_file() and not any(folder.glob("model*.safetensors"))
     settings = folder / (ADAPTER if is_adapter else CONFIG)
     found = Artifact(str(path), str(folder), manifest, read_json_object(settings) if settings.is_file() else {})
@@ -252,7 +257,7 @@ def _as_adapter(found: Artifact) -> Artifact:
         manifest = found.manifest or read_object(run_dir / MANIFEST)
         is_runs_base = read_object(run_dir / "model" / ADAPTER).get("base_model_name_or_path") == base
         found = found._replace(base_record=manifest if is_runs_base else found.manifest)
-        base = str(find_input(run_dir, manifest, base, found.has_base))
+        base = str(_find_base(found, run_dir, manifest, base))
     if run_dir and found.base_digest and not (os.path.isdir(base) or is_hub_id(base)):
         # The base or the adapter was moved alone. Try the base as it was typed, and the runs beside the adapter's.
         typed = Path(found.manifest.get("base_model") or base).expanduser()
@@ -260,6 +265,26 @@ def _as_adapter(found: Artifact) -> Artifact:
         fitting = (folder for folder in folders if (folder / CONFIG).is_file() and found.has_base(folder))
         base = next(map(os.path.realpath, fitting), base)
     return found._replace(settings=settings, is_adapter=True, base=base)
+
+
+def _find_base(adapter: Artifact, run_dir: Path, manifest: Mapping[str, Any], recorded: str) -> Path:
+    """Find an adapter's local base, also if the base's run has been set aside, extended or restored since."""
+
+    def is_base(folder: Path) -> bool:
+        return folder.is_dir() and adapter.has_base(folder)
+
+    def right_version(folder: Path) -> Path:
+        others = in_other_versions(folder) if adapter.base_digest else []
+        return next(filter(is_base, [folder, *others]), folder) if others else folder
+
+    place = find_input(
+        run_dir,
+        manifest,
+        recorded,
+        is_same=lambda folder: is_base(right_version(folder)),
+        exists=lambda folder: os.path.exists(right_version(folder)),
+    )
+    return right_version(place)
 
 
 def _has_files(folder: Path, recorded: Stamps, patterns: tuple[str, ...]) -> bool:

@@ -11,12 +11,8 @@ from rlhf_cli.store.manifest import read_manifest
 
 def started_before(run_dir: Path, release: str = __version__) -> bool:
     """Whether the run was started by a release older than `release` (0.3.0 or later). Resuming does not change this."""
-    manifest = read_manifest(run_dir)
-    if not manifest:
-        return False
-    # Releases up to 0.3.0 all stored the version "0.1.0", and no `started_by`. Of these, 0.3.0 wrote choices.json.
-    started_by = manifest.get("started_by") or ("0.3.0" if (run_dir / "choices.json").is_file() else "0.2.0")
-    return _numbers(started_by) < _numbers(release)
+    started_by = read_manifest(run_dir).get("started_by")
+    return started_by is not None and _numbers(started_by) < _numbers(release)
 
 
 def _numbers(version: str) -> list[int]:

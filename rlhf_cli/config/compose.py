@@ -75,10 +75,11 @@ class Composed(NamedTuple):
         origin: What the user set.
         notes: For the user, about hidden presets, and stored values that replace today's defaults.
         spelling: The user's names for options.
-        fresh: Composes the same request without the values of the stored run.
+        fresh: Composes the same request without the values of the stored run, or with those of `stored_run`.
         sources: Where the values came from; None for a config from Python.
         protections: For the user, about the options that were chosen for a learned reward; empty if there are none.
         unprotected: The values that `choose_protections` replaced; None if it was not asked, as for a resumed run.
+        restores: The set-aside run that matches the request, and is to be moved back.
     """
 
     config: Any
@@ -89,10 +90,11 @@ class Composed(NamedTuple):
     origin: Origin
     notes: list[str]
     spelling: Spelling
-    fresh: Callable[[], Composed]
+    fresh: Callable[..., Composed]
     sources: Sources | None = None
     protections: str = ""
     unprotected: dict[str, Any] | None = None
+    restores: Path | None = None
 
 
 def compose_stage(
@@ -102,6 +104,7 @@ def compose_stage(
     *,
     now: datetime | None = None,
     resumes: bool = True,
+    stored_run: Path | None = None,
 ) -> Composed:
     """Compose and check a config without stopping at the first problem.
 
@@ -110,6 +113,7 @@ def compose_stage(
         run_dir: Overrides the config's (sweeps).
         now: The time of `${now:...}` for a new run; by default the present.
         resumes: Whether the stored values of a run in the run directory fill in what the user did not set.
+        stored_run: Without `resumes`, another run whose stored values do so.
 
     Raises:
         ConfigError: With all problems, if a file cannot be read or `${...}` cannot be resolved.
@@ -125,7 +129,7 @@ def compose_stage(
     try:
         merged = merge_with_defaults(stage, request, now)
         config, unfit, unmet = _typed(spelling, merged, request)
-        resumed = _resumed_run(config, run_dir) if resumes else None
+        resumed = _resumed_run(config, run_dir) if resumes else stored_run
         parent = _continued_run(config)
         if (source := resumed or parent) and (lists := _stored_lists(stage, config, request, source)):
             request = request._replace(layers=[*request.layers, Layer(nested(stage.config, lists))])
@@ -237,7 +241,9 @@ def _unread_normalize(config: Any, request: Request) -> list[Problem]:
     return [Problem("reward.normalize", f"{wrong}; remove it, and scale the scores in the source or with its weight")]
 
 
-def compose_edited(stage_name: str, config: Any, source: Composed | None, resumes: bool = True) -> Composed:
+def compose_edited(
+    stage_name: str, config: Any, source: Composed | None, resumes: bool = True, stored_run: Path | None = None
+) -> Composed:
     """Check a config that a Python program has built or edited, and restore the stored values if it resumes a run.
 
     source: what `config` was composed as before the edits; None if it was built from the schema's defaults.
@@ -266,7 +272,7 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
         edited, unfit, unmet = collect(schema, with_reward_of_run(to_dict(edited), origin.given))
     edited, unmet, sweep_notes = _with_sweep_runs(edited, unmet)
     notes = [*notes, *sweep_notes]
-    if not unfit and resumes and (resumed := _resumed_run(edited, None)):
+    if not unfit and (resumed := _resumed_run(edited, None) if resumes else stored_run):
         values, more_notes = restore(to_dict(edited), origin, resumed, spelling.shown)
         edited, unfit, unmet = collect(schema, values)
         notes = more_notes or notes
@@ -276,7 +282,7 @@ def compose_edited(stage_name: str, config: Any, source: Composed | None, resume
     fresh = partial(compose_edited, stage_name, config, source, resumes=False)
     unfit = spelling.applied(unfit)
     unmet = spelling.applied(unmet)
-    notes = notes if resumes else []
+    notes = notes if resumes or stored_run else []
     return Composed(edited, to_dict(edited), None, unfit, unmet, origin, notes, spelling, fresh, None, protections)
 
 

@@ -2,15 +2,11 @@
 
 from __future__ import annotations
 
-import errno
-import fcntl
 import json
-import os
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, timezone
-from itertools import count
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TextIO
 
@@ -19,27 +15,28 @@ import yaml
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
-from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import notify
 from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
-from rlhf_cli.runtime.inputs import named_inputs
-from rlhf_cli.schema import STAGES, flatten, public, written
+from rlhf_cli.schema import STAGES, StageInfo, flatten, public, written
 from rlhf_cli.schema.stages.info import applying
 from rlhf_cli.schema.stages.ppo import LAG_CAP
+from rlhf_cli.store.decision import Action, Fact, decide
 from rlhf_cli.store.layout import (
-    EXPORT_RECORD,
-    JUDGEMENTS,
     MANIFEST,
-    OLD_PARTS,
     OUT_OF_MEMORY,
     PARTS,
     PARTS_VERSION,
     PARTS_VERSION_FILE,
-    REPLACED,
+    has_checkpoint,
     has_iterations,
+    has_parts,
 )
-from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, update_manifest, with_derived_values
+from rlhf_cli.store.lock import lock
+from rlhf_cli.store.manifest import MANIFEST_VERSION, has_result, read_manifest, update_manifest, with_derived_values
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.versions import keep_result
 
 # Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
 # its StageInfo.
@@ -57,8 +54,6 @@ MAY_GROW = (
     "train.epochs",
     *(f"{stage.stage}.num_iterations" for stage in STAGES.values() if stage.iterates),
 )
-# What flock(2) says on file systems without it: Lustre mounted without -o flock, some of NFS and FUSE.
-NO_LOCKS = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK)
 
 
 class RunStatus(NamedTuple):
@@ -66,6 +61,24 @@ class RunStatus(NamedTuple):
 
     state: Literal["new", "unfinished", "finished", "changed"]
     notes: list[str]
+
+
+class Comparison(NamedTuple):
+    """The facts about a stored run and a request, with the details that messages need.
+
+    Attributes:
+        changes: A note for each option that differs and calls for more work.
+        conflicts: A line for each option that differs although it may not.
+        outdated: A line for each input that has other content.
+        damage: A note if the manifest is corrupt.
+    """
+
+    facts: Fact
+    output: Path
+    changes: dict[str, str]
+    conflicts: list[str]
+    outdated: list[str]
+    damage: list[str]
 
 
 class OutdatedRun(ConfigError):
@@ -95,55 +108,92 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
         return RunStatus("new", [])
     if resume == "never":
         raise _refused(f"{run_dir} already holds a run; set resume=auto to resume it, or use another run_dir")
-    manifest, damage = _own_manifest(run_dir)
-    _reject_newer_formats(run_dir, manifest)
-    complete, checkpoints = manifest.get("status") == "complete", any((run_dir / "checkpoints").glob("step_*"))
+    _reject_newer_formats(run_dir, _own_manifest(run_dir)[0])
     if not has_progress(run_dir):
         return RunStatus("new", ["an earlier start never reached a step; starting over"])
+    compared = compare_run(run_dir, values, resume, spelled)
+    return _explain(decide(compared.facts), compared, run_dir, STAGES[values["stage"]], spelled)
+
+
+def compare_run(run_dir: Path, values: dict[str, Any], resume: str, spelled: Callable[[str], str] = str) -> Comparison:
+    """Gather the facts about a run that has made progress. Raises ConfigError if its config is corrupt."""
+    manifest, damage = _own_manifest(run_dir)
     stage = STAGES[values["stage"]]
     stored = read_stored(run_dir)
     changes, conflicts = _differences(run_dir, stored, values, manifest, spelled)
-    if conflicts and (resume != "redo" or stored["stage"] != stage.stage):
-        raise _other_config(run_dir, conflicts, stage.stage)
     output = run_dir / str((manifest.get("output") or {}).get("path", ""))
-    is_lost = complete and not (output.is_file() or (output.is_dir() and any(output.iterdir())))
-    # The stage itself deals with inputs that are named by an option that has changed.
-    compares = (complete or resume == "redo") and not conflicts
-    compared = compare_request(run_dir, manifest, values, stored) if compares else []
-    compared = [entry for entry in compared if not entry.input.option.startswith(tuple(changes))]
-    if resume == "edited" and stage.trains and (changes or is_lost):  # it resumes, and the ranks record the edit
-        compared = [entry for entry in compared if entry.input.kind != "code"]
-    outdated = [_describe(entry, spelled) for entry in compared if entry.state == "changed"]
-    if resume == "redo":
-        # An extended run differs from a new one, whose learning rate schedule has the new length from its start.
-        grown = [note for name, note in changes.items() if not name.startswith(stage.may_change)]
-        missing = [f"{output} is missing"] if is_lost and stage.trains and not checkpoints else []
-        if reasons := [*conflicts, *grown, *outdated, *missing]:
-            return RunStatus("changed", reasons)
-    if outdated and (stage.trains or not is_lost):
-        if resume == "keep" and not (changes or is_lost):
-            return RunStatus("finished", [f"outdated, but kept: {reason}" for reason in outdated])
-        if stage.trains or not (stage.repeat_note or changes):  # the others make again what is affected
-            raise _outdated(run_dir, outdated, can_keep=not (changes or is_lost))
-    uploads = values.get("export", {}).get("push_to_hub")  # which must not be skipped silently
-    can_repeat = changes or uploads or outdated or all(entry.state != "missing" for entry in compared)
-    if is_lost:
-        if not stage.trains:
-            return RunStatus("new", [f"finished, but {output} is missing; creating it again"])
-        if not checkpoints:
-            lost = f"{run_dir} is finished, but {output} is missing, and no checkpoint was kept to recreate it"
+    is_complete = manifest.get("status") == "complete"
+    is_lost = is_complete and not (output.is_file() or any(output.glob("*")))
+    inputs = []
+    if (is_complete or resume == "redo") and not conflicts:
+        accepts_edits = resume == "edited" and stage.trains and bool(changes or is_lost)
+        inputs = _binding(compare_request(run_dir, manifest, values, stored), tuple(changes), accepts_edits)
+    outdated = [_describe(entry, spelled) for entry in inputs if entry.state == "changed"]
+    holds = {
+        Fact.REDO: resume == "redo",
+        Fact.KEEP: resume == "keep",
+        Fact.TRAINS: stage.trains,
+        Fact.REPEATS: stage.repeat_note,
+        Fact.UPLOADS: values.get("export", {}).get("push_to_hub"),
+        Fact.COMPLETE: is_complete,
+        Fact.LOST: is_lost,
+        Fact.CHECKPOINT: has_checkpoint(run_dir),
+        Fact.PARTS: has_parts(run_dir),
+        Fact.OTHER_STAGE: stored["stage"] != stage.stage,
+        Fact.CONFLICTS: conflicts,
+        Fact.CHANGES: changes,
+        Fact.LONGER: _increases(changes, stage),
+        Fact.OUTDATED: outdated,
+        Fact.INPUT_MISSING: any(entry.state == "missing" for entry in inputs),
+    }
+    facts = Fact(sum(fact.value for fact, is_true in holds.items() if is_true))
+    return Comparison(facts, output, changes, conflicts, outdated, damage)
+
+
+def _binding(inputs: list[ComparedInput], changed: tuple[str, ...], accepts_edits: bool) -> list[ComparedInput]:
+    """Drop the inputs that the stage itself deals with: those of changed options, and code that may be edited."""
+    inputs = [entry for entry in inputs if not entry.input.option.startswith(changed)]
+    return [entry for entry in inputs if not (accepts_edits and entry.input.kind == "code")]
+
+
+def _increases(changes: dict[str, str], stage: StageInfo) -> list[str]:
+    return [note for name, note in changes.items() if not name.startswith(stage.may_change)]
+
+
+def _explain(
+    action: Action, found: Comparison, run_dir: Path, stage: StageInfo, spelled: Callable[[str], str]
+) -> RunStatus:
+    """Put a decision into words: return the run's state with its notes, or raise the rejection."""
+    notes = [*found.changes.values(), *found.damage]
+    missing = f"{found.output} is missing"
+    match action:
+        case Action.LEAVE:
+            return RunStatus("finished", [])
+        case Action.LEAVE_OUTDATED:
+            return RunStatus("finished", [f"outdated, but kept: {reason}" for reason in found.outdated])
+        case Action.RESUME:
+            return RunStatus("unfinished", notes)
+        case Action.REPEAT:
+            return RunStatus("unfinished", [*notes, str(stage.repeat_note)])
+        case Action.REPLACE:
+            reasons = [*found.conflicts, *_increases(found.changes, stage), *found.outdated]
+            return RunStatus("changed", reasons or [missing])
+        case Action.RECREATE:
+            return RunStatus("new", [f"finished, but {missing}; creating it again"])
+        case Action.RECREATE_FROM_CHECKPOINT:
+            notes.append(f"finished, but {missing}; creating it again from the last checkpoint")
+            return RunStatus("unfinished", notes)
+        case Action.REJECT_CONFIG:
+            raise _other_config(run_dir, found.conflicts, stage.stage)
+        case Action.REJECT_OUTDATED:
+            raise _outdated(run_dir, found.outdated, can_keep=not found.facts & (Fact.CHANGES | Fact.LOST))
+        case Action.REJECT_LOST:
+            lost = f"{run_dir} is finished, but {missing}, and no checkpoint was kept to recreate it"
             raise _refused(f"{lost}; restore it, or use another run_dir")
-        damage.append(f"finished, but {output} is missing; creating it again from the last checkpoint")
-    elif complete and stage.repeat_note and can_repeat:
-        damage.append(stage.repeat_note)
-    elif complete and not changes:
-        return RunStatus("finished", [])
-    elif complete and not (checkpoints or _keeps_parts(run_dir)):
-        keys = ", ".join(changes)
-        tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
-        finished = f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`)"
-        raise ConfigError(Problem(keys, f"cannot be increased: {finished}; {tip}"))
-    return RunStatus("unfinished", [*changes.values(), *damage])
+        case Action.REJECT_EXTENSION:
+            tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
+            finished = f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`)"
+            raise ConfigError(Problem(", ".join(found.changes), f"cannot be increased: {finished}; {tip}"))
 
 
 def has_progress(run_dir: Path) -> bool:
@@ -156,10 +206,10 @@ def has_progress(run_dir: Path) -> bool:
     metrics = run_dir / "metrics.jsonl"
     return (
         _own_manifest(run_dir)[0].get("status") == "complete"
-        or any((run_dir / "checkpoints").glob("step_*"))
+        or has_checkpoint(run_dir)
         or (metrics.is_file() and metrics.stat().st_size > 0)
         or has_iterations(run_dir)
-        or _keeps_parts(run_dir)
+        or has_parts(run_dir)
     )
 
 
@@ -183,7 +233,7 @@ def _other_config(run_dir: Path, conflicts: list[str], stage: str) -> ConfigErro
     return _refused("\n  - ".join([f"{run_dir} holds a run with a different config; {advice}", *conflicts]))
 
 
-def _own_manifest(run_dir: Path) -> tuple[dict[str, Any], list[str]]:
+def _own_manifest(run_dir: Path) -> tuple[Manifest, list[str]]:
     """(the manifest, what to tell the user). A damaged one is no more in the way than a missing one, which is {}."""
     try:
         return read_manifest(run_dir), []
@@ -191,15 +241,7 @@ def _own_manifest(run_dir: Path) -> tuple[dict[str, Any], list[str]]:
         return {}, [f"{MANIFEST} is corrupt; it is renamed to {MANIFEST}.damaged and written again"]
 
 
-def _keeps_parts(run_dir: Path) -> bool:
-    """Whether a part of the work stays done, whatever is added."""
-    stored = (path for folder in (PARTS, OLD_PARTS) for path in (run_dir / folder).glob("*/**/*"))
-    return any(path.is_file() for path in stored) or any(
-        (run_dir / name).is_file() for name in (JUDGEMENTS, EXPORT_RECORD)
-    )
-
-
-def _reject_newer_formats(run_dir: Path, manifest: dict[str, Any]) -> None:
+def _reject_newer_formats(run_dir: Path, manifest: Manifest) -> None:
     """A run that a later release wrote must not be changed by one that does not know its formats."""
     versions = {MANIFEST: (manifest.get("schema_version"), MANIFEST_VERSION)}
     with suppress(OSError, ValueError, AttributeError):
@@ -212,7 +254,7 @@ def _reject_newer_formats(run_dir: Path, manifest: dict[str, Any]) -> None:
 
 
 def _differences(
-    run_dir: Path, stored: dict[str, Any], new: dict[str, Any], manifest: dict[str, Any], spelled: Callable[[str], str]
+    run_dir: Path, stored: dict[str, Any], new: dict[str, Any], manifest: Manifest, spelled: Callable[[str], str]
 ) -> tuple[dict[str, str], list[str]]:
     """(option -> a note for the user, for each allowed change; a line for each other option that differs).
 
@@ -293,9 +335,8 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
                 shutil.rmtree(run_dir / name, ignore_errors=True)
             for name in (MANIFEST, OUT_OF_MEMORY):
                 (run_dir / name).unlink(missing_ok=True)
-        elif manifest.get("status") == "complete":
-            # It has grown, or lost its model. Were this left to the ranks, an early end would leave it "complete".
-            update_manifest(run_dir, status="running")
+        elif manifest:
+            _reopen(run_dir, manifest, values)
         freeze(run_dir, values)
         record_choices(run_dir, origin, is_new=state == "new")
         return held
@@ -303,36 +344,21 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
         raise _refused(f"{run_dir} cannot be written to ({error}); free some space or use another directory") from None
 
 
-def set_aside(run_dir: Path, values: dict[str, Any]) -> Path | None:
-    """Move a changed run to .replaced/NAME.N beside it, and return that path; None if another process was first.
-
-    Raises ConfigError when the run is in use or cannot be moved.
-    """
-    place = run_dir.resolve()  # a link stays, and leads to the new run
-    aside = aside_path(run_dir, values)
-    try:
-        with lock(run_dir) as held:
-            is_same_directory = os.path.samestat(os.fstat(held.fileno()), (place / ".lock").stat())
-            if not is_same_directory or run_status(run_dir, values, "redo").state != "changed":
-                return None
-            aside.parent.mkdir(exist_ok=True)
-            place.rename(aside)
-            place.mkdir(exist_ok=True)
-    except OSError as error:
-        raise _refused(f"{run_dir} cannot be moved to {aside} ({error}); use another run_dir") from None
-    return aside
-
-
-def aside_path(run_dir: Path, values: dict[str, Any]) -> Path:
-    """Where `set_aside` puts a run. Raises ConfigError if the new run needs something inside it."""
-    place = run_dir.resolve()
-    needed = {"the working directory": Path.cwd()} | {named.option: named.place for named in named_inputs(values)}
-    for name, path in needed.items():
-        if path.resolve().is_relative_to(place):
-            raise _refused(f"{run_dir} cannot be set aside, because {name} is in it ({path}); use another run_dir")
-    return next(
-        path for number in count(1) if not (path := place.parent / REPLACED / f"{place.name}.{number}").exists()
-    )
+def _reopen(run_dir: Path, manifest: Manifest, values: dict[str, Any]) -> None:
+    """Prepare a run for more work. If it is extended, keep its finished result and record its length so far."""
+    before = dict(flatten(read_stored(run_dir)))
+    raised = [key for key, value in flatten(values) if key in MAY_GROW and value != before.get(key)]
+    if raised and has_result(run_dir):
+        try:
+            tell(f"{run_dir}: its finished result is kept in {keep_result(run_dir)}")
+        except OSError as error:
+            consequence = "the extension overwrites its model when it finishes"
+            notify("write_failed", f"no copy of {run_dir} could be kept ({error}); {consequence}")
+    if raised:
+        lengths = manifest["extended_from"]
+        update_manifest(run_dir, extended_from=lengths | {key: [*lengths.get(key, []), before[key]] for key in raised})
+    if manifest.get("status") == "complete":  # were this left to the ranks, an early end would leave it complete
+        update_manifest(run_dir, status="running")
 
 
 def freeze(run_dir: Path, values: dict[str, Any]) -> Path:
@@ -341,27 +367,3 @@ def freeze(run_dir: Path, values: dict[str, Any]) -> Path:
     path = run_dir / "config.yaml"
     write_text(path, yaml.safe_dump(written(values), sort_keys=False, allow_unicode=True))
     return path
-
-
-def lock(run_dir: Path, node: int = 0) -> TextIO:
-    """Keep other processes out of a run directory for as long as the returned file is open.
-
-    node: the number of this machine, where the same command runs on several; there is one process for each.
-
-    Where the file system knows no locks nobody is kept out; a warning says so.
-    """
-    file = (run_dir / (f".lock_{node}" if node else ".lock")).open("a+")
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        file.seek(0)
-        holder = file.read().strip() or "unknown"
-        raise _refused(f"{run_dir} is in use by another rlhf process (pid {holder})") from None
-    except OSError as error:
-        if error.errno not in NO_LOCKS:
-            raise
-        notify("unguarded", f"{run_dir} cannot be locked ({error.strerror}); make sure that no other process uses it")
-    file.truncate(0)
-    file.write(str(os.getpid()))
-    file.flush()
-    return file

@@ -192,11 +192,38 @@ def restore(
     other = dict(flatten(stored if is_branch else values))
     differing = {key: value for key, value in flatten(restored) if other.get(key) != value and key not in PER_START}
     kept = [_describe(spelled(key), value) for key, value in differing.items()]
+    notes = _keep_extension(run_dir, restored, stored, spelled) if is_complete else []
     if not kept:
-        return restored, []
+        return restored, notes
     more = f" and {len(kept) - MAX_LISTED} more in config.yaml" if len(kept) > MAX_LISTED else ""
     head = "the branch keeps its algorithm and settings, except" if is_branch else "keeps its stored settings"
-    return restored, [f"{run_dir}: {head}: {', '.join(kept[:MAX_LISTED])}{more}"]
+    return restored, [f"{run_dir}: {head}: {', '.join(kept[:MAX_LISTED])}{more}", *notes]
+
+
+def _keep_extension(
+    run_dir: Path, values: dict[str, Any], stored: dict[str, Any], spelled: Callable[[str], str]
+) -> list[str]:
+    """For resume=redo: a length from which the run was extended stands for the current one, unless the run has failed.
+
+    Returns:
+        A note for each option that was changed in `values`.
+    """
+    try:
+        manifest = read_manifest(run_dir)
+    except ModelError:
+        return []
+    if manifest.get("status") == "failed":
+        return []
+    notes = []
+    for key, earlier in manifest.get("extended_from", {}).items():
+        section, _, name = key.partition(".")
+        requested = values[section][name]
+        current = stored[section][name]
+        if requested in earlier and requested != current:
+            values[section][name] = current
+            kept = f"keeps its extension from {requested} to {current} ({spelled(key)})"
+            notes.append(f"{run_dir}: {kept}; to return to the shorter run, rename this one")
+    return notes
 
 
 def _keep_old_source_defaults(run_dir: Path, values: dict[str, Any], stored: dict[str, Any], given: Any) -> None:

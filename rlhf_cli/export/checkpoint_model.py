@@ -44,6 +44,7 @@ from rlhf_cli.schema import STAGES, DeepspeedConfig, from_file
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
+from rlhf_cli.store.record import Manifest
 from rlhf_cli.supervised.train import OPTIMIZER
 
 
@@ -135,7 +136,7 @@ def _for_loading(run: Run[Any]) -> Any:
     return config if STAGES[config.stage].iterates else resolve_run_lengths(config, run.run_dir, run.say)
 
 
-def _checked_base(config: Any, manifest: dict[str, Any]) -> str | None:
+def _checked_base(config: Any, manifest: Manifest) -> str | None:
     """The full weights that the run started from. Raises ModelError if those that it kept frozen have changed."""
     if config.model.path is None:
         return None
@@ -155,7 +156,7 @@ def _build_policy(config: Any, bundle: TokenizerBundle, run: Run[Any]) -> nn.Mod
     return make_trainable(base, config, start, run.say, num_tokens)
 
 
-def _labels(run_dir: Path, manifest: dict[str, Any]) -> tuple[str, ...] | None:
+def _labels(run_dir: Path, manifest: Manifest) -> tuple[str, ...] | None:
     """The labels of a classifier. Releases up to 0.4.0 stored them only with its results."""
     evaluations = map(_reward_in, sorted(run_dir.glob("evaluation/step_*.json"))[-1:])
     found = (entry.get("labels") for entry in (manifest, manifest.get("reward"), *evaluations) if entry)

@@ -16,17 +16,8 @@ from rlhf_cli import notices
 from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.compose import Composed, compose_stage
-from rlhf_cli.config.run_dir import (
-    OutdatedRun,
-    RunStatus,
-    acquire,
-    aside_path,
-    default_run_dir,
-    freeze,
-    lock,
-    run_status,
-    set_aside,
-)
+from rlhf_cli.config.redo import aside_path, restore_version, restoring, set_aside
+from rlhf_cli.config.run_dir import OutdatedRun, RunStatus, acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout, visible_gpus
@@ -34,6 +25,7 @@ from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig, to_dict
+from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 
@@ -58,6 +50,8 @@ def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
     """Check a composed config and run it to its end."""
     composed = _to_run(composed, run_dir)
     config = _announced(composed, run_dir)
+    if composed.restores:
+        _restore(composed, composed.restores, run_dir or _named_run_dir(config, composed.recipe))
     return start(config, composed.recipe, run_dir, composed.origin, composed.spelling.shown)
 
 
@@ -84,10 +78,31 @@ def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
 
 
 def _to_run(composed: Composed, run_dir: Path | None) -> Composed:
-    """The request, without the stored run's values if it replaces that run."""
-    return (
-        composed.fresh() if composed.config.resume == "redo" and state_of(composed, run_dir) == "changed" else composed
-    )
+    """Return the request without the values of a run that it replaces, and with those of one that it restores."""
+    if composed.config.resume != "redo":
+        return composed
+    state = state_of(composed, run_dir)
+    if state not in ("new", "changed"):
+        return composed
+    if request := restoring(composed, run_dir or _named_run_dir(composed.config, composed.recipe)):
+        return request
+    return composed.fresh() if state == "changed" else composed
+
+
+def _restore(composed: Composed, version: Path, run_dir: Path) -> None:
+    """Move a set-aside run back. Where several nodes run the command, the others wait until the first has done so."""
+    if layout(_launch(composed.config)).node == 0:
+        if aside := restore_version(run_dir, version, composed.values):
+            tell(f"{run_dir}: moved to {aside}")
+        tell(f"{run_dir}: restored from {version}, which has the same options and inputs")
+        return
+    seconds = min(composed.config.launch.timeout, SAME_COMMAND_JOIN_SECONDS)
+    deadline = time.monotonic() + seconds
+    while _inode(version) is not None:
+        if time.monotonic() > deadline:
+            wrong = f"node 0 did not restore {version} within {seconds:g} s"
+            raise ConfigError(Problem("run_dir", f"{wrong}; run the same command on all nodes, with the same files"))
+        time.sleep(POLL_SECONDS)
 
 
 def state_of(composed: Composed, run_dir: Path | None) -> str | None:
@@ -199,8 +214,11 @@ def dry_run(stage: str, words: list[str]) -> int:
     config = _announced(composed, None, weights_needed=False)
     where = _named_run_dir(config, composed.recipe)
     values = composed.values | {"run_dir": str(where)}
-    found = run_status(where, values, config.resume, composed.spelling.shown)
+    found = run_status(composed.restores or where, values, config.resume, composed.spelling.shown)
     tell(f"run_dir: {where} ({found.state})")
+    if composed.restores:
+        aside_path(where, values)  # raises if the run in its place cannot be moved
+        tell(f"{where} would be restored from {composed.restores}, which has the same options and inputs")
     if found.state == "changed":
         tell("\n  - ".join([f"{where} would be moved to {aside_path(where, values)}, and run again:", *found.notes]))
     if found.state == "finished" and (found.notes or request_problems(config, weights_needed=False)):

@@ -33,6 +33,7 @@ from rlhf_cli.notices import affecting_result, has_collapsed, stored_notices
 from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.record import Manifest
 
 
 def run_sweep(stage: str, words: list[str]) -> int:
@@ -185,7 +186,7 @@ def _is_finished(run: Run) -> bool:
     return _manifest(run.run_dir).get("status") == "complete"
 
 
-def _manifest(run_dir: Path) -> dict[str, Any]:
+def _manifest(run_dir: Path) -> Manifest:
     """A corrupt manifest is for its run to report, and must not end the sweep."""
     try:
         return read_manifest(run_dir)

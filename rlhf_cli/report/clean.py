@@ -8,13 +8,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from rlhf_cli.config.run_dir import lock
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
 from rlhf_cli.files import CARD, CARD_MARK
 from rlhf_cli.report.runs import find_runs
-from rlhf_cli.report.status import format_size, is_result_missing
+from rlhf_cli.report.status import format_size
 from rlhf_cli.store.layout import MANIFEST, REPLACED
-from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.lock import lock
+from rlhf_cli.store.manifest import is_result_missing, read_manifest
 from rlhf_cli.stored_heads import read_object
 
 DESCRIPTION = """List the checkpoints of finished runs, and the weights of finished runs that resume=redo has replaced.

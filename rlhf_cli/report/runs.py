@@ -254,7 +254,7 @@ def _checked_summary(summary: Row) -> Row:
 
 def manifest_of(path: Path, problems: list[str]) -> Row:
     """{} for one that is missing or damaged, which is added to the problems."""
-    return attempt(lambda: read_manifest(path), {}, path / "manifest.json", problems)
+    return attempt(lambda: dict(read_manifest(path)), {}, path / "manifest.json", problems)
 
 
 def entries(manifest: Row, key: str) -> list[Row]:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
 from rlhf_cli.notices import affecting_result, notify, stored_notices
@@ -16,6 +15,7 @@ from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import EVAL_REWARD, REWARD
 from rlhf_cli.store.layout import REPLACED
+from rlhf_cli.store.manifest import is_result_missing
 
 HELP = """\
 usage: rlhf status [DIR ...] [--json]
@@ -83,7 +83,7 @@ def main(words: list[str]) -> int:
         return EXIT_DONE
     for folder in sorted({run.path.parent / REPLACED for run in runs}):
         if folder.is_dir():
-            notes.append(f"{folder} holds {format_size(_size(folder))} of runs that resume=redo has set aside")
+            notes.append(f"{folder} holds {format_size(_size(folder))} of runs that were set aside")
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
     for line in [*lines, *([""] if notes else []), *notes]:
@@ -97,16 +97,6 @@ def _other_result(run: RunRecord) -> str:
         if (value := run.last(*names)) is not None:
             return f"{label} {round(value, 3):g}"
     return "-"
-
-
-def is_result_missing(run_dir: Path, manifest: Mapping[str, Any]) -> bool:
-    """Whether a finished run has lost its output, or some of its weights."""
-    if manifest.get("status") != "complete" or not manifest.get("output"):
-        return False
-    output = run_dir / manifest["output"].get("path", "")
-    weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
-    is_there = output.is_file() or any(output.glob("*"))
-    return not (is_there and all((output / name).is_file() for name in weights))
 
 
 def _size(directory: Path) -> int:

@@ -28,21 +28,23 @@ from rlhf_cli.runtime.inputs import (
     variable_names,
 )
 from rlhf_cli.schema import STAGES, flatten, public, split_function
-from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_iterations
-from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, update_manifest, utc_now
+from rlhf_cli.store.bases import mark_base
+from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
+from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
+from rlhf_cli.store.record import Manifest
 
 SCHEMA_VERSION = MANIFEST_VERSION
 ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
 
 
-def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, Any]:
+def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     """Start (or continue) a manifest with status `running`; the first start's time is kept.
 
     Raises CheckpointError when something that the run builds on is no longer what it was started from.
     """
     old, found = read_manifest(run_dir), parents(config)
-    goes_on = any((run_dir / "checkpoints").glob("step_*")) or has_iterations(run_dir)
+    goes_on = has_checkpoint(run_dir) or has_iterations(run_dir)
     # Stages that do not train keep their partial results instead of checkpoints.
     keeps_results = goes_on or (bool(old) and "train" not in config)
     started = old.get("started") or utc_now()
@@ -59,7 +61,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"
         advice = "set resume=edited to continue with the new code, or resume=redo to start over; or restore it"
         raise CheckpointError(f"{problem}; {advice}")
-    manifest = {
+    manifest: Manifest = {
         "schema_version": old.get("schema_version", SCHEMA_VERSION) if goes_on else SCHEMA_VERSION,
         "stage": config["stage"],
         "status": "running",
@@ -90,10 +92,12 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         "records_imports": True,
         "started": started,
         "template_time": old.get("template_time") or _local_time(started),  # see data/render/clock.py
-        "started_by": old.get("started_by") if keeps_results else __version__,  # None before 0.4.0
+        "started_by": stored_manifest(run_dir).get("started_by") if keeps_results else __version__,
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
     }
+    if old.get("extended_from"):
+        manifest["extended_from"] = old["extended_from"]
     if goes_on and "fitted_head" in old:  # a reward model's verdict reads it
         manifest["fitted_head"] = old["fitted_head"]
     if goes_on:
@@ -101,6 +105,8 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> dict[str, A
         unedited = {path: digest for path, digest in manifest["inputs"].items() if path not in edited}
         _check_same_inputs(run_dir, old, manifest | {"inputs": unedited})
     write_json(run_dir / MANIFEST, manifest)
+    if base := _local_lora_base(config):
+        mark_base(base, run_dir, manifest, old)
     return manifest
 
 
@@ -114,7 +120,7 @@ def notice_handler(run_dir: Path, show: Callable[[str], None]) -> Handler:
 
 
 def _edited_code(
-    old: dict[str, Any], earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]
+    old: Manifest, earlier: dict[str, RecordedInput], now: dict[str, RecordedInput]
 ) -> list[dict[str, Any]]:
     """Entries of `code_changes` for the Python files that differ from those of the last start."""
     edits = []
@@ -236,6 +242,18 @@ def _start_adapter(config: dict[str, Any]) -> Artifact | None:
     return None
 
 
+def _local_lora_base(config: dict[str, Any]) -> Path | None:
+    """Return the folder of the full model on which a run trains an adapter, unless it is on the Hub."""
+    path = config.get("model", {}).get("path")
+    if not (path and config.get("lora", {}).get("enabled")):
+        return None
+    with suppress(ModelError):  # reported when the model is loaded
+        found = find(path)
+        base = Path(found.base or found.path)
+        return base if base.is_dir() else None
+    return None
+
+
 def _adapter_base_digest(adapter: Artifact) -> str | None:
     """Digest of an adapter's local base. Raises ModelError if the base has changed since the adapter was trained."""
     base = Path(str(adapter.base))
@@ -258,7 +276,7 @@ def _base_digest(config: dict[str, Any], found: list[dict[str, str]]) -> str | N
     return of_runs.get(str(directory.resolve())) or (digest_tree(directory) if directory.is_dir() else None)
 
 
-def _check_same_inputs(run_dir: Path, stored: dict[str, Any], current: dict[str, Any]) -> None:
+def _check_same_inputs(run_dir: Path, stored: Manifest, current: Manifest) -> None:
     """Raise CheckpointError if a resumed run would read other content than before, from the same path or another."""
     if "inputs" not in stored:  # nothing to compare them with
         current = current | {"inputs": {}}
@@ -276,7 +294,7 @@ def _check_same_inputs(run_dir: Path, stored: dict[str, Any], current: dict[str,
         raise CheckpointError(f"{problem}; resume from the same working directory, or use another run_dir")
 
 
-def _digests(manifest: dict[str, Any]) -> dict[str, str | None]:
+def _digests(manifest: Manifest) -> dict[str, str | None]:
     """What a run was made from, in words -> its digest."""
     found = {f"the model in {manifest.get('base_model')}": manifest.get("base_digest")}
     found |= {f"the model in {entry.get('run_dir')}": entry["digest"] for entry in manifest.get("parents") or []}

@@ -46,6 +46,7 @@ from rlhf_cli.schema import AnnotateConfig, AnnotationConfig, SourceConfig, to_d
 from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.status import Status
 
 RESULTS_SECONDS = 30.0
 
@@ -70,7 +71,7 @@ def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
     for line in found.remarks:
         display.say(line)
     display.say(f"{run_dir / COMPARISONS}, {run_dir / ANNOTATION}")
-    status = "complete" if study.is_complete else "interrupted"
+    status: Status = "complete" if study.is_complete else "interrupted"
     if not study.is_complete:
         display.say("run the same command to resume")
     metrics: dict[str, Any] = {name: annotation[name] for name in ("judgements", "comparisons")}

@@ -7,6 +7,11 @@ from pathlib import Path
 MANIFEST = "manifest.json"
 CONFIG = "config.json"  # of a full model
 ADAPTER = "adapter_config.json"
+RUN_CONFIG = "config.yaml"
+CHECKPOINTS = "checkpoints"
+ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
+# The folders of a run that can hold a model.
+MODELS = ("model", "last_model", "critic", "last_policy", "best_policy", "last_sound_policy", "averaged_policy")
 PARTS_VERSION = 1
 PARTS = ".parts"  # in a run of score, generate or evaluate: what is done so far
 OLD_PARTS = ".scores"  # the same in a run of score from release 0.1.0
@@ -15,7 +20,7 @@ JUDGEMENTS = "judgements.jsonl"  # in a run of annotate: the same
 EXPORT_RECORD = "export.json"  # in a run of export: its files are written and checked
 OUT_OF_MEMORY = "out_of_memory.json"  # in a training run: see run/out_of_memory.py
 LAST_MODEL = "last_model"  # in a run of rm whose result is an earlier step, and its entry in the manifest
-REPLACED = ".replaced"  # beside a run: the runs that resume=redo has set aside
+REPLACED = ".replaced"  # beside a run: its earlier versions, see store/versions.py
 COMPARISONS = "comparisons.jsonl"  # in runs of annotate and score: rows for rm and dpo
 
 
@@ -33,3 +38,15 @@ def model_files(folder: Path) -> dict[str, Path]:
     """The files of a model by name, without hidden ones and documentation; {} if there is no such directory."""
     paths = sorted([*folder.glob("[!.]*"), *folder.glob("*/*.jinja")]) if folder.is_dir() else []
     return {str(path.relative_to(folder)): path for path in paths if path.is_file() and path.suffix != ".md"}
+
+
+def has_checkpoint(run_dir: Path) -> bool:
+    return any((run_dir / CHECKPOINTS).glob("step_*"))
+
+
+def has_parts(run_dir: Path) -> bool:
+    """Whether a part of the work stays done, whatever is added."""
+    stored = (path for folder in (PARTS, OLD_PARTS) for path in (run_dir / folder).glob("*/**/*"))
+    return any(path.is_file() for path in stored) or any(
+        (run_dir / name).is_file() for name in (JUDGEMENTS, EXPORT_RECORD)
+    )

@@ -10,8 +10,9 @@ from typing import Any
 
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import digest_tree, read_yaml
-from rlhf_cli.store.layout import CONFIG, MANIFEST, REPLACED, is_checkpoint
+from rlhf_cli.store.layout import CONFIG, MANIFEST, is_checkpoint
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.versions import current_place, is_set_aside
 
 
 def run_of(place: Path) -> Path | None:
@@ -46,8 +47,10 @@ def find_input(
         is_same: Whether a candidate has the recorded content.
     """
     here = run_dir.resolve()
-    if here.parent.name == REPLACED:
-        here = here.parent  # which is beside its parents, as the run was
+    # A set-aside run recorded its paths where the current version is.
+    if _was_moved_aside(here, manifest):
+        here = current_place(here.parents[1]).joinpath(*here.parts[-2:])
+    here = current_place(here)
     found = []
     for origin in _origins(here, manifest, Path(recorded)):
         place = Path(os.path.normpath(here / os.path.relpath(recorded, origin)))
@@ -58,6 +61,12 @@ def find_input(
     if not found or (Path(recorded) not in found and exists(Path(recorded))):
         found.append(Path(recorded))
     return found[0] if len(found) == 1 else next(filter(is_same, found), found[0])
+
+
+def _was_moved_aside(place: Path, manifest: Mapping[str, Any]) -> bool:
+    """Return whether `place` is a checkpoint that got its manifest before its run was set aside."""
+    origin = Path((manifest.get("made_from") or {}).get("run_dir", ""))
+    return is_checkpoint(place) and is_set_aside(place.parent.parent) and not is_set_aside(origin.parent.parent)
 
 
 def _origins(run_dir: Path, manifest: Mapping[str, Any], recorded: Path) -> list[Path]:

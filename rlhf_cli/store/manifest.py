@@ -7,11 +7,15 @@ import threading
 from collections.abc import Mapping
 from datetime import datetime, timezone
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
+
+from typing_extensions import Unpack
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.files import stamp_files, write_json
 from rlhf_cli.store.layout import MANIFEST, model_files
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.status import ENDED, check_change
 
 MANIFEST_VERSION = 2
 MANIFEST_TYPES = {
@@ -26,13 +30,30 @@ MANIFEST_TYPES = {
     "output_files": dict,
     "last_model": dict,
     "code_changes": list,
+    "extended_from": dict,
 }
+# Entries that are empty if an earlier release did not store them.
+MAPPINGS = ("commits", "lengths", "derived", "extended_from", "metrics")
+LISTS = ("parents", "data", "data_changes", "code_changes", "alarms")
 _manifest_lock = threading.Lock()  # any thread may store a notice
 RERUN = "; run that stage again in a new run_dir"
 
 
-def read_manifest(run_dir: Path) -> dict[str, Any]:
-    """The manifest of a run directory, or {} when there is none (yet). Raises ModelError when it is corrupt."""
+def read_manifest(run_dir: Path) -> Manifest:
+    """Return a run's manifest in today's form, or {} if it has none. Raises ModelError if it is corrupt."""
+    manifest: dict[str, Any] = dict(stored_manifest(run_dir))
+    if not manifest:
+        return {}
+    manifest |= {key: {} for key in MAPPINGS if manifest.get(key) is None}
+    manifest |= {key: [] for key in LISTS if manifest.get(key) is None}
+    if not manifest.get("started_by"):
+        # Releases up to 0.3.0 all stored the version "0.1.0". Of these, only 0.3.0 wrote choices.json.
+        manifest["started_by"] = "0.3.0" if (run_dir / "choices.json").is_file() else "0.2.0"
+    return cast(Manifest, manifest)
+
+
+def stored_manifest(run_dir: Path) -> Manifest:
+    """Return a manifest without the upgrade, whose guesses must not be written back."""
     path = run_dir / MANIFEST
     if not path.is_file():
         return {}
@@ -43,7 +64,7 @@ def read_manifest(run_dir: Path) -> dict[str, Any]:
     for key, kind in MANIFEST_TYPES.items():
         if not isinstance(manifest.get(key), kind | None):
             raise ModelError(f"{path} is corrupt (its {key} is {manifest[key]!r}){RERUN}")
-    return manifest
+    return cast(Manifest, manifest)
 
 
 def describe_memory_plan(manifest: Mapping[str, Any]) -> str:
@@ -71,21 +92,43 @@ def describe_code_changes(manifest: Mapping[str, Any]) -> list[str]:
     return list(dict.fromkeys(phrases))
 
 
-def update_manifest(run_dir: Path, **changes: Any) -> None:
-    """Change some entries of the manifest; a `status` that ends the run sets `finished`."""
+def update_manifest(run_dir: Path, **changes: Unpack[Manifest]) -> None:
+    """Change some entries of the manifest. A new status must be legal, and one that ends the run sets `finished`."""
     with _manifest_lock:
-        manifest = read_manifest(run_dir) | changes
-        if changes.get("status") in ("complete", "failed", "interrupted"):
+        manifest = stored_manifest(run_dir)
+        if "status" in changes:
+            check_change(manifest.get("status"), changes["status"])
+        manifest |= changes
+        if changes.get("status") in ENDED:
             manifest = finished_manifest(run_dir, manifest)
         write_json(run_dir / MANIFEST, manifest)
 
 
-def finished_manifest(run_dir: Path, manifest: dict[str, Any]) -> dict[str, Any]:
+def finished_manifest(run_dir: Path, manifest: Manifest) -> Manifest:
     """Add the time and, if the run has made a model, its files, so that later runs need not read them to compare."""
     output = manifest.get("output") or {}
     has_model = manifest["status"] == "complete" and output.get("format") in ("hf", "peft")
-    files = {"output_files": stamp_files(model_files(run_dir / output["path"]))} if has_model else {}
+    files: Manifest = {"output_files": stamp_files(model_files(run_dir / output["path"]))} if has_model else {}
     return manifest | files | {"finished": utc_now()}
+
+
+def is_result_missing(run_dir: Path, manifest: Mapping[str, Any]) -> bool:
+    """Whether a finished run has lost its output, or some of its weights."""
+    if manifest.get("status") != "complete" or not manifest.get("output"):
+        return False
+    output = run_dir / manifest["output"].get("path", "")
+    weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
+    is_there = output.is_file() or any(output.glob("*"))
+    return not (is_there and all((output / name).is_file() for name in weights))
+
+
+def has_result(run_dir: Path) -> bool:
+    """Return whether a run is complete and still has its output. A corrupt run is not."""
+    try:
+        manifest = read_manifest(run_dir)
+    except ModelError:
+        return False
+    return manifest.get("status") == "complete" and not is_result_missing(run_dir, manifest)
 
 
 def utc_now() -> str:

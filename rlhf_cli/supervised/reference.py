@@ -93,7 +93,7 @@ def _cache_entry(
     model_digest = broadcast_object(read_manifest(run.run_dir)["base_digest"] if run.ranks.is_main else None)
     model_name = model_digest or f"{settings.path}@{settings.revision}"
     tokens = data.entry.name if data.entry else data.digest  # the name also has the parser version
-    content = [tokens, model_name, str(dtype), settings.quantization]
+    content: list[object] = [tokens, model_name, str(dtype), settings.quantization]
     start = model_start(config)
     if start.adapter is not None:
         content += [digest_tree(Path(start.adapter)), not config.lora.enabled]

@@ -15,7 +15,7 @@ from safetensors import SafetensorError
 
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, lock, run_status
+from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
@@ -23,6 +23,7 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import read_failures, report_failure
 from rlhf_cli.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
+from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 

@@ -18,7 +18,7 @@ import pytest
 
 from rlhf_cli import api, cli, errors, files
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import lock, run_status
+from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
@@ -31,8 +31,10 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
 from rlhf_cli.schema import to_dict
 from rlhf_cli.schema.options import filled
+from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.releases import RELEASES, read_json, unpack
+from tests.support.stored_runs import force_status
 
 REWARD = "reward.sources=[{type: function, path: reward.py, function: f}]"
 TOOLS = "environment.tools=[{path: tools.py, function: f}]"
@@ -208,13 +210,13 @@ def test_redo_repeats_exactly_what_depends_on_a_change(rlhf, capsys, monkeypatch
     assert Path("runs/dpo/model/model.safetensors").read_text() == old
     rlhf("sft", "resume=redo", "train.seed=1")  # gives the same weights here
     rlhf("dpo", "resume=redo")
-    assert replaced() == ["dpo.1", "dpo.2", "ppo.1", "sft.1"]
+    assert replaced() == ["dpo.2", "ppo.1", "sft.1"]
 
 
 def test_redo_resumes_an_unfinished_run_unless_it_has_changed(rlhf):
     for data, expected in ("{}\n", []), ("changed", ["sft.1"]):
         rlhf("sft")
-        update_manifest(Path("runs/sft"), status="interrupted")
+        force_status(Path("runs/sft"), "interrupted")
         Path("runs/sft/checkpoints/step_00000001").mkdir(parents=True, exist_ok=True)
         Path("data.jsonl").write_text(data)
         rlhf("sft", "resume=redo")

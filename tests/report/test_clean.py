@@ -7,8 +7,8 @@ from hashlib import sha256
 import pytest
 
 from rlhf_cli.cli import main
-from rlhf_cli.config.run_dir import lock
 from rlhf_cli.files import write_json, write_text
+from rlhf_cli.store.lock import lock
 
 STEP = "checkpoints/step_00000002"
 STATE = "policy/state-00000-000.safetensors"

@@ -14,8 +14,8 @@ from rlhf_cli.report import status
 from rlhf_cli.report.page import render
 from rlhf_cli.report.ranking import labeled_settings, rank_settings
 from rlhf_cli.report.runs import find_runs, read_runs
-from rlhf_cli.store.manifest import update_manifest
 from tests.support.report_cases import make_run, parsed
+from tests.support.stored_runs import force_status
 
 BEFORE = [5.0, -5.0, 9.0, -9.0]  # far apart, so that an unpaired error would hide every gain
 SMALL = [0.1, 0.2, 0.3, 0.2]
@@ -228,7 +228,7 @@ def test_evaluate_takes_the_finished_runs_of_a_sweep(sweep):
         return compose_stage("evaluate", [f"evaluate.policies=[{listed}]", "data.path=p.jsonl"])
 
     *runs, unfinished = sorted(sweep.glob("optim*"))
-    update_manifest(unfinished, status="interrupted")
+    force_status(unfinished, "interrupted")
     runs.append(trained(sweep, 0.5, SMALL))  # of an earlier command, so that the table lacks it
     write_json(sweep / ".sweep_names.json", {"digest": runs[-1].name})
     make_run(sweep / "evaluation", "evaluate", [])
@@ -240,6 +240,6 @@ def test_evaluate_takes_the_finished_runs_of_a_sweep(sweep):
     assert sum("has collapsed" in note for note in result.notes) == 1
     assert "the baseline is" in composed(moved).notes[-1]
     for run in runs:
-        update_manifest(moved / run.name, status="failed")
+        force_status(moved / run.name, "failed")
     with pytest.raises(ConfigError, match="no finished run"):
         composed(moved)

@@ -28,7 +28,7 @@ from rlhf_cli.rl.responses import Questions
 from rlhf_cli.runtime.output.tables import comparison
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages import evaluate, generate
-from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.manifest import read_manifest
 from tests.support import response_runs
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.http_server import Server
@@ -36,6 +36,7 @@ from tests.support.report_cases import cells, texts
 from tests.support.reward_models import write_decoder, write_policy, write_run
 from tests.support.rl_cases import Runs, rows
 from tests.support.stage_cases import write_rows
+from tests.support.stored_runs import force_status
 
 RUN = "tests.support.response_runs:run"
 TALK = [{"role": "system", "content": "s"}, {"role": "user", "content": "why?"}]
@@ -285,7 +286,7 @@ def test_notices_last_as_long_as_their_results(run_on_ranks: Any, place: Path, t
     (tmp_path / "letters.py").write_text(WARNS_ON_LAST_RANK)
     assert codes("ab") == ["unscored"]
     assert codes("b") == ["unscored"], "the scores of b are reused; its notice was a repeat of that of a"
-    update_manifest(tmp_path / "run", status="interrupted", output=None)
+    force_status(tmp_path / "run", "interrupted", output=None)
     (tmp_path / "letters.py").write_text("def letters(prompts, responses): return [1 for response in responses]")
     assert codes("b") == []
 

@@ -1,5 +1,6 @@
 """Run directories with hand-made responses, and the server of `rlhf browse`."""
 
+import json
 import threading
 from contextlib import closing, contextmanager
 
@@ -38,3 +39,9 @@ def browsed(run_dir):
         finally:
             server.shutdown()
             thread.join()
+
+
+def force_status(run_dir, status, **entries):
+    """Make a run look as if it had ended with this status, even if that is no legal change."""
+    path = run_dir / "manifest.json"
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"status": status} | entries))

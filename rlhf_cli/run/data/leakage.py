@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
@@ -20,6 +20,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.notices import notify
 from rlhf_cli.store.locate import find_parent, run_of
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.record import Manifest
 
 TRAINED_ROWS = "train_rows.npy"  # in a run directory
 # The roles of parents that a policy's weights do not come from.
@@ -141,7 +142,8 @@ def find_leaked(
     """
     found, runs = [], [str(run_dir)]
     for earlier in runs:  # which grows
-        file, manifest = Path(earlier) / TRAINED_ROWS, dict[str, Any]()
+        file = Path(earlier) / TRAINED_ROWS
+        manifest: Manifest = {}
         with suppress(ModelError):  # a damaged relative is no reason to stop
             manifest = read_manifest(Path(earlier))
         for parent in manifest.get("parents") or []:

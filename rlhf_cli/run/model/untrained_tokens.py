@@ -33,7 +33,6 @@ ALIKE = 0.1
 ROWS_PER_CHUNK = 4096
 TOKENS_PER_CHUNK = 1 << 24
 MOST_NAMED = 12
-MANIFEST_KEY = "token_rows"
 
 
 def untrained_rows(weight: Tensor, ids: Sequence[int]) -> list[int]:
@@ -113,7 +112,7 @@ def train_untrained_tokens(
             f"untrained tokens: the model cannot tell {_names(ids, tokenizer)} from other tokens, so their rows in the"
             f" {where} are trained too (model.untrained_tokens)"
         )
-    run.update_manifest(**{MANIFEST_KEY: [{"id": i, "token": tokenizer.convert_ids_to_tokens(i)} for i in ids]})
+    run.update_manifest(token_rows=[{"id": i, "token": tokenizer.convert_ids_to_tokens(i)} for i in ids])
 
 
 def warn_of_untrained_tokens(
@@ -158,7 +157,7 @@ def _is_frozen(layer: nn.Module | None) -> bool:
 
 
 def _recorded_ids(run: Run) -> list[int] | None:
-    recorded = read_manifest(run.run_dir).get(MANIFEST_KEY)
+    recorded = read_manifest(run.run_dir).get("token_rows")
     return None if recorded is None else [token["id"] for token in recorded]
 
 

@@ -28,7 +28,7 @@ from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
 from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
 from rlhf_cli.schema.stages.info import CONTINUED, applying
 from rlhf_cli.store.layout import ADAPTER, CONFIG
-from rlhf_cli.store.locate import find_parent
+from rlhf_cli.store.locate import find_parent, model_in
 from rlhf_cli.store.manifest import describe_code_changes, describe_memory_plan, read_manifest, with_derived_values
 
 # Only numbers and fixed choices, which cannot hold a path or a secret. A stage's own are in its StageInfo.
@@ -178,7 +178,7 @@ def _parent_manifest(child: Mapping[str, Any], parent: Mapping[str, Any], run_di
     # A digest takes minutes for a large model, so it is compared only if the run has moved or may have run again.
     is_later = manifest.get("finished") and manifest["finished"] >= child.get("started", "")
     if is_later or str(run_dir) != parent["run_dir"]:
-        return manifest if digest_tree(run_dir / manifest["output"]["path"]) == parent.get("digest") else {}
+        return manifest if digest_tree(model_in(run_dir)) == parent.get("digest") else {}
     return manifest
 
 

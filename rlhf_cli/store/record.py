@@ -1,0 +1,67 @@
+"""The entries of manifest.json."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, TypedDict
+
+from rlhf_cli.files import Stamps
+from rlhf_cli.store.status import Status
+
+
+class Manifest(TypedDict, total=False):
+    """A run's manifest. Any entry may be absent, since a run that has not started has an empty one."""
+
+    # The run.
+    schema_version: int
+    stage: str
+    status: Status
+    started: str
+    finished: str | None
+    started_by: str | None  # a release; resuming does not change it
+    extended_from: dict[str, list[Any]]  # the earlier values of each option that was raised in place
+    command: str | None
+    config_digest: str
+    world_size: int
+    seed: int | None
+    versions: dict[str, str]
+    git_commit: str | None
+    project: dict[str, Any] | None
+
+    # Its inputs.
+    base_model: str | None
+    base_digest: str | None
+    parents: list[dict[str, Any]]
+    inputs: dict[str, str]  # digests by path
+    made_from: dict[str, Any]  # see runtime/inputs.py; absent up to release 0.4.0
+    records_imports: bool
+    commits: dict[str, Any]
+    data: list[dict[str, Any]]
+    data_changes: list[dict[str, Any]]
+    code_changes: list[dict[str, Any]]
+    eval_rows_seen: list[dict[str, Any]]
+
+    # Its choices.
+    template: str | None
+    template_options: Mapping[str, Any] | None
+    template_time: str
+    lengths: dict[str, Any]
+    derived: dict[str, Any]
+    memory_plan: dict[str, Any]
+    compiled: bool
+    labels: list[str] | None
+    token_rows: list[dict[str, Any]] | None
+
+    # Its results.
+    output: Mapping[str, Any] | None  # kind, task, format, and a path within the run
+    output_files: Stamps
+    metrics: dict[str, Any]
+    alarms: list[dict[str, Any]]
+    selection: Mapping[str, Any] | None
+    reward: Mapping[str, Any] | None
+    fitted_head: dict[str, Any]
+    last_model: Manifest  # the entries that differ for last_model/
+    movement: dict[str, float]
+    reference_seconds: float
+    verification: Mapping[str, Any]
+    hub: dict[str, Any] | None
