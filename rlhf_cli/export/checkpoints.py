@@ -16,7 +16,7 @@ import yaml
 from rlhf_cli.errors import ConfigError, ModelError, tell
 from rlhf_cli.run.outdated import compare_stored, set_path
 from rlhf_cli.schema import written
-from rlhf_cli.store.layout import MANIFEST, is_checkpoint
+from rlhf_cli.store.layout import has_model, is_checkpoint
 from rlhf_cli.store.manifest import read_manifest
 
 # The inputs from which a model, its tokenizer and its chat template are built.
@@ -35,7 +35,7 @@ def prepare_checkpoint(path: str, read_config: Callable[[Path], dict[str, Any]])
 def prepare_checkpoints(paths: Sequence[str], read_config: Callable[[Path], dict[str, Any]]) -> None:
     """`prepare_checkpoint` for checkpoints of one run, in order, with a single start of PyTorch."""
     places = {path: Path(path).expanduser().resolve() for path in paths}
-    places = {path: place for path, place in places.items() if is_checkpoint(place) and not _has_model(place)}
+    places = {path: place for path, place in places.items() if is_checkpoint(place) and not has_model(place)}
     if not places:
         return
     try:
@@ -44,7 +44,7 @@ def prepare_checkpoints(paths: Sequence[str], read_config: Callable[[Path], dict
                 lock = locks.enter_context((place / ".lock").open("a"))
                 with suppress(OSError):  # a file system without locks
                     fcntl.flock(lock, fcntl.LOCK_EX)  # other nodes and runs wait for the first
-            if missing := [place for place in places.values() if not _has_model(place)]:
+            if missing := [place for place in places.values() if not has_model(place)]:
                 values = _located_config(missing[0].parent.parent, read_config)
                 config_path = Path(scratch, "config.yaml")
                 config_path.write_text(yaml.safe_dump(written(values)), encoding="utf-8")
@@ -53,7 +53,7 @@ def prepare_checkpoints(paths: Sequence[str], read_config: Callable[[Path], dict
                 tell(f"{first}: writing the model of this checkpoint into it, once{others}; loading PyTorch")
                 convert(missing, config_path)
     except (OSError, ConfigError, ModelError) as error:
-        failed = next((path for path, place in places.items() if not _has_model(place)), paths[-1])
+        failed = next((path for path, place in places.items() if not has_model(place)), paths[-1])
         raise ModelError(f"the checkpoint {failed} cannot be used as a model: {error}") from None
 
 
@@ -63,10 +63,6 @@ def convert(checkpoints: Sequence[Path], config_path: Path) -> None:
     done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
     if done.returncode:
         raise ModelError(f"the conversion ended with exit code {done.returncode}\n{done.stderr.strip()}")
-
-
-def _has_model(checkpoint: Path) -> bool:
-    return (checkpoint / MANIFEST).is_file() and (checkpoint / "model").is_dir()
 
 
 def _located_config(run_dir: Path, read_config: Callable[[Path], dict[str, Any]]) -> dict[str, Any]:

@@ -28,9 +28,10 @@ from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
+from rlhf_cli.store.bases import carry_base, is_base
+from rlhf_cli.store.layout import CHECKPOINTS
 
 SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
-DIRECTORY = "checkpoints"
 LOOP_STATE = "loop_state.json"
 DIGESTS = "digests.json"
 ASIDE, OLD = ".tmp-", ".old-"  # before the name of a checkpoint that is being written, and of one that is replaced
@@ -52,7 +53,7 @@ Parts = Mapping[str, CheckpointPart]
 
 
 def step_dir(run_dir: Path, step: int) -> Path:
-    return run_dir / DIRECTORY / f"step_{step:08d}"
+    return run_dir / CHECKPOINTS / f"step_{step:08d}"
 
 
 def saved_state(path: Path) -> dict[str, Any]:
@@ -70,7 +71,7 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
     Raises:
         RunFailed: On every rank, if the disk has too little space or a write fails. Nothing is left of the attempt.
     """
-    root = run_dir / DIRECTORY
+    root = run_dir / CHECKPOINTS
     final = step_dir(run_dir, step)
     aside = root / f"{ASIDE}{final.name}"
     with failing_together():
@@ -99,6 +100,7 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
                 write_json(aside / DIGESTS, {file: digest for found in everywhere for file, digest in found.items()})
                 for directory in {(aside / file).parent for file in files}:
                     sync(directory)
+                carry_base(final, aside)
                 put_in_place(aside, final, final.with_name(OLD + final.name))
                 for path in superseded(run_dir, step, keep):
                     if path != final:
@@ -123,7 +125,12 @@ def _write(directory: Path, ranks: Ranks, parts: Parts) -> None:
 
 
 def newest_first(run_dir: Path) -> list[Path]:
-    return sorted((run_dir / DIRECTORY).glob("step_" + 8 * "[0-9]"), reverse=True)
+    return sorted((run_dir / CHECKPOINTS).glob("step_" + 8 * "[0-9]"), reverse=True)
+
+
+def removable(run_dir: Path) -> list[Path]:
+    """Return the checkpoints that no adapter has as its base, the newest first."""
+    return [path for path in newest_first(run_dir) if not is_base(path)]
 
 
 def superseded(run_dir: Path, step: int, keep: int) -> list[Path]:
@@ -131,7 +138,7 @@ def superseded(run_dir: Path, step: int, keep: int) -> list[Path]:
 
     They include those of later steps, which must be corrupt, or the run would have resumed from them.
     """
-    paths = newest_first(run_dir)
+    paths = removable(run_dir)
     older = [path for path in paths if path < step_dir(run_dir, step)]
     return [path for path in paths if path not in older[: keep - 1]]
 
@@ -162,7 +169,7 @@ def newest_valid(run_dir: Path) -> Path | None:
 
     Tidies up after a killed save first. A damaged checkpoint is reported and left where it is.
     """
-    root = run_dir / DIRECTORY
+    root = run_dir / CHECKPOINTS
     if not root.is_dir():
         return None
     for leftover in root.glob(f"{OLD}step_*"):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -15,7 +16,7 @@ from pathlib import Path
 from rlhf_cli.files import write_text
 from rlhf_cli.store.layout import ADAPTER_MARKS, MANIFEST, RUN_CONFIG
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.versions import MAX_MODEL_DEPTH
+from rlhf_cli.store.versions import MAX_MODEL_DEPTH, link_or_copy
 
 
 def mark_name(manifest: Manifest) -> str:
@@ -50,3 +51,14 @@ def adapter_marks(owner: Path) -> dict[str, Path]:
 def is_base(checkpoint: Path) -> bool:
     """Return whether an adapter was trained on a checkpoint."""
     return bool(adapter_marks(checkpoint))
+
+
+def carry_base(checkpoint: Path, successor: Path) -> None:
+    """If a checkpoint is a base, copy its model and marks into the checkpoint of the same step that replaces it."""
+    if not is_base(checkpoint):
+        return
+    for path in (checkpoint / name for name in ("model", ADAPTER_MARKS, RUN_CONFIG, "train_rows.npy", MANIFEST)):
+        if path.is_dir():
+            shutil.copytree(path, successor / path.name, copy_function=link_or_copy)
+        elif path.is_file():
+            link_or_copy(str(path), str(successor / path.name))

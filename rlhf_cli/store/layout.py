@@ -50,3 +50,8 @@ def has_parts(run_dir: Path) -> bool:
     return any(path.is_file() for path in stored) or any(
         (run_dir / name).is_file() for name in (JUDGEMENTS, EXPORT_RECORD)
     )
+
+
+def has_model(checkpoint: Path) -> bool:
+    """Return whether a checkpoint has been used as a model, which writes model/ into it."""
+    return (checkpoint / MANIFEST).is_file() and (checkpoint / "model").is_dir()

@@ -67,7 +67,7 @@ def keep_result(run_dir: Path) -> Path:
         return [name for name in own if name == CHECKPOINTS or (name.startswith(".") and name != ADAPTER_MARKS)]
 
     try:
-        shutil.copytree(place, partial, symlinks=True, ignore=skipped, copy_function=_link_or_copy, dirs_exist_ok=True)
+        shutil.copytree(place, partial, symlinks=True, ignore=skipped, copy_function=link_or_copy, dirs_exist_ok=True)
         partial.rename(aside)
     except shutil.Error as error:  # it lists every file
         raise OSError(error.args[0][0][2]) from None
@@ -76,7 +76,7 @@ def keep_result(run_dir: Path) -> Path:
     return aside
 
 
-def _link_or_copy(source: str, target: str) -> None:
+def link_or_copy(source: str, target: str) -> None:
     """Link weights, which are only ever replaced by renaming, and copy other files, which may be appended to."""
     if source.endswith(".safetensors"):
         try:

@@ -108,6 +108,7 @@ def test_links_are_not_followed(tmp_path):
 
 
 def test_the_critic_that_a_branch_has_read_is_kept(tmp_path):
+    write_run(tmp_path / "a")
     model, _ = write_run(tmp_path / ".replaced/a.1")
     write_text(tmp_path / ".replaced/a.1/critic/model.safetensors", "{}")
     write_run(tmp_path / "branch", "interrupted", inputs={"runs/a": model})
@@ -117,6 +118,7 @@ def test_the_critic_that_a_branch_has_read_is_kept(tmp_path):
 @pytest.mark.parametrize("named", ["runs/a", "runs/a/", "runs/.replaced/a.1"])
 def test_a_model_without_recorded_digests_is_kept_if_its_run_is_named(tmp_path, named):
     """Early releases recorded none."""
+    write_run(tmp_path / "a")
     write_run(tmp_path / ".replaced/a.1", output_files=None)
     write_run(tmp_path / "child", "interrupted")
     write_text(tmp_path / "child/config.yaml", f"stage: sft\nmodel:\n  path: {named}\n")
@@ -139,3 +141,27 @@ def test_a_linked_checkpoint_keeps_its_best_weights(tmp_path):
     step = tmp_path / "runs/a" / STEP
     step.symlink_to(step.rename(tmp_path / "elsewhere"))
     assert not deleted(tmp_path, tmp_path / "runs")
+
+
+@pytest.mark.parametrize("replacement", ["failed", "running", "lost", "corrupt", "absent"])
+def test_replaced_weights_are_kept_until_their_replacement_is_complete(tmp_path, replacement):
+    weights = ".replaced/a.1/model/model.safetensors"
+    write_run(tmp_path / ".replaced/a.1")
+    write_run(tmp_path / "a", replacement if replacement in ("failed", "running") else "complete")
+    if replacement == "lost":
+        (tmp_path / "a/model/model.safetensors").unlink()
+    elif replacement == "corrupt":
+        (tmp_path / "a/manifest.json").write_text("{")
+    elif replacement == "absent":
+        (tmp_path / "a").rename(tmp_path / "b")
+    assert weights not in deleted(tmp_path) | deleted(tmp_path, tmp_path / ".replaced/a.1")
+    write_run(tmp_path / "a")
+    assert weights in deleted(tmp_path)
+
+
+def test_the_base_of_an_adapter_that_left_no_mark_is_kept_in_the_default_layout(tmp_path):
+    """Releases up to 0.6.0 left none."""
+    model, _ = write_run(tmp_path / "runs/sft/.replaced/a.1")
+    write_run(tmp_path / "runs/sft/a")
+    write_run(tmp_path / "runs/dpo/b", inputs={"runs/sft/a": model})
+    assert all("/checkpoints/" in name for name in deleted(tmp_path, tmp_path / "runs/sft"))

@@ -334,7 +334,7 @@ class Checkpointer:
 
     def _earlier_checkpoints(self) -> list[Path]:
         current = checkpoint.step_dir(self._run.run_dir, self._state.number)
-        return [path for path in checkpoint.newest_first(self._run.run_dir) if path != current]
+        return [path for path in checkpoint.removable(self._run.run_dir) if path != current]
 
     def _save_and_fail(self, failure: str) -> NoReturn:
         problem = f"training finished, but its results could not be written: {failure}."
@@ -356,7 +356,7 @@ class Checkpointer:
 
     def _delete_unneeded(self, keeps_final_state: bool) -> None:
         if self._run.ranks.is_main and not self._save_every:
-            unneeded = self._earlier_checkpoints() if keeps_final_state else checkpoint.newest_first(self._run.run_dir)
+            unneeded = self._earlier_checkpoints() if keeps_final_state else checkpoint.removable(self._run.run_dir)
             for path in unneeded:
                 checkpoint.remove(path)
         self._kept.prune(set())

@@ -14,6 +14,7 @@ from rlhf_cli.files import check_space, directory_aside
 from rlhf_cli.run.saving.contents import Gather, Weights, WeightSource
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.store.layout import CHECKPOINTS
 
 FILE = "weights.safetensors"
 DESCRIPTION = "the best weights so far"
@@ -21,7 +22,7 @@ DESCRIPTION = "the best weights so far"
 
 def best_dir(run_dir: Path, step: int) -> Path:
     """Return the directory for the kept weights of a step."""
-    return run_dir / checkpoint.DIRECTORY / f"best_{step:08d}"
+    return run_dir / CHECKPOINTS / f"best_{step:08d}"
 
 
 def kept_steps(state: Mapping[str, Any]) -> set[int]:
@@ -75,7 +76,7 @@ class KeptWeights:
         """Delete weights from the disk, unless a checkpoint refers to them or they are the only copy of `steps`."""
         if not self._ranks.is_main:
             return
-        root = self._run_dir / checkpoint.DIRECTORY
+        root = self._run_dir / CHECKPOINTS
         needed = steps - self._held.keys()
         for path in root.glob("step_*"):
             with suppress(FileNotFoundError, ValueError):  # no run resumes from a corrupt checkpoint

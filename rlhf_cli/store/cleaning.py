@@ -1,0 +1,188 @@
+"""Decide which weights a run can spare, and delete them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import nullcontext, suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from rlhf_cli.errors import ModelError
+from rlhf_cli.store.bases import adapter_marks, mark_name
+from rlhf_cli.store.layout import ADAPTER, CHECKPOINTS, MANIFEST, MODELS, RUN_CONFIG, has_model
+from rlhf_cli.store.lock import lock
+from rlhf_cli.store.manifest import has_result, read_manifest
+from rlhf_cli.store.versions import current_place, is_set_aside
+from rlhf_cli.stored_heads import read_object
+
+WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
+# The files of a checkpoint that has no digests yet, because its run was killed while saving.
+PARTIAL = re.compile(r"\w+/(state-\d{5}-\d{3}\.safetensors|index\.json)|rng-\d{5}\.json|loop_state\.json")
+
+
+class Verdict(NamedTuple):
+    """A folder with the bytes that cleaning frees in it, or with the reason why it is kept."""
+
+    folder: Path
+    num_bytes: int = 0
+    kept_because: str | None = None
+
+
+class Cleaner:
+    """Cleans runs one after another, in the order of `adapters_first`.
+
+    Args:
+        known_runs: All runs that may have read the weights, including set-aside ones.
+        deletes: If False, the verdicts are the same, but nothing is changed.
+    """
+
+    def __init__(self, known_runs: Iterable[Path], deletes: bool):
+        self._deletes = deletes
+        self._records = {run: _records(run) for run in sorted(known_runs)}
+        self._mark_names: dict[Path, str] = {}
+        for run in self._records:
+            with suppress(ModelError):
+                self._mark_names[run] = mark_name(read_manifest(run))
+        # Set-aside runs without weights need nothing any more.
+        self._emptied = {run for run in self._records if is_set_aside(run) and not _weight_files(run)}
+
+    def clean(self, run: Path) -> Iterator[Verdict]:
+        """Yield a verdict for each folder of weights. Raises RlhfError if the run is in use or corrupt."""
+        models = [run / name for name in MODELS if is_set_aside(run) and _own_files(run / name)]
+        if not (models or any(map(_own_files, run.glob(f"{CHECKPOINTS}/*")))):
+            return
+        with lock(run) if self._deletes else nullcontext():
+            if read_manifest(run).get("status") != "complete" or not (has_result(run) or is_superseded(run)):
+                yield Verdict(run, kept_because="it is unfinished, or its result is missing")
+                return
+            # The models stay or go together, so that a restored run is never partly cleaned.
+            reasons = self._checkpoint_reasons(run) | dict.fromkeys(models, self._why_keep_models(run, models))
+            remaining = _weight_files(run)
+            for folder, reason in reasons.items():
+                files = [] if reason else _own_files(folder)
+                num_bytes = sum(file.stat().st_size for file in files)
+                if files and self._deletes:
+                    _delete(folder, files)
+                remaining -= {*files}
+                yield Verdict(folder, num_bytes, reason)
+            if is_set_aside(run) and not remaining:
+                self._emptied.add(run)
+
+    def _checkpoint_reasons(self, run: Path) -> dict[Path, str | None]:
+        """Return why each folder in checkpoints/ is kept, or None if it is not."""
+        folders = [folder for folder in sorted(run.glob(f"{CHECKPOINTS}/*")) if _own_files(folder)]
+        best = [folder for folder in folders if folder.name.startswith("best_")]
+        reasons = {folder: self._why_keep_checkpoint(run, folder) for folder in folders if folder not in best}
+        has_foreign_step = any(step not in folders for step in run.glob(f"{CHECKPOINTS}/step_*"))  # such as a link
+        if has_foreign_step or any(reasons.values()):  # a kept checkpoint may need the best weights
+            return reasons
+        return reasons | {folder: self._why_keep_checkpoint(run, folder) for folder in best}
+
+    def _why_keep_checkpoint(self, run: Path, folder: Path) -> str | None:
+        files = set(_own_files(folder))
+        if has_model(folder):
+            return self._why_base(folder) or "it has been used as a model, so a run elsewhere may need it"
+        if any(path.resolve() in files for name in MODELS for path in (run / name).glob("*")):
+            return "the run's result links to it"
+        if foreign := _foreign_files(folder):
+            return f"{min(foreign).name} in it is not from rlhf"
+        return self._why_read(run, folder)
+
+    def _why_keep_models(self, run: Path, models: list[Path]) -> str | None:
+        if not is_superseded(run):
+            return f"{shown(current_place(run))}, which replaces it, has no finished result"
+        return self._why_base(run) or next(filter(None, (self._why_read(run, folder) for folder in models)), None)
+
+    def _why_base(self, owner: Path) -> str | None:
+        """Name an adapter that needs a run or checkpoint. One that cannot be found may have moved, and counts."""
+        for name, recorded in adapter_marks(owner).items():
+            runs = [run for run, own_name in self._mark_names.items() if own_name == name]
+            if not runs:
+                return f"it is the base of an adapter that was trained in {shown(recorded)}"
+            if needing := [run for run in runs if run not in self._emptied]:
+                return f"it is the base of the adapter {shown(needing[0])}"
+        return None
+
+    def _why_read(self, run: Path, folder: Path) -> str | None:
+        """Name another known run that has read these weights. Of the set-aside runs, only adapters count."""
+        pattern = _mentions(run, folder)
+        for other, records in self._records.items():
+            counts = not is_set_aside(other) or (_is_adapter(other) and other not in self._emptied)
+            if counts and other != run and pattern.search(records):
+                return f"{shown(other)} has read it"
+        return None
+
+
+def adapters_first(runs: Iterable[Path]) -> list[Path]:
+    """Order runs for cleaning, so that the base of a deleted adapter can go too."""
+    return sorted(runs, key=lambda run: not _is_adapter(run))
+
+
+def is_superseded(run: Path) -> bool:
+    """Return whether a run is set aside, and the run in its place has a finished result."""
+    return is_set_aside(run) and has_result(current_place(run))
+
+
+def shown(path: Path) -> Path:
+    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+
+
+def _is_adapter(run: Path) -> bool:
+    return (run / "model" / ADAPTER).is_file()
+
+
+def _weight_files(run: Path) -> set[Path]:
+    return {file for name in (CHECKPOINTS, *MODELS) for file in (run / name).rglob("*.safetensors")}
+
+
+def _own_files(folder: Path) -> list[Path]:
+    """The files that rlhf wrote into a checkpoint, or the weights of a model. No link is followed."""
+    names: list[str] = []
+    if folder.parent.name != CHECKPOINTS:
+        names = [path.name for path in folder.glob("*") if WEIGHTS.fullmatch(path.name)]
+    elif re.fullmatch(r"best_\d{8}", folder.name):
+        names = ["weights.safetensors"]
+    elif re.fullmatch(r"\.tmp-step_\d{8}", folder.name):
+        names = [name for path in folder.rglob("*") if PARTIAL.fullmatch(name := str(path.relative_to(folder)))]
+    elif re.fullmatch(r"step_\d{8}", folder.name) and (digests := read_object(folder / "digests.json")):
+        names = [".lock", *digests, "digests.json"]  # the record goes last, so that a cut deletion can be repeated
+    paths = [folder / name for name in dict.fromkeys(names)]
+    return [path for path in paths if path.is_file() and path == path.resolve() and path.is_relative_to(folder)]
+
+
+def _foreign_files(folder: Path) -> set[Path]:
+    """Return the files that cleaning would leave in a step's folder, which would then pass for a checkpoint."""
+    if not folder.name.startswith("step_"):
+        return set()
+    return {path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()} - {*_own_files(folder)}
+
+
+def _mentions(run: Path, folder: Path) -> re.Pattern[str]:
+    """Return a pattern for the names of these weights, and for their digests, which survive a move."""
+    is_result = folder.name == "model"
+    stamps = read_manifest(run).get("output_files") or {} if is_result else {}
+    digests = read_object(folder / "digests.json") | {name: stamp.get("digest") for name, stamp in stamps.items()}
+    texts = [str(digest) for name, digest in digests.items() if name.endswith(".safetensors")]
+    name = current_place(run).name
+    if not stamps:  # otherwise that path now leads to the model of the new run
+        texts.append(str(name / folder.relative_to(run)))
+    texts.append(str(folder.relative_to(run.parent)))
+    patterns = [*map(re.escape, texts)]
+    if is_result and not stamps:  # early releases recorded no digests, so the name of the run must do
+        patterns += [rf"(/|(path|ref|from): ){re.escape(each)}/?[\"'\n]" for each in (name, run.name)]
+    return re.compile("|".join(patterns))
+
+
+def _records(run: Path) -> str:
+    """The text in which a run names its inputs, even if it is corrupt or has not started."""
+    files = [run / name for name in (MANIFEST, RUN_CONFIG)]
+    return "".join(file.read_text(encoding="utf-8", errors="replace") for file in files if file.is_file())
+
+
+def _delete(folder: Path, files: list[Path]) -> None:
+    for file in files:
+        file.unlink()
+    for path in [*sorted(folder.rglob("*"), reverse=True), folder]:
+        with suppress(OSError):  # it is not an empty directory
+            path.rmdir()
