@@ -28,6 +28,7 @@ from rlhf_cli.install.system import require_linux
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
+from rlhf_cli.stage_prefix import naming_stages
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
     flag: flag for flag in ("--help", "--dry-run", "--multirun", "--resolve")
@@ -99,7 +100,7 @@ def _dispatch(argv: list[str]) -> int:
     from rlhf_cli import help
 
     command, words = (argv[0], argv[1:]) if argv else ("help", [])
-    if command in ("help", *HELP_FLAGS) and words and words[0] in (*STAGES, *USAGE, *TOOLS):
+    if command in ("help", *HELP_FLAGS) and words and words[0] in (*STAGES, *USAGE, *TOOLS, "chain"):
         return _dispatch([words[0], "--help", *words[1:]])
     if command in ("help", *HELP_FLAGS, *HELP_ALL_FLAGS):
         text = help.overview()
@@ -138,10 +139,12 @@ def _run(command: str, words: list[str]) -> int:
         raise RlhfError("the current directory has been removed; cd to one that exists") from None
     if command in STAGES:
         return _stage(command, words)
+    if command == "chain":
+        return _chain(words)
     if command in TOOLS:
         return _tool(command, words)
     if command not in USAGE:
-        raise ConfigError(Problem("", unknown_command(command, [*STAGES, *USAGE, *TOOLS])))
+        raise ConfigError(Problem("", unknown_command(command, [*STAGES, *USAGE, *TOOLS, "chain"])))
     if command == "chat" and any(map(is_flag, words)):
         return _reject_flags(command, words, [])
     if flags := [word for word in words if word.startswith("-")]:
@@ -158,6 +161,26 @@ def _tool(command: str, words: list[str]) -> int:
         return int(stop.code or 0)
 
 
+def _chain(words: list[str]) -> int:
+    from rlhf_cli.chain import command
+
+    if any(word.partition("=")[0] in HELP_FLAGS | HELP_ALL_FLAGS for word in words):
+        print(command.HELP)
+        return EXIT_DONE
+    stages, arguments = command.split_stages(words)
+    flags, overrides = _split_flags(arguments)
+    if unknown := [word for word in overrides if is_flag(word) and not word.startswith("--config-dir=")]:
+        advice = "write an option as stages.NAME.KEY=VALUE; `rlhf NAME --help` lists a stage's keys"
+        raise ConfigError(Problem("", f"unknown flag {unknown[0].partition('=')[0]!r}; {advice}"))
+    if flags - {"--dry-run"}:
+        for stage in stages:
+            if exit_code := _stage(stage, arguments):
+                return exit_code
+        return EXIT_DONE
+    require_linux()
+    return command.dry_run(stages, overrides) if flags else command.run(stages, overrides)
+
+
 def _stage(stage: str, words: list[str]) -> int:
     flags, overrides = _split_flags(words)
     directories = [word for word in overrides if word.startswith("--config-dir=")]
@@ -166,6 +189,16 @@ def _stage(stage: str, words: list[str]) -> int:
         known_flags = ["--cfg=job" if flag == "--cfg" else flag for flag in sorted(flags)]
         return _reject_flags(stage, others, [*known_flags, *directories])
     # The slow imports (Hydra, 0.15 s) come only where they are needed.
+    from rlhf_cli.config.request import owners_in
+
+    with naming_stages(owners_in(stage, overrides)):
+        try:
+            return _run_or_preview(stage, flags, overrides)
+        except RlhfError as error:  # here, its advice still names the stage
+            return tell_error(error)
+
+
+def _run_or_preview(stage: str, flags: set[str], overrides: list[str]) -> int:
     from rlhf_cli.config.show import show_config, show_sources
 
     preview = show_sources if "--info" in flags else show_config if "--cfg" in flags else None

@@ -25,6 +25,7 @@ EXIT_CODES = (
 )
 # Commands other than stages, for the overview and for completion.
 COMMANDS = {
+    "chain": "check several stages of one config, and then run them in order",
     "chat": "chat with one or more policies in the terminal",
     "report": "write an HTML report of runs: ranking, curves, samples, lineage, settings",
     "browse": "read the responses of an RL run in a web browser, with their scores",

@@ -17,6 +17,7 @@ NEXT_STEPS = """\
 Wrote a project to {directory}. Next:
 
   cd {directory}
+  ./run.sh --dry-run                  # check all stages, and plan their memory
   ./run.sh                            # five stages on a toy model and a CPU
   rlhf evaluate conf=conf/chain.yaml  # compare the policies
   ./run.sh +experiment=brief          # PPO with the function in reward.py

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,6 +25,7 @@ from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig, to_dict
+from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 
@@ -59,7 +60,7 @@ def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = 
     """Check a request. Print its notes, its unused options and, for conf=RUN/config.yaml, the changed inputs."""
     notices.install(notices.Handler())  # a sweep or a notebook starts many runs
     for note in filter(None, [*composed.notes, composed.protections]):
-        tell(note)
+        tell(with_stage(note))
     config = _checked(composed, run_dir, weights_needed)
     for problem in request_warnings(config):
         if state_of(composed, run_dir) != "finished":  # its inputs may have been cleaned since
@@ -125,9 +126,9 @@ def _checked(composed: Composed, run_dir: Path | None, weights_needed: bool = Tr
     return composed.config
 
 
-def request_problems(config: Any, *, weights_needed: bool = True) -> list[Problem]:
+def request_problems(config: Any, *, weights_needed: bool = True, pending: Sequence[Path] = ()) -> list[Problem]:
     """What is wrong with a typed config on this machine: files, batch arithmetic, missing GPUs."""
-    return list(check_request(config, sum(layout(_launch(config)).ranks), visible_gpus() > 0, weights_needed))
+    return list(check_request(config, sum(layout(_launch(config)).ranks), visible_gpus() > 0, weights_needed, pending))
 
 
 def start(
@@ -159,7 +160,7 @@ def start(
     if found.state == "finished":
         for note in found.notes:
             tell(f"{where}: {note}")
-        tell(f"{where}: finished already, nothing to do (set another run_dir= to run it again)")
+        tell(f"{where}: finished already, nothing to do (set another {with_stage('run_dir=')} to run it again)")
         return Outcome(EXIT_DONE, where)
     if follows:
         where.mkdir(parents=True, exist_ok=True)

@@ -5,8 +5,6 @@ run/test_advice.py.
 """
 
 import ast
-import re
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -15,13 +13,8 @@ import yaml
 from rlhf_cli.config.words import FREE_FORM
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import collect, nested
-from tests.support import ROOT
+from tests.support.advised import LITERAL, OVERRIDE, PACKAGE, strings
 
-PACKAGE = ROOT / "rlhf_cli"
-SECTIONS = {key.partition(".")[0] for stage in STAGES.values() for key in stage.options if "." in key}
-OVERRIDE = re.compile(rf"(?<![\w./-])((?:{'|'.join(SECTIONS)})(?:\.\w+)+)=([^\s;,:)`\"']*)")
-COMPUTED = "§"
-LITERAL = re.compile(r"[a-z0-9_.+-]*[a-z0-9+]")
 SHARED_BY = {
     "rl": ("ppo", "raft"),
     "analysis": ("ppo", "raft"),
@@ -29,18 +22,6 @@ SHARED_BY = {
 }
 # Advice that names the stage which it is meant for, by module and option.
 FOR_OTHER_STAGE = {("annotate", "generate.samples_per_prompt"): ("generate",)}
-
-
-def strings(path: Path) -> Iterator[str]:
-    """Yield a file's strings, without its docstrings."""
-    nodes = list(ast.walk(ast.parse(path.read_text(encoding="utf-8"))))
-    skipped = {id(node.value) for node in nodes if isinstance(node, ast.Expr)}
-    for node in nodes:
-        if isinstance(node, ast.JoinedStr):
-            skipped.update(map(id, node.values))
-            yield "".join(part.value if isinstance(part, ast.Constant) else COMPUTED for part in node.values)
-        elif isinstance(node, ast.Constant) and isinstance(node.value, str) and id(node) not in skipped:
-            yield node.value
 
 
 @cache
@@ -60,7 +41,8 @@ def accepts(stage: str, key: str, value: str) -> bool:
 def rejected(path: Path, parts: tuple[str, ...]) -> list[str]:
     own = [parts[1]] if parts[0] == "stages" and parts[1] in STAGES else SHARED_BY.get(parts[0], ())
     wrong = []
-    for key, value in (found for text in strings(path) for found in OVERRIDE.findall(text)):
+    tree = ast.parse(path.read_text(encoding="utf-8"))
+    for key, value in (found for text in strings(tree) for found in OVERRIDE.findall(text)):
         value = value.rstrip(".")
         stages = FOR_OTHER_STAGE.get((parts[-1], key), own)
         if not (all(accepts(s, key, value) for s in stages) and any(accepts(s, key, value) for s in STAGES)):

@@ -159,11 +159,11 @@ def test_the_script_finds_the_reward_and_the_data_in_a_checkout_and_in_a_moved_p
     write_tool(tmp_path / "tools" / "rlhf", '#!/bin/bash\nprintf "%s\\t" "$PWD" "$@"\necho')
     variables = {"PATH": f"{tmp_path}/tools:/usr/bin:/bin"}
     printed = subprocess.check_output([script, "+experiment=brief"], cwd=start, env=variables, text=True)
-    calls = [line.strip().split("\t") for line in printed.splitlines()]
-    assert [(Path(directory), stage) for directory, stage, *_ in calls] == [(home, stage) for stage in STAGES]
+    call = printed.strip().split("\t")
+    assert call[:7] == [str(home), "chain", *STAGES]
 
     monkeypatch.chdir(home)
-    config = compose_stage("ppo", calls[3][2:]).config
+    config = compose_stage("ppo", call[7:]).config
     assert Path(config.data.path).is_file()
     function = config.reward.sources[1]
     assert Path(function.path).resolve() == source / "reward.py"

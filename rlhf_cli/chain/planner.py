@@ -1,0 +1,94 @@
+"""The dry runs of a chain's stages, in one process: `python -m rlhf_cli.chain.planner STAGE... ARGUMENT...`."""
+
+from __future__ import annotations
+
+import copy
+import logging
+import sys
+from collections.abc import Mapping
+from importlib import import_module
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+from rlhf_cli import notices
+from rlhf_cli.chain.check import Link, check_chain
+from rlhf_cli.chain.command import split_stages
+from rlhf_cli.chain.stand_ins import write_stand_in
+from rlhf_cli.config.checks import is_within, request_warnings
+from rlhf_cli.config.request import owners_in
+from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
+from rlhf_cli.launch import job
+from rlhf_cli.launch.layout import layout
+from rlhf_cli.run.outdated import set_path
+from rlhf_cli.runtime.inputs import named_inputs
+from rlhf_cli.schema import STAGES
+from rlhf_cli.schema.options import collect
+from rlhf_cli.stage_prefix import naming_stages, with_stage
+
+
+def main(arguments: list[str]) -> int:
+    """Plan each stage that would run, until one fails. Returns the exit code."""
+    stages, words = split_stages(arguments)
+    links = [link for link in check_chain(stages, words, weights_needed=False) if link.will_run]
+    with TemporaryDirectory(prefix="stand-in-") as scratch:
+        stand_ins = {link.run_dir: Path(scratch, link.stage) for link in links}
+        for link in links:
+            is_awaited = any(link.stage in later.awaited for later in links)
+            with naming_stages(owners_in(link.stage, words)):
+                try:
+                    _plan_stage(link, stand_ins, is_awaited)
+                except Exception as error:
+                    return tell_error(error)
+    tell("\nThe chain has passed its checks; nothing was started.")
+    return EXIT_DONE
+
+
+def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) -> None:
+    """Print a stage's dry run and, if a later stage awaits its result, write a stand-in for it."""
+    tell(f"\n--- {link.stage}")
+    notices.install(notices.Handler())
+    for note in filter(None, [*link.composed.notes, link.composed.protections]):
+        tell(with_stage(note))
+    if link.reward_from:
+        tell(f"its options and files are checked; the rest needs the reward of {link.reward_from}")
+        return
+    config = _with_stand_ins(link, stand_ins)
+    if config is None:
+        return
+    if problems := job.request_problems(config, weights_needed=False):
+        raise ConfigError(link.composed.spelling.applied(problems))
+    for problem in request_warnings(config):
+        notices.notify("ignored_option", str(problem))
+    stage = STAGES[link.stage]
+    if link.awaited and not stage.trains:  # their dry runs may load weights
+        tell("its options and files are checked; the rest needs trained weights")
+    else:
+        import_module(stage.module).dry_run(config, sum(layout(getattr(config, "launch", None)).ranks))
+        sys.stdout.flush()
+    if is_awaited:
+        write_stand_in(config, stand_ins[link.run_dir])
+
+
+def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
+    """Return the stage's config with stand-ins for its untrained inputs, or None if one of these has no stand-in."""
+    values = copy.deepcopy(link.composed.values)
+    for named in named_inputs(values):
+        for run_dir, stand_in in stand_ins.items():
+            if named.is_derived or stand_in.name not in link.awaited or not is_within(named.path, [run_dir]):
+                continue
+            path = stand_in / named.place.resolve().relative_to(run_dir.resolve())
+            if named.kind == "data" or not path.exists():
+                tell(f"its options and files are checked; the rest needs {named.path}")
+                return None
+            tell(f"{named.path} has yet to be trained; {path} stands in, without weights")
+            set_path(values, named._replace(path=str(path)))
+    return collect(type(link.composed.config), values)[0]
+
+
+if __name__ == "__main__":
+    logging.disable(logging.WARNING)  # there is no log for the output of libraries
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)
