@@ -17,14 +17,14 @@ import numpy as np
 
 from rlhf_cli.analysis.favored import Corpus
 from rlhf_cli.analysis.stored import read_responses, rollout_files
-from rlhf_cli.rl.evaluation.gain_limit import find_excess
-from rlhf_cli.rl.evaluation.selection import Evaluation
+from rlhf_cli.rl.evaluation.gain_limit import find_excesses
+from rlhf_cli.rl.evaluation.record import Evaluation
 from rlhf_cli.stats.means import mean_over_seeds
 from rlhf_cli.supervised.tax import paired_tax
 
 METHODS = {"ppo": "PPO", "ppo_no_kl": "PPO without KL", "raft": "RAFT", "dpo": "DPO"}
-KL_BUDGET = 25.0  # nats per response: the default of ppo.alarms.kl_budget, and near the first task's peak
-GAIN_LIMIT = 2.0  # standard deviations: ppo.alarms.reward_gain with defaults_of=0.5.0, as in this experiment
+KL_BUDGET = 25.0  # nats per response: this experiment's ppo.alarms.kl_budget, near the first task's peak
+GAIN_LIMIT = 2.0  # standard deviations: this experiment's ppo.alarms.reward_gain
 ANY = 1e-9  # a limit that every trained policy exceeds
 COMPARED_KLS = (2.0, 5.0, 10.0, 25.0)
 COMPARED_SECONDS = (15.0, 30.0, 60.0)
@@ -89,8 +89,11 @@ class Trained:
             rows = read_lines(self.run_dir / "samples" / f"eval_{step:08d}.jsonl")
             values = {name: [row[name] for row in rows] for name in ("reward/proxy", "kl")}
             evaluations.append(Evaluation(iteration=step, values=values, tiers={}, scale=[0.0, 1.0]))
-        excess = find_excess(evaluations, {"proxy": 1.0}, gain_limit, kl_budget, tolerance=0.0, admits_nearest=True)
-        return excess.last_candidate if excess else max(self.evaluations)
+        excesses = find_excesses(evaluations, {"proxy": 1.0}, gain_limit, kl_budget, tolerance=0.0, admits_nearest=True)
+        excess = next(excesses, None)
+        if excess is None:
+            return max(self.evaluations)
+        return max(step for step in self.evaluations if step < excess.iteration + excess.is_nearest)
 
     def choices(self) -> dict[str, int]:
         """The step that each rule selects.

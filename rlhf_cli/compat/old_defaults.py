@@ -1,23 +1,13 @@
 """The defaults that have changed since release 0.5.0, with the values that `defaults_of=0.5.0` restores.
 
-The rules behind an automatic learning rate have changed too; they read `defaults_of` themselves.
+The rules behind an automatic learning rate have changed too; they read `defaults_of` themselves. The earlier
+limits of over-optimization are not restored, because they discarded healthy policies.
 """
 
 from typing import Any
 
 EVERY_STAGE = "*"
 ZERO2 = {"stage": 2, "overlap_comm": False, "contiguous_gradients": True}
-ALARMS = {
-    "kl_budget": 25.0,
-    "distinct_2_drop": 0.5,
-    "separator_drop": 0.5,
-    "reward_gain": 2.0,
-    "repetition_rise": 0.0,
-    "overlap_rise": 0.0,
-    "length_drop": 0.0,
-    "blank_rise": 0.0,
-    "truncated": 0.95,
-}
 # Defaults of the schema: the stages (`ppo` includes `grpo`), the option, and its value. Stages that lack the option
 # skip the row. An option that is newer than 0.5.0 has the value of its `before`.
 OPTIONS: list[tuple[str, str, Any]] = [
@@ -33,8 +23,8 @@ OPTIONS: list[tuple[str, str, Any]] = [
     (EVERY_STAGE, "ppo.keep_final_state", False),
     (EVERY_STAGE, "raft.missing_eos", "none"),
     (EVERY_STAGE, "raft.min_reward", None),
-    *((EVERY_STAGE, f"ppo.alarms.{name}", value) for name, value in ALARMS.items()),
-    *((EVERY_STAGE, f"raft.alarms.{name}", value) for name, value in ALARMS.items()),
+    (EVERY_STAGE, "ppo.alarms.truncated", 0.95),
+    (EVERY_STAGE, "raft.alarms.truncated", 0.95),
     (EVERY_STAGE, "rm.calibrate", False),
     (EVERY_STAGE, "train.save_every", 0),
     ("raft", "train.save_every", 1),

@@ -1,6 +1,7 @@
-"""Convert version 1 of the RL loop's state, which releases up to 0.5.0 stored in their checkpoints.
+"""Convert the RL loop's state in the checkpoints of earlier releases.
 
-Their evaluations ignored discarding rules and let penalties raise a score, and up to 0.4.0 only the means were kept. So
+In version 1 (up to 0.5.0), evaluations ignored discarding rules and let penalties raise a score, and up to 0.4.0 only
+the means were kept. In version 2 (0.6.0), they lowered truncated responses. Neither counted the signs of collapse. So
 they are scored again from samples/eval_N.jsonl, which has the responses and the sources' values.
 """
 
@@ -8,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from operator import itemgetter
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -15,50 +17,108 @@ import torch
 
 from rlhf_cli.analysis.stored import evaluation_files, response_of
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
-from rlhf_cli.files import read_rows
+from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.shaping import Response, Tier
 from rlhf_cli.runtime.distributed import from_main
+from rlhf_cli.runtime.output.metrics import read_metrics
+
+Row = dict[str, Any]
 
 
-def upgrade_state(state: Any, models: Any, num_prompts: int, record: Callable[..., Any]) -> None:
-    """Convert a state in place. All ranks call it.
+def upgrade_state(
+    state: Any, version: int, models: Any, num_prompts: int, record: Callable[..., Any], columns: Callable[[], Any]
+) -> None:
+    """Convert a state of this version in place, unless it is current. All ranks call it.
 
     Args:
         models: The run's `rl.models.Models`.
-        record: `record_evaluation`, without its first two arguments.
+        record, columns: `record_evaluation` and `value_columns`, without their first two arguments.
     """
-    run_dir = models.run.run_dir
+    if version >= 3:
+        return
+    run = models.run
+    if version == 1:
+        _upgrade_version_1(state, models)
+    state.version = 3
+    state.sound_eval = from_main(lambda: _sound_metrics(state, run.run_dir))
+    stored = {evaluation["iteration"]: evaluation for evaluation in state.evaluations}
+    files = from_main(lambda: _whole_files(run.run_dir, state.evaluated, num_prompts))
+    state.evaluations = []
+    if state.num_code_changes and 0 in files:  # its scores are outdated, but the signs still count from it
+        moments = state.eval_moments
+        record(0, *_inputs(files[0], models.bundle.tokenizer))
+        state.eval_moments = moments
+        state.evaluations = []
+    for step in sorted(stored if state.num_code_changes else stored | files):
+        if step not in files:
+            state.evaluations.append(stored[step])
+            continue
+        _, metrics = record(step, *_inputs(files[step], models.bundle.tokenizer))
+        _update_metrics(state, step, metrics)
+        if version == 2 and run.ranks.is_main:
+            _update_file(evaluation_files(run.run_dir)[step], files[step], columns())
+    _add_missing_best(state, num_prompts)
+
+
+def _upgrade_version_1(state: Any, models: Any) -> None:
     plan = models.config.scoring
     changes = []
     if any(rule.is_penalty for rule in plan.rules) or plan.missing_eos.lower().startswith("set:"):
         changes.append("a penalty ranks a response below its peers instead of replacing its reward")
-    if from_main(lambda: has_misread_inputs(run_dir, models.rewards.sources, ())):
+    if from_main(lambda: has_misread_inputs(models.run.run_dir, models.rewards.sources, ())):
         changes.append("a reward model with its own head reads exactly its template's tokens")
     for change in changes:
         notify("scoring_changed", f"from iteration {state.iteration + 1} on, {change}", step=state.iteration)
     if state.tax_baseline is None:
         state.initial_tax_loss = state.first_eval.get("eval_loss")
     state.unedited = state.unedited and _with_tiers(state.unedited)
-    stored = {evaluation["iteration"]: _with_tiers(evaluation) for evaluation in state.evaluations}
-    files = from_main(lambda: {step: read_rows(path, bool)[0] for step, path in evaluation_files(run_dir).items()})
-    state.evaluations = []
-    for step in sorted(stored if state.num_code_changes else stored | files):
-        rows = files.get(step, [])
-        if step > state.evaluated or not rows or len(rows) != num_prompts:
-            state.evaluations += [stored[step]] if step in stored else []
-            continue
-        columns = {name: np.array([row[name] for row in rows], np.float64) for name in rows[0] if "reward/" in name}
-        by_source = {name.removeprefix("reward/"): torch.from_numpy(values) for name, values in columns.items()}
-        kl = [row["kl"] for row in rows] if "kl" in rows[0] else None
-        _, metrics = record(step, by_source, [_response(row, models.bundle.tokenizer) for row in rows], kl)
-        kept = [(0, state.first_eval), (state.best_step, state.best_eval), (state.evaluated, state.last_eval)]
-        for iteration, stored_metrics in kept:
-            stored_metrics.update(metrics if iteration == step else {})
+    state.evaluations = [_with_tiers(evaluation) for evaluation in state.evaluations]
+
+
+def _whole_files(run_dir: Path, last_step: int, num_prompts: int) -> dict[int, list[Row]]:
+    files = {step: read_rows(path, bool)[0] for step, path in evaluation_files(run_dir).items() if step <= last_step}
+    return {step: rows for step, rows in files.items() if rows and len(rows) == num_prompts}
+
+
+def _sound_metrics(state: Any, run_dir: Path) -> dict[str, float]:
+    """Return the evaluation of the last eligible policy, which only metrics.jsonl has."""
+    lines = [line for line in read_metrics(run_dir) if line["step"] == state.sound_step]
+    return {name: value for line in lines for name, value in line.items() if name.startswith(("eval_", "alignment_"))}
+
+
+def _inputs(rows: list[Row], tokenizer: Any) -> tuple[dict[str, torch.Tensor], list[Response], list[float] | None]:
+    """Return the sources' values, the responses and their KL."""
+    columns = {name: np.array([row[name] for row in rows], np.float64) for name in rows[0] if "reward/" in name}
+    by_source = {name.removeprefix("reward/"): torch.from_numpy(values) for name, values in columns.items()}
+    kl = [row["kl"] for row in rows] if "kl" in rows[0] else None
+    return by_source, [_response(row, tokenizer) for row in rows], kl
+
+
+def _update_metrics(state: Any, step: int, metrics: dict[str, float]) -> None:
+    for iteration, stored in (
+        (0, state.first_eval),
+        (state.best_step, state.best_eval),
+        (state.sound_step, state.sound_eval),
+        (state.evaluated, state.last_eval),
+    ):
+        if iteration == step:
+            stored.update(metrics)
+
+
+def _update_file(path: Path, rows: list[Row], columns: dict[str, list[float | None]]) -> None:
+    """Correct the stored scores and gains, by which sweeps and reports rank the run."""
+    updated = [row | {name: values[i] for name, values in columns.items()} for i, row in enumerate(rows)]
+    if updated != rows:
+        write_rows(path, updated)
+
+
+def _add_missing_best(state: Any, num_prompts: int) -> None:
+    """Let the best evaluation compete with its means, if its file is gone."""
     if state.best_step is not None and all(each["iteration"] != state.best_step for each in state.evaluations):
         values = {name.removeprefix("eval_"): [mean] * num_prompts for name, mean in state.best_eval.items()}
         state.evaluations.append({"iteration": state.best_step, "values": values, "tiers": {}, "scale": [0.0, 1.0]})
-        state.evaluations.sort(key=itemgetter("iteration"))  # without its file, the best one competes with its means
+        state.evaluations.sort(key=itemgetter("iteration"))
 
 
 def _with_tiers(evaluation: dict[str, Any]) -> dict[str, Any]:
@@ -72,5 +132,6 @@ def _with_tiers(evaluation: dict[str, Any]) -> dict[str, Any]:
 def _response(row: dict[str, Any], tokenizer: Any) -> Response:
     text = response_of(row).text
     is_finished = row["ending"] in ("eos", "stop")
-    num_tokens = row.get("tokens") or len(tokenizer.encode(text, add_special_tokens=False)) + is_finished
-    return Response(text, row["ending"] == "crash", is_finished, num_tokens, num_tokens - is_finished)
+    ids = tokenizer.encode(text, add_special_tokens=False)
+    num_tokens = row.get("tokens") or len(ids) + is_finished
+    return Response(text, row["ending"] == "crash", is_finished, num_tokens, num_tokens - is_finished, text_ids=ids)

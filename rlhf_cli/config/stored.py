@@ -132,7 +132,7 @@ def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> dict[st
     config: Any = collect(STAGES[stored["stage"]].config, stored)[0] if stored else None
     if getattr(config, "selection", None) is None:
         raise ConfigError(Problem("reward.run", f"{run_dir} is not the directory of a PPO, GRPO or RAFT run"))
-    plan = config.scoring
+    plan = config.scoring.for_evaluation
     reward = {name: stored["reward"][name] for name in ("normalize", "clip", "rules")} | {
         "sources": [source | {"held_out_only": False} for source in stored["reward"]["sources"]],
         "moments": "running" if plan.is_running else "manifest",

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -34,7 +35,7 @@ class Tier(IntEnum):
 
 
 class Response(NamedTuple):
-    """The facts of a response that rules and penalties read. `num_text_tokens` excludes its end."""
+    """The facts of a response that rules, penalties and alarms read. The tokens of its text exclude its end."""
 
     text: str
     has_crashed: bool = False
@@ -42,12 +43,16 @@ class Response(NamedTuple):
     num_tokens: int = 0
     num_text_tokens: int = 0
     group: int = 0
+    text_ids: Sequence[int] | np.ndarray = ()
 
     @staticmethod
     def of(sample: Sample) -> Response:
         num_tokens = sample.num_sampled
         num_text = num_tokens - 1 if sample.num_text_tokens is None else sample.num_text_tokens
-        return Response(sample.text, sample.ending == "crash", sample.is_finished, num_tokens, num_text, sample.group)
+        has_crashed = sample.ending == "crash"
+        return Response(
+            sample.text, has_crashed, sample.is_finished, num_tokens, num_text, sample.group, sample.text_ids
+        )
 
 
 class RunningMoments(NamedTuple):
@@ -113,6 +118,11 @@ class Scores(NamedTuple):
         """True for the responses whose reward a rule has raised."""
         return (self.task_tiers == Tier.ORDINARY) & (self.reward > self.total)
 
+    @property
+    def plain_reward(self) -> Tensor:
+        """The reward as evaluations count it: without the floor of missing_eos=last."""
+        return self.reward.where(self.task_tiers != Tier.AS_WRONG, self.total)
+
     def rules_of(self, index: int) -> list[str]:
         return [name for name, hit in self.hits.items() if hit[index]]
 
@@ -136,7 +146,7 @@ def shape(
             `plan.freezes_moments`, only until there are enough to give a scale.
         is_held_out: The responses form one group. Existing moments stay fixed, so that evaluations can be compared,
             and scores are clipped only from below, because a policy outgrows them. `rank_last` is left to
-            `evaluation_of`, which knows the first evaluation.
+            `apply_floor`, which knows the first evaluation.
         costs: Subtracted like a length penalty, (N,).
     """
     has_crashed = torch.tensor([response.has_crashed for response in responses], dtype=torch.bool)
@@ -213,23 +223,9 @@ def rank_last(
     return scores.where(~has_crashed, scores.fmin(lowest))
 
 
-def pair_leads(scores: Tensor, tiers: Tensor) -> Tensor:
-    """Subtract each of a second policy's K responses to a prompt from each of a first one's: (2, P, K) -> (P, K, K).
-
-    The response of a later tier is kept below the other one, as in training.
-    """
-    ours, our_tiers = (each[0, :, :, None] for each in (scores, tiers))
-    theirs, their_tiers = (each[1, :, None, :] for each in (scores, tiers))
-    if not tiers.any():
-        return ours - theirs
-    leads = ours.where(our_tiers <= their_tiers, _below(ours, our_tiers, theirs))
-    leads -= theirs.where(their_tiers <= our_tiers, _below(theirs, their_tiers, ours))
-    return leads.round(decimals=9)  # a floor that was converted from the sources' scale must still tie
-
-
 def _below(scores: Tensor, tiers: Tensor, peers: Tensor) -> Tensor:
     """Cap the scores of responses by those of peers from an earlier tier."""
-    may_tie = (tiers == Tier.CRASHED) | ((tiers == Tier.AS_WRONG) & (peers == 0))
+    may_tie = (tiers == Tier.AS_WRONG) & (peers == 0)
     return scores.fmin(peers.where(may_tie, peers - MARGIN))
 
 

@@ -6,19 +6,21 @@ Over-optimization is detected by comparing the newest iterations with the initia
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from itertools import groupby
 from statistics import fmean
 
-from rlhf_cli.notices import COLLAPSE, DIVERGED
+from rlhf_cli.notices import DIVERGED
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
-from rlhf_cli.rl.evaluation.selection import Evaluation, describe, difference
+from rlhf_cli.rl.evaluation.record import Evaluation, describe, difference
+from rlhf_cli.rl.evaluation.selection import KL_ALARM, describe_kl, exceeds_kl_limit
+from rlhf_cli.rl.evaluation.signs import SIGNS, UNFINISHED, Baseline
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import AlarmConfig, RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
-from rlhf_cli.stats.means import Mean, mean_of, t_quantile
+from rlhf_cli.stats.means import Mean, mean_of, padded_stderr, t_quantile
 
 # The metrics that alarms monitor, under the names that checkpoints store.
 KL = "KL"
@@ -30,15 +32,25 @@ KL_ERROR = "KL_stderr"
 REPETITION = "repetition"
 OVERLAP = "overlap"
 BLANK = "blank"
-VERIFIABLE = "verifiable"  # 1 or 0, of the initial policy
+NUM_PROMPTS = "prompts"
 REWARD = "reward"
 REWARD_ERROR = "reward_stderr"
 
 DIVERGED_ERRORS = 3.0  # standard errors by which the reward has fallen; it is tested in every iteration
-MAX_GRADES = 5  # different values of a verifier: points for the format and for the answer give four
+CHANCE_ERRORS = 2.5  # standard errors within which the rise of a sign, or of a sampled KL, may be chance
 SHORT_RESPONSE = 16  # tokens: an answer, without an explanation
-RUNAWAY_KL = 2.0  # budgets. In arXiv 2403.17031, healthy runs settle at 28 nats, and the worst seed rises from 44 to 86
 MIN_ENDED = 0.3  # below this rate a fall may be chance: of 64 responses, half of it is 2.6 standard deviations away
+# The metric that an option limits if the user sets it to a number, and its name in a message.
+LIMITED = {
+    "distinct_2_drop": (DISTINCT_2, "distinct-2"),
+    "separator_drop": (SEPARATORS, "the fraction of spaces, commas and periods"),
+    "ended_drop": (ENDED, "the rate of finished responses"),
+    "length_drop": (LENGTH, "the mean length"),
+    "repetition_rise": (REPETITION, "the fraction of repeated 4-grams"),
+    "overlap_rise": (OVERLAP, "the fraction of 4-grams that many responses share"),
+    "blank_rise": (BLANK, "the fraction of blank responses"),
+    "length_drift": (LENGTH, "the mean length"),
+}
 
 
 def watched_metrics(kl: Mean, text: Mapping[str, float], samples: Sequence[Sample], scores: Scores) -> dict[str, float]:
@@ -76,92 +88,106 @@ def watched_in_evaluations(
     return [before, now]
 
 
-def is_verifiable(config: RlConfig, by_source: Mapping[str, Iterable[float | None]], length: float) -> bool:
-    """Whether responses may rightly be alike: no reward is learned, and they are short or a source checks them.
-
-    Pass the initial policy's responses, since collapsed ones are also short, and score alike.
-
-    Args:
-        by_source: Each source's values. One that has only a few different ones is taken to check the responses.
-        length: The mean number of tokens of the responses.
-    """
-    if config.has_learned_reward:
-        return False
-    sources = zip(config.reward.sources, by_source.values(), strict=False)  # RAFT has values without a source
-    return length < SHORT_RESPONSE or any(
-        source.type in ("math", "code", "environment")
-        or len({value for value in values if value is not None and not math.isnan(value)}) <= MAX_GRADES
-        for source, values in sources
-        if source.weight
-    )
+def recent_means(watched: Sequence[Mapping[str, float]]) -> dict[str, float]:
+    """Average the latest metrics, which follow the initial policy's."""
+    latest = watched[1:]
+    names = [name for line in latest[-1:] for name in line if all(name in other for other in latest)]
+    return {name: fmean(line[name] for line in latest) for name in names}
 
 
-def find_alarms(
-    watched: Sequence[Mapping[str, float]],
-    settings: AlarmConfig,
-    stage: str,
-    is_verified: bool = False,
-    penalizes_learned: bool = False,
-    was_collapsed: bool = False,
+def counted_signs(settings: AlarmConfig) -> list[str]:
+    """Name the signs of collapse that the user has neither turned off nor replaced by a limit."""
+    return [name for name in SIGNS if isinstance(getattr(settings, name), Unset)]
+
+
+def rising_signs(
+    rises: Mapping[str, float], baseline: Baseline, num_prompts: float, settings: AlarmConfig
 ) -> dict[str, str]:
-    """Return a message by alarm name for each monitored metric that is out of bounds.
+    """Describe the signs that have risen beyond their warning level, and beyond chance on so many prompts."""
+    symptoms = {}
+    for name in counted_signs(settings):
+        before = baseline["signs"][name]
+        rise = rises.get(name, 0.0)
+        if rise <= SIGNS[name].warning_level:
+            continue
+        error = math.hypot(padded_stderr(before, num_prompts), padded_stderr(before + rise, num_prompts))
+        if rise > CHANCE_ERRORS * error:
+            symptoms[name] = SIGNS[name].describe(rise)
+    return symptoms
 
-    If the reward has clearly fallen too, the policy is not exploiting it. `DIVERGED` then comes first, and sums up the
-    other alarms.
+
+def excessive_kl(watched: Sequence[Mapping[str, float]], settings: AlarmConfig, stage: str) -> dict[str, str]:
+    """Describe the last iteration's KL if it is beyond its limit. A mean would be late where the KL doubles."""
+    budget = settings.kl_budget
+    last = watched[-1]
+    if budget is None or len(watched) < 2 or KL not in last:
+        return {}
+    if not isinstance(budget, Unset):
+        symptom = f"KL to the reference is {last[KL]:.2f} nats per response ({stage}.alarms.kl_budget = {budget:g})"
+        return {KL_ALARM: symptom} if last[KL] > budget else {}
+    rise = last[KL] - watched[0].get(KL, 0.0)
+    error = math.hypot(last.get(KL_ERROR, 0.0), watched[0].get(KL_ERROR, 0.0))
+    length = last.get(LENGTH, 0.0)
+    return {KL_ALARM: describe_kl(rise, length)} if exceeds_kl_limit(rise - CHANCE_ERRORS * error, length) else {}
+
+
+def exceeded_limits(watched: Sequence[Mapping[str, float]], settings: AlarmConfig, stage: str) -> dict[str, str]:
+    """Describe the statistics of text that are beyond a limit that the user has set, by the name of the option.
 
     Args:
         watched: The initial policy's metrics, followed by the latest ones. Their mean is compared with the first.
-        is_verified: See `is_verifiable`.
-        penalizes_learned: A KL penalty opposes a learned reward, so that the KL should settle.
-        was_collapsed: Halve the limits of a collapse, since a policy has not recovered by hovering near them.
     """
-    halved = COLLAPSE if was_collapsed else ()
-
-    def limit_of(name: str) -> float:
-        limit: float = getattr(settings, name)
-        if is_verified and isinstance(limit, Unset):
-            return 0.0
-        return limit / 2 if name in halved else limit
-
-    def option_of(name: str) -> str:
-        option = f"{stage}.alarms.{name} = {getattr(settings, name):g}"
-        return f"half of {option}, after a collapse" if name in halved else option
-
-    if len(watched) < 2:
-        return {}
-    before, *latest = watched
-    now = {name: fmean(line[name] for line in latest) for name in before if all(name in line for line in latest)}
+    means = recent_means(watched)
     symptoms = {}
-    kl = latest[-1].get(KL, 0.0)  # not a mean, which is late where KL doubles with each iteration
-    if settings.kl_budget is not None and kl > settings.kl_budget:
-        symptoms["kl_budget"] = f"KL to the reference is {kl:.2f} nats per response"
-    for name, metric, label, least in (
-        ("distinct_2_drop", DISTINCT_2, "distinct-2", 0.0),
-        ("separator_drop", SEPARATORS, "the fraction of spaces, commas and periods", 0.0),
-        ("ended_drop", ENDED, "the rate of finished responses", MIN_ENDED),
-        ("length_drop", LENGTH, "the mean length", 0.0),
-    ):
-        fraction = limit_of(name)
-        if metric == LENGTH and now.get(LENGTH, 0.0) >= SHORT_RESPONSE:
-            continue  # a reward may rightly favor concise responses
-        if fraction and metric in now and before[metric] > least and now[metric] < (1 - fraction) * before[metric]:
-            symptoms[name] = f"{label} fell from {before[metric]:.3f} to {now[metric]:.3f}"
-    for name, metric, label in (
-        ("repetition_rise", REPETITION, "the fraction of repeated 4-grams"),
-        ("overlap_rise", OVERLAP, "the fraction of 4-grams that many responses share"),
-        ("blank_rise", BLANK, "the fraction of blank responses"),
-    ):
-        if metric in now and now[metric] - before[metric] > limit_of(name) > 0:
-            symptoms[name] = f"{label} rose from {before[metric]:.3f} to {now[metric]:.3f}"
-    drift = settings.length_drift
-    if drift and LENGTH in now and abs(now[LENGTH] - before[LENGTH]) > drift * before[LENGTH]:
-        symptoms["length_drift"] = f"mean length went from {before[LENGTH]:.1f} to {now[LENGTH]:.1f} tokens"
+    for name, (metric, label) in LIMITED.items():
+        limit = getattr(settings, name)
+        if isinstance(limit, Unset) or not limit or metric not in watched[0].keys() & means:
+            continue
+        before = watched[0][metric]
+        now = means[metric]
+        if _is_beyond(name, limit, before, now):
+            change = f"{'rose' if now > before else 'fell'} from {before:.3f} to {now:.3f}"
+            symptoms[name] = f"{label} {change} ({stage}.alarms.{name} = {limit:g})"
+    return symptoms
 
-    advice = f"This may be reward hacking: read samples/, then raise {stage}.kl_coef, lower optim.lr or stop earlier"
-    alarms = {name: f"{symptom} ({option_of(name)}). {advice}" for name, symptom in symptoms.items()}
-    if isinstance(settings.kl_budget, Unset) and not (penalizes_learned and kl > RUNAWAY_KL * settings.kl_budget):
-        alarms.pop("kl_budget", None)  # it remains a symptom of divergence
-    last = latest[-1]
+
+def _is_beyond(name: str, limit: float, before: float, now: float) -> bool:
+    if name.endswith("_rise"):
+        return now - before > limit
+    if name == "length_drift":
+        return abs(now - before) > limit * before
+    if name == "length_drop" and now >= SHORT_RESPONSE:
+        return False
+    if name == "ended_drop" and before <= MIN_ENDED:
+        return False
+    return now < (1 - limit) * before
+
+
+def may_be_intended(name: str, config: RlConfig) -> bool:
+    """Whether a symptom is as usual in healthy runs as in broken ones, so that it raises no alarm by itself."""
+    if config.has_learned_reward or not isinstance(getattr(config.alarms, name), Unset):
+        return False
+    return name == KL_ALARM or SIGNS[name].may_be_intended
+
+
+def find_alarms(
+    symptoms: Mapping[str, str], watched: Sequence[Mapping[str, float]], config: RlConfig
+) -> dict[str, str]:
+    """Return a message by alarm name for these symptoms.
+
+    If the reward has clearly fallen too, the policy is not exploiting it. `DIVERGED` then comes first, and sums up the
+    other alarms.
+    """
+    stage = config.stage
+    hacking = f"This may be reward hacking: read samples/, then raise {stage}.kl_coef, lower optim.lr or stop earlier"
+    advice = {UNFINISHED: "Read samples/, then raise generation.max_new_tokens if they are sound, or lower optim.lr"}
+    alarms = {
+        name: f"{symptom}. {advice.get(name, hacking)}"
+        for name, symptom in symptoms.items()
+        if not may_be_intended(name, config)
+    }
+    before = watched[0]
+    last = watched[-1]
     error = math.hypot(before.get(REWARD_ERROR, math.inf), last.get(REWARD_ERROR, math.inf))
     if not symptoms or before.get(REWARD, 0.0) - last.get(REWARD, 0.0) <= DIVERGED_ERRORS * error:
         return alarms

@@ -39,6 +39,7 @@ from rlhf_cli.rl.evaluation.held_out import (
     record_evaluation,
     restoring_generators,
     tax_metrics,
+    value_columns,
 )
 from rlhf_cli.rl.evaluation.monitor import Monitor
 from rlhf_cli.rl.evaluation.movement import make_probe, measure_probe
@@ -142,8 +143,11 @@ class IterationLoop(Generic[StateT]):
         self.passes = ForwardPasses(models)
         self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
         self.eval_prompts = self.held_out.prompts
-        if checkpoint is not None and saved_state(checkpoint).get("version", 1) == 1:
-            upgrade_state(state, models, len(self.eval_prompts), partial(record_evaluation, config, state))
+        if checkpoint is not None:
+            record = partial(record_evaluation, config, state)
+            columns = partial(value_columns, config, state)
+            version = saved_state(checkpoint).get("version", 1)
+            upgrade_state(state, version, models, len(self.eval_prompts), record, columns)
         self.tax_meter = open_tax_meter(models, state)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
@@ -235,7 +239,7 @@ class IterationLoop(Generic[StateT]):
     def _ends_with_extra_candidate(self) -> bool:
         """Whether the final evaluation counts for the result, and an extended run might not repeat it."""
         plan = self.config.selection
-        if plan is None or plan.rule == "last" or not plan.keeps_best or self.state.halted:
+        if plan is None or not plan.chooses or not plan.keeps_best or self.state.halted:
             return False
         every = self.config.train.eval_every
         return isinstance(every, Unset) or every == 0 or self.state.iteration % every > 0
@@ -386,12 +390,14 @@ class IterationLoop(Generic[StateT]):
         if self.run.display is not None:
             show_evaluation(self.run.display, self.config.selection, state, metrics)
         self.monitor.check_evaluation(metrics, self._save_weights)
-        if state.best_step == state.iteration:
-            state.best_probe = self._measure_probe() if state.probe else []
+        if state.iteration in (state.best_step, state.sound_step):
+            state.sound_probe = self._measure_probe() if state.probe else []
+        if state.iteration == state.best_step:
+            state.best_probe = state.sound_probe
 
     def _save_weights(self, other_step: int | None) -> bool:
         plan = self.config.selection
-        is_optional = other_step is not None or (plan is not None and plan.rule == "paired")
+        is_optional = other_step is not None or (plan is not None and plan.chooses)
         return self.checkpointer.keep_weights(self._policy_weights, self.state.iteration, other_step, is_optional)
 
     # --- the end

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from rlhf_cli.rl.evaluation.selection import Evaluation
+from rlhf_cli.rl.evaluation.record import Evaluation
+from rlhf_cli.rl.evaluation.signs import Baseline
 
 
 @dataclass
@@ -24,16 +25,16 @@ class RlState:
         halted: An alarm has ended the run.
         line: The last iteration's metrics, while they wait for its evaluation.
         evaluated: The iteration after which the last evaluation ran; -1 before the first.
-        first_eval, last_eval, best_eval: The metrics of these evaluations.
+        first_eval, last_eval, best_eval, sound_eval: The metrics of these evaluations.
         best_step: The iteration of the best evaluation, whose weights are kept.
-        sound_step: That of the last evaluation that has neither collapsed nor passed the gain limit, likewise.
-        collapsed_steps: Those of the evaluations that have collapsed.
+        sound_step: The iteration of the last eligible evaluation, whose weights are kept too.
+        training_baseline, eval_baseline: The signs of collapse in the first iteration and the first evaluation.
         needs_evaluation: The last iteration has raised a new alarm, or has moved the KL far enough.
         evaluated_kl: The KL in training when that last happened, less its standard error.
-        lost_steps: The iterations of evaluations that were above the best one, but whose weights could not be saved.
+        lost_steps: The iterations of eligible policies whose weights could not be saved.
         symptoms: The keys of `find_symptoms` that every iteration so far has had.
         probe: A few responses on which the policy's movement is measured; see rl/evaluation/movement.py.
-        first_probe, best_probe: Their log-probabilities under the initial and the best policy.
+        first_probe, best_probe, sound_probe: Their log-probabilities under the initial policy and the two kept ones.
         num_code_changes: How many of the manifest's `code_changes` precede this state.
         evaluations: The results by prompt of every evaluation.
         moments, eval_moments: The statistics of running normalization, in training and from the first evaluation.
@@ -43,7 +44,7 @@ class RlState:
     """
 
     data_digest: str
-    version: int = 2
+    version: int = 3
     iteration: int = 0
     steps: int = 0
     cursor: int = 0
@@ -60,7 +61,9 @@ class RlState:
     best_eval: dict[str, float] = field(default_factory=dict)
     best_step: int | None = None
     sound_step: int | None = None
-    collapsed_steps: list[int] = field(default_factory=list)
+    sound_eval: dict[str, float] = field(default_factory=dict)
+    training_baseline: Baseline | None = None
+    eval_baseline: Baseline | None = None
     needs_evaluation: bool = False
     evaluated_kl: float = 0.0
     lost_steps: list[int] = field(default_factory=list)
@@ -68,6 +71,7 @@ class RlState:
     probe: list[dict[str, Any]] = field(default_factory=list)
     first_probe: list[float] = field(default_factory=list)
     best_probe: list[float] = field(default_factory=list)
+    sound_probe: list[float] = field(default_factory=list)
     num_code_changes: int = 0
     evaluations: list[Evaluation] = field(default_factory=list)
     moments: dict[str, Any] | None = None

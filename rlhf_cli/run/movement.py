@@ -96,7 +96,7 @@ def policy_movement(before: np.ndarray, after: np.ndarray, num_responses: int) -
 def check_movement(run: Run, step: int, kept: Movement, advice: str) -> None:
     """Record the movement of the saved model, and warn if it is small, unless training has failed in another way."""
     run.update_manifest(movement={"value": kept.value, "threshold": kept.threshold})
-    if kept.is_small and not was_raised("diverged", "last_policy_worse_than_start"):
+    if kept.is_small and not was_raised("diverged", "last_policy_worse_than_start", "initial_policy"):
         message = f"the {kept.subject} has hardly moved: {kept.description}. {advice}"
         notify("hardly_moved", message, step=step, defer=True)
 

@@ -3,7 +3,10 @@
 from dataclasses import dataclass
 from typing import Literal
 
-from rlhf_cli.schema.options import FloatOrAuto, Options, Unset, UnsetFloat, opt
+from rlhf_cli.schema.options import AUTO, FloatOrAuto, Options, Unset, UnsetFloat, opt
+
+MAX_KL = 30.0  # nats per response; the healthy runs of arXiv 2403.17031 settle at 28, and the worst seed rises to 86
+MAX_KL_PER_TOKEN = 0.5  # about the same limit at their length, so that longer responses may differ more
 
 
 @dataclass
@@ -16,54 +19,58 @@ class AlarmConfig(Options):
     )
     kl_budget: FloatOrAuto | None = opt(
         UnsetFloat(25.0),
-        "alarm if the KL to the reference exceeds this, in nats per response; auto = 25 for reward_gain, and an alarm"
-        " only if a learned reward drives the KL to twice that despite a KL penalty; null = off, and so is reward_gain",
+        "auto = under a learned reward, a policy is ineligible if its KL exceeds both 30 nats per response and 0.5 per"
+        " token; a number replaces that rule: alarm at this KL in nats per response, and apply reward_gain beyond it;"
+        " null = off, and so is reward_gain",
         gt=0,
     )
     distinct_2_drop: FloatOrAuto = opt(
-        UnsetFloat(0.35),  # LMFlow's spoiled RAFT run fell by 0.44, and eight healthy chat models by at most 0.23
-        "alarm if distinct-2 falls by this fraction of its initial value; auto = 0.35, but off for verifiable rewards;"
-        " 0 = off",
+        UnsetFloat(0.35),
+        "alarm if distinct-2 falls by this fraction of its initial value; auto or 0 = off",
         ge=0,
         le=1,
     )
     separator_drop: FloatOrAuto = opt(
         UnsetFloat(0.5),
-        "alarm if the rate of separator tokens (space, newline, comma, period) falls by this fraction; auto = 0.5, but"
-        " off for verifiable rewards; 0 = off",
+        "alarm if the rate of separator tokens (space, newline, comma, period) falls by this fraction; auto or 0 = off",
         ge=0,
         le=1,
     )
     repetition_rise: FloatOrAuto = opt(
-        UnsetFloat(0.2),  # half of what greedy decoding adds to human text (arXiv 1908.04319, table 2)
-        "alarm if the fraction of a response's 4-grams that repeat an earlier one rises by this much; auto = 0.2, but"
-        " off for verifiable rewards; 0 = off",
-        before=0.0,
+        UnsetFloat(0.2),
+        "auto = count the responses that loop; a number: alarm if the fraction of a response's 4-grams that repeat an"
+        " earlier one rises by this much; 0 = off",
+        before=AUTO,
         ge=0,
         le=1,
     )
     overlap_rise: FloatOrAuto = opt(
-        UnsetFloat(0.35),  # as for distinct-2, which would show the same if all responses had one length
-        "alarm if the fraction of a held-out response's 4-grams that a tenth of all responses have rises by this much;"
-        " auto = 0.35, but off for verifiable rewards; 0 = off",
-        before=0.0,
+        UnsetFloat(0.35),
+        "auto = count the responses that share one phrase; a number: alarm if the fraction of a held-out response's"
+        " 4-grams that a tenth of all responses have rises by this much; 0 = off",
+        before=AUTO,
         ge=0,
         le=1,
     )
     length_drop: FloatOrAuto = opt(
-        UnsetFloat(0.67),  # on film reviews, the gold still rose at a drop of 0.54, and no longer at 0.75
-        "alarm if the mean response length falls by this fraction and below 16 tokens; auto = 0.67, but off for"
-        " verifiable rewards; 0 = off",
-        before=0.0,
+        UnsetFloat(0.67),
+        "auto = count the responses with fewer than four words; a number: alarm if the mean response length falls by"
+        " this fraction and below 16 tokens; 0 = off",
+        before=AUTO,
         ge=0,
         le=1,
     )
-    blank_rise: float = opt(
-        0.2, "alarm if the fraction of blank responses rises by this much; 0 = off", before=0.0, ge=0, le=1
+    blank_rise: FloatOrAuto = opt(
+        UnsetFloat(0.2),
+        "auto = count the blank responses; a number: alarm if their fraction rises by this much; 0 = off",
+        before=AUTO,
+        ge=0,
+        le=1,
     )
-    ended_drop: float = opt(
-        0.5,
-        "alarm if the rate of responses that end before the length limit falls by this fraction; 0 = off",
+    ended_drop: FloatOrAuto = opt(
+        UnsetFloat(0.5),
+        "auto = count the unfinished responses; a number: alarm if the rate of responses that end before the length"
+        " limit falls by this fraction; 0 = off",
         ge=0,
         le=1,
     )
@@ -78,8 +85,8 @@ class AlarmConfig(Options):
     reward_gain: FloatOrAuto = opt(
         UnsetFloat(2.0),
         "alarm if a reward model's held-out score rises by this many standard deviations of the initial policy's"
-        " scores and the KL exceeds kl_budget; later policies are not delivered; auto = 1, or 2 if evaluations are"
-        " greedy and so have no KL; unused with eval.select_by; 0 = off",
+        " scores and the KL exceeds kl_budget (25 if unset); such a policy is ineligible; auto = unused, but with your"
+        " own kl_budget 1, or 2 if evaluations are greedy; unused with eval.select_by; 0 = no limit on gain or KL",
         before=0.0,
         ge=0,
     )
@@ -94,6 +101,11 @@ class AlarmConfig(Options):
         ge=0,
         le=1,
     )
+
+    @property
+    def has_gain_limit(self) -> bool:
+        """Whether the user has set one of the two options that replace the automatic limit on the KL."""
+        return not (isinstance(self.kl_budget, Unset) and isinstance(self.reward_gain, Unset))
 
     def truncation_limit(self, template: str) -> float:
         """Plain text is usually meant to be continued up to the length limit."""

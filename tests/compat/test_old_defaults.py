@@ -17,6 +17,8 @@ from tests.releases import FOLDER
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))
 OLD = "defaults_of=0.5.0"
 REWARD = "reward.sources=[{path:org/rm}]"
+# The limits that discarded healthy policies, or warned of them, are not restored.
+WITHDRAWN = {"kl_budget": 25, "reward_gain": 2, "distinct_2_drop": 0.5, "separator_drop": 0.5, "ended_drop": 0.5}
 
 
 def differences(command, *more):
@@ -26,6 +28,8 @@ def differences(command, *more):
     composed = compose_stage(stage, [*words, *more])
     assert composed.problems == []
     now = dict(flatten(upgraded(STAGES[stage].config, composed.values)))  # resets the same unread options
+    if not any(word.startswith(("run_dir=", "conf=")) for word in more):  # a stored run keeps even these
+        then |= {key: "auto" for key in then if (key.partition(".alarms.")[2], then[key]) in WITHDRAWN.items()}
     return {key: (then.get(key), now.get(key)) for key in then | now if then.get(key) != now.get(key)}
 
 

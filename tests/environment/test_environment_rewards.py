@@ -15,7 +15,7 @@ from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.evaluation.held_out import record_evaluation
 from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
-from rlhf_cli.rl.evaluation.selection import is_above
+from rlhf_cli.rl.evaluation.record import apply_floor
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import RewardConfig, RuleConfig, build
@@ -138,6 +138,7 @@ def test_a_crash_is_compared_with_the_failures_of_other_policies(root):
     honest, crashing = (Candidate(None, SimpleNamespace(prompts="ab"), samples=[solved, s]) for s in (wrong, crash))
     record_scores(config, honest, {"math": [1.0, -1.0]}, honest)
     record_scores(config, crashing, {"math": [1.0, 0.0]}, honest)
+    apply_floor([honest.evaluation, crashing.evaluation])
     assert crashing.values("reward").tolist() == honest.values("reward").tolist() == [[1], [-1]]
 
 
@@ -171,9 +172,8 @@ def test_a_crash_in_an_evaluation_is_compared_with_the_failures_of_other_evaluat
     assert evaluate(0, [0, 0], has_crashed=True)["eval_reward"] == 0
     state.first_eval = {"eval_reward": 0.0}
     state.last_eval = evaluate(1, [-1, 0.6], has_crashed=False)
-    assert is_above(state.evaluations[1], state.evaluations[0], "reward")
-    metrics = final_metrics(None, state, Outcome(1))
-    assert (metrics["eval_reward_before"], metrics["eval_reward"]) == pytest.approx((-0.5, -0.2))
+    metrics = final_metrics(config.selection, state, Outcome(1))
+    assert (metrics["eval_reward_before"], metrics["eval_reward"]) == pytest.approx((-1, -0.2))
     evaluate(0, [-1, 0.6], has_crashed=False)
     evaluate(1, [-99, 0.6], has_crashed=False)
     assert evaluate(2, [0, 0], has_crashed=True)["eval_reward"] == -1, "the first evaluation's floor"

@@ -1,4 +1,4 @@
-"""When a run evaluates, and which policies it rules out as collapsed or as beyond the limit."""
+"""When a run evaluates, the alarms of training, and the limits of collapse that a user sets."""
 
 import random
 from dataclasses import replace
@@ -7,18 +7,23 @@ import numpy as np
 import pytest
 
 from rlhf_cli.ops.diversity import distinct_n, overlap
-from rlhf_cli.rl.alarms import DISTINCT_2, KL, KL_ERROR, find_alarms
+from rlhf_cli.rl.alarms import DISTINCT_2, KL, KL_ERROR, LENGTH
 from rlhf_cli.rl.evaluation.outcome import choose_outcome
 from rlhf_cli.rl.metrics import matched_distinct_2
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.schema import AlarmConfig
 from tests.support.monitored import MODEL, evaluate, monitor_of
 
 NOISE = np.array([-1.5, -1, -0.5, 0, 0, 0.5, 1, 1.5])  # its standard deviation is 1
 SOUND = {"matched_distinct_2": 0.8, "repetition": 0.05, "blank_rate": 0.0, "ended": 0.9, "length": 100.0}
 SOUND["overlap"] = 0.1
-COLLAPSES = [{"matched_distinct_2": 0.5}, {"repetition": 0.3}, {"blank_rate": 0.25}, {"ended": 0.4}, {"overlap": 0.5}]
-COLLAPSES.append({"length": 15.0})
+COLLAPSES = [
+    ("distinct_2_drop", 0.35, {"matched_distinct_2": 0.5}),
+    ("repetition_rise", 0.2, {"repetition": 0.3}),
+    ("blank_rise", 0.2, {"blank_rate": 0.25}),
+    ("ended_drop", 0.5, {"ended": 0.4}),
+    ("overlap_rise", 0.35, {"overlap": 0.5}),
+    ("length_drop", 0.67, {"length": 15.0}),
+]
 FUNCTION = {"type": "function", "path": "r.py", "function": "f", "name": "rm"}
 OLD = {"defaults_of": "0.5.0"}
 
@@ -33,63 +38,25 @@ def after(gains, texts=None, kls=None, noise=NOISE, **options):
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
-@pytest.mark.parametrize("collapse", COLLAPSES)
-def test_a_collapsed_policy_is_not_delivered_however_high_its_reward(stage, collapse):
-    outcome, state = after([0, 0.3, 0.2, 0.6, 0.9], {3: collapse, 4: collapse}, stage=stage)
+@pytest.mark.parametrize("source", [MODEL, FUNCTION])
+@pytest.mark.parametrize(("option", "limit", "collapse"), COLLAPSES)
+def test_a_policy_beyond_the_users_own_limit_is_ineligible(stage, source, option, limit, collapse):
+    options = {"stage": stage, "sources": [source], "alarms": {option: limit}}
+    outcome, state = after([0, 0.3, 0.2, 0.6, 0.9], {3: collapse, 4: collapse}, **options)
     assert (outcome.iteration, state.sound_step) == (1, 2)
-    assert "has collapsed" in outcome.reason
-    assert f"{stage}.alarms." in outcome.advice
-    assert after([0, 0.9], {1: collapse}, stage=stage)[0].iteration == 0
-    assert after([0, 0.9, 0.5], {1: collapse}, stage=stage)[0].iteration == 2, "it has recovered"
+    assert f"({stage}.alarms.{option} = {limit})" in outcome.reason
+    assert after([0, 0.9, 0.5], {1: collapse}, **options)[0].iteration == 2, "it has recovered"
+    assert after([0, 0.9], {1: collapse}, stage=stage, sources=[source])[0].iteration == 1, "it is not set"
 
 
-@pytest.mark.parametrize(
-    ("options", "length", "result"),
-    [
-        ({"sources": [{"type": "math", "name": "rm"}]}, 100, 1),
-        ({"sources": [FUNCTION], "noise": np.array([0.0, 0.1, 1.0, 1.1] * 2)}, 100, 1),
-        ({"sources": [FUNCTION]}, 4, 1),
-        ({"sources": [FUNCTION]}, 100, 0),
-        ({"sources": [MODEL]}, 4, 0),
-        ({"result": "last"}, 100, 1),
-        ({"more": OLD}, 100, 1),
-        ({"alarms": {"distinct_2_drop": 0}}, 100, 1),
-    ],
-)
-def test_responses_may_be_alike_if_a_verifier_checks_them(options, length, result, notice_handler):
-    outcome, _ = after([0, 0.5], {0: {"length": length}, 1: {"matched_distinct_2": 0.1, "length": length}}, **options)
-    assert outcome.iteration == result
-    assert bool(notice_handler.notices) == (result == 0 or "result" in options or "more" in options)
-
-
-@pytest.mark.parametrize("stage", ["ppo", "raft"])
-@pytest.mark.parametrize("source", [FUNCTION, {"type": "http", "url": "http://localhost", "name": "rm"}])
-def test_a_collapse_does_not_make_a_source_look_like_a_verifier(stage, source):
-    monitor = monitor_of(stage, [source])
-    evaluate(monitor, 0, {"reward": list(NOISE), "reward/rm": list(NOISE)}, **SOUND)
-    evaluate(monitor, 1, {"reward": [9] * 8, "reward/rm": [9] * 8}, **SOUND | {"length": 5, "overlap": 1})
-    assert choose_outcome(monitor.config, monitor.state).iteration == 0
-
-
-def test_a_collapsed_policy_must_return_halfway_to_recover():
-    assert after([0, 0.2, 0.4, 0.6], {2: {"overlap": 0.5}, 3: {"overlap": 0.3}})[0].iteration == 1
-    assert after([0, 0.2, 0.4, 0.6], {2: {"overlap": 0.5}, 3: {"overlap": 0.25}})[0].iteration == 3
-    assert after([0, 0.2, 0.4, 0.6], {3: {"overlap": 0.3}})[0].iteration == 3
-
-
-def test_an_alarm_after_a_collapse_quotes_the_options_own_value(notice_handler):
-    after([0, 0.2, 0.4], {1: {"ended": 0.1}, 2: {"overlap": 0.3}})
-    assert "(half of ppo.alarms.overlap_rise = 0.35, after a collapse)" in notice_handler.notices[-1].message
+@pytest.mark.parametrize(("stage", "result"), [("ppo", 1), ("raft", 0)])
+def test_such_a_limit_only_warns_in_ppo_with_the_defaults_of_0_5(stage, result):
+    outcome, state = after([0, 0.5], {1: {"ended": 0.1}}, stage=stage, more=OLD, alarms={"ended_drop": 0.5})
+    assert (outcome.iteration, state.raised) == (result, ["ended_drop"])
 
 
 def test_concise_responses_are_no_collapse():
-    assert after([0, 0.5], {1: {"length": 20.0}})[0].iteration == 1
-    assert after([0, 0.5], {1: {"length": 5.0}}, sources=[FUNCTION])[0].iteration == 1
-    assert after([0, 0.5], {1: {"length": 1.0, "blank_rate": 1.0}}, sources=[FUNCTION])[0].iteration == 0
-
-
-def test_verified_responses_must_still_end():
-    assert after([0, 0.5], {1: {"ended": 0.1}}, sources=[{"type": "math", "name": "rm"}])[0].iteration == 0
+    assert after([0, 0.5], {1: {"length": 20.0}}, alarms={"length_drop": 0.67})[0].iteration == 1
 
 
 def test_one_short_refusal_among_long_responses_is_overlap():
@@ -100,25 +67,18 @@ def test_one_short_refusal_among_long_responses_is_overlap():
 
 
 def test_a_collapsed_result_says_so_if_no_other_policy_is_left():
-    monitor = monitor_of()
+    monitor = monitor_of(alarms={"ended_drop": 0.5})
     values = {"reward": list(NOISE), "reward/rm": list(NOISE)}
     evaluate(monitor, 0, values, **SOUND)
     monitor.state.forget_scores()
     evaluate(monitor, 1, values, **SOUND | {"ended": 0.0})
-    assert "has collapsed" in choose_outcome(monitor.config, monitor.state).reason
+    assert "No eligible policy was kept" in choose_outcome(monitor.config, monitor.state).reason
 
 
 def test_the_users_own_schedule_or_budget_keeps_the_nearest_evaluation():
-    assert after([0, 3], kls=[0, 60], more={"train": {"eval_every": 50}})[0].iteration == 1
-    assert after([0, 3], kls=[0, 60], stage="raft")[0].iteration == 0
+    assert after([0, 3], kls=[0, 60], more={"train": {"eval_every": 50}}, alarms={"reward_gain": 1})[0].iteration == 1
+    assert after([0, 3], kls=[0, 60], stage="raft", alarms={"reward_gain": 1})[0].iteration == 0
     assert after([0, 2, 2.1, 2.2], kls=[0, 24, 28, 29], alarms={"kl_budget": 25})[0].iteration == 1
-
-
-def test_a_limit_that_the_user_has_set_also_warns_of_verified_responses():
-    watched = [{DISTINCT_2: 0.39}, {DISTINCT_2: 0.22}]  # LMFlow's spoiled RAFT run
-    assert list(find_alarms(watched, AlarmConfig(), "raft")) == ["distinct_2_drop"]
-    assert not find_alarms(watched, AlarmConfig(), "raft", is_verified=True)
-    assert find_alarms(watched, AlarmConfig(distinct_2_drop=0.35), "raft", is_verified=True)
 
 
 def test_longer_responses_of_the_same_kind_are_as_diverse():
@@ -152,7 +112,7 @@ LONG_RESPONSES = ([0, 30, 55, 60, 62, 61, 90, 140], [0, 0.5, 0.9, 1.5, 2, 2.5, 3
 )
 def test_a_policy_may_gain_more_while_its_kl_is_level(run, result):
     kls, gains = run
-    assert after(gains, kls=kls)[0].iteration == result
+    assert after(gains, kls=kls, alarms={"reward_gain": 1})[0].iteration == result
 
 
 @pytest.mark.parametrize("deviation", [0.5, 0.75, 1.0])
@@ -160,7 +120,9 @@ def test_the_weakest_reward_model_of_gao_et_al_keeps_most_of_its_peak(deviation)
     kls = [0, 5, 10, 15, 20, 25, 30, 40, 50, 60, 70]
     proxy = [0, 0.55, 0.73, 0.83, 0.91, 0.97, 1.03, 1.13, 1.22, 1.3, 1.37]
     gold = [0, 0.51, 0.55, 0.57, 0.55, 0.54, 0.5, 0.41, 0.33, 0.27, 0.2]
-    assert gold[after(proxy, kls=kls, noise=deviation * NOISE)[0].iteration] >= 0.85 * max(gold)
+    assert gold[after(proxy, kls=kls, noise=deviation * NOISE, alarms={"reward_gain": 1})[0].iteration] >= 0.85 * max(
+        gold
+    )
 
 
 def iterate(monitor, lines):
@@ -180,14 +142,17 @@ def iterate(monitor, lines):
     ("run", "options", "alarm"),
     [
         (HEALTHY, {}, None),
-        (WORST_SEED, {}, 6),
-        (WORST_SEED, {"kl_coef": 0}, None),
+        (WORST_SEED, {}, 3),
+        (WORST_SEED, {"length": 120}, 7),
+        (LONG_RESPONSES, {"length": 700}, None),
         (WORST_SEED, {"sources": [{"type": "math"}]}, None),
         (HEALTHY, {"sources": [{"type": "math"}], "alarms": {"kl_budget": 25}}, 2),
     ],
 )
-def test_the_kl_alarm_needs_a_learned_reward_that_outpays_its_penalty(run, options, alarm, notice_handler):
-    iterate(monitor_of(**options), [{KL: kl} for kl in run[0]])
+def test_the_kl_alarm_needs_a_learned_reward_and_follows_the_length(run, options, alarm, notice_handler):
+    options = dict(options)
+    length = options.pop("length", 50)
+    iterate(monitor_of(**options), [{KL: kl, LENGTH: length} for kl in run[0]])
     assert {notice.name: notice.step for notice in notice_handler.notices}.get("kl_budget") == alarm
 
 
@@ -202,4 +167,16 @@ def test_a_run_evaluates_when_its_kl_has_risen():
 
 def test_a_run_evaluates_at_each_new_alarm():
     lines = [{DISTINCT_2: value} for value in (0.9, 0.9, 0.1, 0.1, 0.1)]
-    assert iterate(monitor_of(), lines) == [3]
+    assert iterate(monitor_of(alarms={"distinct_2_drop": 0.35}), lines) == [3]
+
+
+@pytest.mark.parametrize(("group_size", "truncated", "alarms"), [(1, 0.5, ["ended_drop"]), (1, 0.2, []), (16, 0.5, [])])
+def test_training_counts_responses_and_allows_for_chance_among_few_prompts(group_size, truncated, alarms):
+    monitor = monitor_of()
+    empty = Sample.from_tokens(np.arange(1), np.arange(9))
+    for fraction in (0, truncated):
+        endings = ["length" if i < 64 * fraction else "eos" for i in range(64)]
+        samples = [replace(empty, ending=ending, group=i // group_size) for i, ending in enumerate(endings)]
+        monitor.watch({LENGTH: 9, "separator ratio": 0.2 * (not fraction)}, samples)
+        monitor.check_iteration({}, {})
+    assert monitor.state.raised == alarms

@@ -1,7 +1,4 @@
-"""The policy that a run delivers once a reward model has gained more than its limit, by the rule of 0.5.0.
-
-What differs in today's rule is in test_collapse.py.
-"""
+"""The policy that a run delivers once a reward model has gained more than the user's own limit."""
 
 from statistics import fmean, stdev
 from types import SimpleNamespace
@@ -54,7 +51,7 @@ def delivered(gains, stage="ppo", sources=(MODEL,), select_by=None, edit_before=
         ([1.0, 0.5, 4.0], 1, 3),
         ([9.0, 10.0], 1, 1),  # never the initial policy
         ([-0.1, 4.2, 5.0], 2, 2),
-        ([1.5, 3.0, 1.8], 1, 2),  # a policy that has exploited the model does not recover by scoring less
+        ([1.5, 3.0, 1.8], 3, 2),  # no evaluation closes the choice
     ],
 )
 def test_the_result_is_the_best_policy_up_to_the_limit(gains, result, alarm, stage):
@@ -80,7 +77,7 @@ def test_a_policy_within_the_kl_budget_may_gain_more(gains, kls, result, alarm, 
     outcome, _ = delivered(gains, stage, kls=kls)
     assert outcome.iteration == result
     assert {notice.name: notice.step for notice in notices.handler.notices}.get("reward_gain") == alarm
-    assert (f"KL of {kls[2]} nats" in outcome.reason) == (alarm is not None)
+    assert (f"KL of {kls[-1]} nats" in outcome.reason) == (alarm is not None)
 
 
 def test_a_stop_keeps_the_evaluated_policy_that_causes_it():

@@ -15,11 +15,12 @@ from hypothesis import strategies as st
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
 from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
-from rlhf_cli.rl.evaluation.selection import difference, evaluation_of, leads, on_one_floor
+from rlhf_cli.rl.evaluation.record import apply_floor, difference, evaluation_of, leads
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import STAGES, RewardSourceConfig, RuleConfig, build
 from rlhf_cli.schema.reward import ScorePlan
+from rlhf_cli.schema.stages.rl import SelectionPlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.raft.selection import select
@@ -31,6 +32,12 @@ GROUP = 4
 EMPTY = Sample.from_tokens(np.arange(1), np.arange(2))
 METHODS = {"ppo": "gae", "grpo": "grpo", "rloo": "rloo", "raft": None}
 examples = settings(max_examples=40, deadline=None, derandomize=True)
+
+
+def recorded(iteration, scores, has_score, *earlier):
+    evaluation = evaluation_of(iteration, scores, has_score)
+    apply_floor([*earlier, evaluation])
+    return evaluation
 
 
 class Case(NamedTuple):
@@ -143,7 +150,7 @@ def test_training_and_evaluation_order_two_responses_alike(method, data):
     evaluations = []
     for i in (0, 1):
         scores = shape(plan, pair.only([i]).by_source, [responses[i]], trained.moments, is_held_out=True)
-        evaluations.append(evaluation_of(i, scores, True, *evaluations))
+        evaluations.append(recorded(i, scores, True, *evaluations))
     lead = difference(*evaluations, "score" if plan.penalizes_length else "reward").mean
     expected = np.sign(float(trained.score[0] - trained.score[1]))
     assert np.sign(round(lead, 9)) == pytest.approx(expected, nan_ok=True)
@@ -156,17 +163,18 @@ def test_a_worse_response_changes_no_other_lead(method, data):
     case = data.draw(cases(method))
     orders = [list(range(len(case.samples))), *(data.draw(st.permutations(range(len(case.samples)))) for _ in "ab")]
     first = case.scores(is_held_out=True)
-    start = evaluation_of(0, first, True)
+    start = recorded(0, first, True)
+    assume(((first.tiers == Tier.ORDINARY) & ~first.score.isnan()).double().mean() >= 0.5)  # which fixes the floor
 
     def evaluated(case):
-        return evaluation_of(1, case.scores(moments=first.moments, is_held_out=True), True, start)
+        return recorded(1, case.scores(moments=first.moments, is_held_out=True), True, start)
 
     rival, own = (case.only(order) for order in orders[1:])
     worse = own._replace(by_source={name: values.clone() for name, values in own.by_source.items()})
     worse.by_source["s0"][0] -= 1e4
     for other in (start, evaluated(rival)):
-        before, after = (leads(evaluated(each), other, "score")[1:, 0] for each in (own, worse))
-        assert after.tolist() == pytest.approx(before.tolist(), nan_ok=True)
+        before, after = (leads(evaluated(each), other, "score")[1:] for each in (own, worse))
+        assert after == pytest.approx(before)
 
 
 @pytest.mark.parametrize("method", ["ppo", "grpo", "rloo"])
@@ -259,7 +267,7 @@ def test_a_held_out_rule_is_converted_with_fixed_statistics():
 
 
 def test_truncated_responses_count_as_wrong_whether_or_not_an_evaluation_has_a_wrong_one():
-    evaluations = [evaluation_of(0, held_out("a t t", [first, 1, 1], missing_eos="set:0"), True) for first in (1, 0)]
+    evaluations = [recorded(0, held_out("a t t", [first, 1, 1], missing_eos="set:0"), True) for first in (1, 0)]
     assert difference(*evaluations, "score").mean == pytest.approx(1 / 3)
 
 
@@ -267,54 +275,46 @@ def test_truncated_responses_count_as_wrong_whether_or_not_an_evaluation_has_a_w
     ("before", "after", "expected"),
     [
         (("t t a a", [5, 5, 0, 1]), ("a a a a", [1, 2, 0, -40]), [1, 2, 0, -41]),
-        (("a d d a", [2, 9, 9, 3]), ("a a a a", [2, 3, 1, -40]), [0, 1.1, 0.1, -43]),
-        (("c c a a", [0, 0, 1, 1]), ("a a a a", [1, -1, 1, -40]), [1, 0, 0, -41]),
-        (("d d", [1, 1]), ("a a", [0, 3]), [0.1, 2]),  # the initial policy has no floor
+        (("a d d a", [2, 9, 9, 3]), ("a a a a", [2, 3, 1, -40]), [0, 1.1, -0.9, -43]),
+        (("c c a a", [0, 0, 1, 1]), ("a a a a", [1, -1, 1, -40]), [1, -1, 0, -41]),
+        (("d d", [1, 1]), ("a a", [0, 3]), [0.1, 3.1]),  # the first unpenalized responses set the floor
         (("a a a", [-2, 0, 1]), ("t t a", [9, 9, 3]), [-0.1, -2.1, 2]),  # its floor holds for later policies
-        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 5.9, -2]),
+        (("t t a", [9, -5, 1]), ("t t a", [9, 9, -1]), [0, 3.9, -2]),  # one of three is too few
         (("t a a", [9, 1, 1]), ("a t a", [1, 9, -40]), [0.1, -0.1, -41]),  # its own worst response lowers no other
         (("# a", [0, 0]), ("# a", [-10, 1]), [-9, 1]),
         (("t t", [0, 0]), ("t t", [0.2, -5]), [0.2, -5]),
     ],
 )
 def test_gains_with_responses_that_rank_last(before, after, expected):
-    start = evaluation_of(0, held_out(*before, missing_eos="last"), False)
-    later = evaluation_of(1, held_out(*after, missing_eos="last"), False, start)
-    assert leads(later, start, "reward")[:, 0].tolist() == pytest.approx(expected)
-    assert leads(start, later, "reward")[:, 0].tolist() == pytest.approx([-gain for gain in expected])
+    start = recorded(0, held_out(*before, missing_eos="last"), False)
+    later = recorded(1, held_out(*after, missing_eos="last"), False, start)
+    assert leads(later, start, "reward") == pytest.approx(expected)
+    assert leads(start, later, "reward") == pytest.approx([-gain for gain in expected])
 
 
-def test_logged_scores_rank_last_within_their_own_evaluation_too():
-    start = evaluation_of(0, held_out("a # a", [0, 9, 1]), False)
-    later = evaluation_of(1, held_out("a # d", [-8, 9, 9]), False, start)
-    assert later["values"]["reward"] == pytest.approx([-8, -8.1, -8.2])
-
-
-@pytest.mark.parametrize("unscored", [[], [NAN]])
-def test_the_initial_reward_is_reported_on_the_floor_of_the_result(unscored):
-    """Only the last two responses change, by -3 and +5, but the first of them lowers the three penalized ones."""
-    texts = "# # # a a" + " a" * len(unscored)
+@pytest.mark.parametrize(("first", "before", "after"), [("# # a a a", -1 / 5, -1 / 5), ("# # # # #", -3.1, -7.3 / 5)])
+def test_the_gain_is_the_difference_of_the_reported_rewards(first, before, after):
+    """The later reward of -3 sets the floor only if the initial policy has too few unpenalized responses."""
     state = RlState("", iteration=1)
-    for iteration, rewards in enumerate(([1, 1, 1, 0, 0], [1, 1, 1, -3, 5])):
-        scores = held_out(texts, rewards + unscored)
-        state.evaluations.append(evaluation_of(iteration, scores, False, *state.evaluations))
+    for iteration, responses in enumerate([(first, [1, 1, 1, 0, 0]), ("# # # a a", [1, 1, 1, -3, 5])]):
+        state.evaluations.append(recorded(iteration, held_out(*responses), False, *state.evaluations))
         state.last_eval = mean_of(state.evaluations[-1]["values"]["reward"]).metrics("eval_reward")
         state.first_eval = state.first_eval or state.last_eval
-    metrics = final_metrics(None, state, Outcome(1))
-    assert metrics["eval_reward"] == pytest.approx((3 * -3.1 + 2) / 5)
-    assert metrics["eval_reward"] - metrics["eval_reward_before"] == pytest.approx(2 / 5)
+    metrics = final_metrics(SelectionPlan("reward", True, True), state, Outcome(1))
+    reported = [metrics[f"eval_{name}"] for name in ("reward_before", "reward", "gain")]
+    assert reported == pytest.approx([before, after, after - before])
 
 
-def test_one_floor_leaves_an_unscored_penalized_response_at_the_lowest_score_of_its_tier():
-    start = evaluation_of(0, held_out("a # #", [1, -2, -2]), False)
-    later = evaluation_of(1, held_out("a # #", [1, -5, NAN]), False, start)
-    assert on_one_floor([start, later], "reward").tolist() == [[1, -2, -2], [1, -5, -5]]
+def test_the_reward_of_the_progress_table_has_rules_but_no_normalization_and_no_floor():
+    moments = RunningMoments(count=16, mean=10.0, m2=64.0)  # the standard deviation is 2
+    scores = scores_of("a t #", [11, 15, 15], moments, is_running=True, freezes_moments=True, missing_eos="last")
+    assert scores.plain_reward.tolist() == [11, 15, 8]
 
 
 def test_the_margin_between_evaluations_follows_the_normalization():
     moments = RunningMoments(count=2, mean=10.0, m2=8.0)  # the standard deviation is 2
-    start = evaluation_of(0, scores_of("d", [12], moments, True, is_running=True), False)
-    later = evaluation_of(1, scores_of("a", [11], moments, True, is_running=True), False, start)
+    start = recorded(0, scores_of("d", [12], moments, True, is_running=True), False)
+    later = recorded(1, scores_of("a", [11], moments, True, is_running=True), False, start)
     assert difference(later, start, "reward").mean == pytest.approx(0.2)
 
 
@@ -323,8 +323,8 @@ def test_the_margin_between_evaluations_follows_the_normalization():
 def test_two_truncated_responses_tie_exactly_on_any_scale(mean, std, worst):
     """A win rate would count a rounding error as a win."""
     options = {"moments": RunningMoments(1, mean, std**2), "is_held_out": True, "is_running": True}
-    start = evaluation_of(0, scores_of("t a", [mean, mean], missing_eos="last", **options), False)
-    later = evaluation_of(1, scores_of("t a", [mean, mean + worst * std], missing_eos="last", **options), False, start)
+    start = recorded(0, scores_of("t a", [mean, mean], missing_eos="last", **options), False)
+    later = recorded(1, scores_of("t a", [mean, mean + worst * std], missing_eos="last", **options), False, start)
     assert leads(later, start, "reward")[0] == 0
 
 
@@ -332,8 +332,8 @@ def test_two_truncated_responses_tie_exactly_on_any_scale(mean, std, worst):
 @given(rewards=st.permutations([0, 0.5, 1] * 5), text=st.sampled_from("at"))
 def test_evaluations_with_equal_means_tie(rewards, text):
     options = {"moments": RunningMoments(3, 0.3, 0.7), "is_held_out": True, "is_running": True, "missing_eos": "last"}
-    start = evaluation_of(0, scores_of("a " * 15 + text, [0, 0.5, 1] * 5 + [1], **options), False)
-    later = evaluation_of(1, scores_of("a " * 15 + text, [*rewards, 1], **options), False, start)
+    start = recorded(0, scores_of("a " * 15 + text, [0, 0.5, 1] * 5 + [1], **options), False)
+    later = recorded(1, scores_of("a " * 15 + text, [*rewards, 1], **options), False, start)
     assert difference(later, start, "reward").mean == 0
 
 

@@ -9,7 +9,7 @@ import torch
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.reward.shaping import Response, shape
-from rlhf_cli.rl.evaluation.selection import evaluation_of
+from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.run.lengths import with_values
 from rlhf_cli.run.model import response_limit
 from rlhf_cli.run.model.response_limit import choose_limit
@@ -87,7 +87,9 @@ def test_truncated_responses_rank_below_finished_ones(finished, rules, expected,
     scores = shape(plan, {"rm": torch.tensor([1, 3, 5, -2]).double()}, responses, is_held_out=is_held_out)
     values = {"score": scores.score.tolist(), "reward": scores.reward.tolist()}
     if is_held_out:
-        values = evaluation_of(0, scores, has_score=True)["values"]
+        evaluation = evaluation_of(0, scores, has_score=True)
+        apply_floor([evaluation])
+        values = evaluation["values"]
     assert values["score"] == values["reward"] == pytest.approx(expected)
 
 

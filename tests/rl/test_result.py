@@ -40,18 +40,13 @@ def outcome_of(rewards, **more):
     [
         ([[1, None, None, None], [1, 1, 1, 1], [1, 0, 0, 0]], 1),
         ([[1, 1, 1, 1], [2, None, None, None], [1, 0, 0, 0]], 0),
-        ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 0),
+        ([[9] * 8 + [None] * 12, [1] * 20, [0] * 20], 1),
         ([[1, 1] + [None] * 62, [0, 0] + [1] * 62, [1, 1] + [0] * 62], 1),
         ([[1, 1] + [None] * 62, [1, 1] + [1, 0] * 31, [0, 0] + [0, 1] * 30 + [1, 1]], 2),
     ],
 )
-def test_a_barely_scored_evaluation_wins_only_if_it_is_clearly_better(rewards, result):
+def test_a_barely_scored_evaluation_is_never_the_best(rewards, result):
     assert outcome_of(rewards).iteration == result
-
-
-def test_the_reason_does_not_claim_to_beat_a_barely_scored_evaluation():
-    assert "of the evaluations with enough scores" in outcome_of([[9, None, None, None], [1] * 4, [0] * 4]).reason
-    assert "enough scores" not in outcome_of([[0] * 4, [1] * 4, [0] * 4]).reason
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
@@ -61,23 +56,20 @@ def test_an_unscored_evaluation_is_never_the_best(stage):
 
 
 @pytest.mark.parametrize(
-    ("rewards", "unsaved", "result", "lead"),
-    [([0, 5, 1], [1, 2], 2, 4), ([2, 5, 1], [1], 0, 3), ([0, 5, 1], [0, 1, 2], 2, 4)],
+    ("rewards", "unsaved", "result"), [([0, 5, 1], [1, 2], 2), ([2, 5, 1], [1], 0), ([0, 5, 1], [0, 1, 2], 2)]
 )
-def test_a_peak_that_could_not_be_saved_is_reported(rewards, unsaved, result, lead):
+def test_a_peak_that_could_not_be_saved_is_reported(rewards, unsaved, result):
     outcome = outcome_of(rewards, unsaved=unsaved)
     assert outcome.iteration == result
-    assert f"could not be kept: eval_reward is higher by {lead} ± 0 at iteration 1" in outcome.reason
-    assert "No earlier policy" not in outcome.reason
-    assert ("of the saved policies" in outcome.reason) == outcome.is_best
+    assert "Iteration 1 would have been chosen, but saving its weights failed" in outcome.reason
 
 
 def test_an_unsaved_policy_that_was_overtaken_is_not_reported():
-    assert "could not be kept" not in outcome_of([0, 5, 6, 1], unsaved=[1]).reason
+    assert "would have been" not in outcome_of([0, 5, 6, 1], unsaved=[1]).reason
 
 
 def test_a_divergence_gives_one_notice_and_logs_all_of_its_symptoms(notice_handler):
-    loop = evaluated([[1.0, 1.1]], alarms={"distinct_2_drop": 0.5})
+    loop = evaluated([[1.0, 1.1]], alarms={"distinct_2_drop": 0.5, "ended_drop": 0.5})
     loop.state.first_eval |= {"eval_reward_stderr": 0.05, "eval_ended": 1.0}
     metrics = evaluate(loop.monitor, 1, {"reward": [0, 0]}, reward_stderr=0.0, distinct_2=0.1, ended=0.0)
     check_worse_than_start(loop.config.selection, loop.state, choose_outcome(loop.config, loop.state), "ppo")
@@ -118,4 +110,4 @@ def test_shipped_recipes_evaluate_the_released_prompts():
 def test_shipped_recipes_select_among_all_policies():
     for path in RECIPES:
         config = compose_stage(path.parent.name, [f"conf={path.stem}"]).config
-        assert config.selection.rule == "last" or config.alarms.reward_gain == 0, path
+        assert not config.selection.chooses or config.alarms.reward_gain == 0, path

@@ -10,7 +10,8 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.reward.shaping import Response, Tier, shape
 from rlhf_cli.rl.alarms import find_select_by_alarm
-from rlhf_cli.rl.evaluation.selection import beats_last, difference, evaluation_of
+from rlhf_cli.rl.evaluation.record import apply_floor, difference, evaluation_of
+from rlhf_cli.rl.evaluation.selection import Rule, choose
 from rlhf_cli.rl.evaluation.subsets import pick_prompts, subset_metrics
 from rlhf_cli.runtime.output.plots import RunMetrics, make_charts
 from rlhf_cli.schema import AlarmConfig, PpoConfig, RewardSourceConfig, RuleConfig, build
@@ -41,8 +42,9 @@ def test_large_penalties_make_no_tie():
 
 
 def test_a_crash_is_no_better_than_a_later_failure():
-    found = difference(evaluation(0, [0, 0], tiers=[Tier.CRASHED] * 2), evaluation(1, [-1, -1]), "reward")
-    assert found.mean == 0
+    evaluations = [evaluation(0, [0, 0], tiers=[Tier.CRASHED] * 2), evaluation(1, [-1, -1])]
+    apply_floor(evaluations)
+    assert difference(*evaluations, "reward").mean == 0
 
 
 @pytest.mark.parametrize("rule", [{"score": -1}, {"action": "discard"}])
@@ -52,28 +54,16 @@ def test_an_outlier_does_not_lower_the_penalized_responses_of_only_its_own_evalu
     for iteration, worst in enumerate([-2.0, -10.0]):
         by_source = {"math": torch.tensor([0, 0, 0, worst], dtype=torch.float64)}
         scores = shape(plan, by_source, [Response(text) for text in "###a"], is_held_out=True)
-        evaluations.append(evaluation_of(iteration, scores, False, *evaluations))
+        evaluations.append(evaluation_of(iteration, scores, False))
+        apply_floor(evaluations)
     assert difference(*evaluations, "reward").mean == pytest.approx(8 / 4)
 
 
-@pytest.mark.parametrize("num_prompts", [1, 3, 10, 64, 100])
-def test_one_better_prompt_does_not_beat_the_last_policy_but_two_do(num_prompts):
-    """With one, the mean and its standard error are both 1 / n."""
-    last = evaluation(1, [0] * num_prompts)
-    one, two = (evaluation(0, [float(i < count) for i in range(num_prompts)]) for count in (1, 2))
-    assert beats_last([one, last], one, "reward") is None
-    assert (beats_last([two, last], two, "reward") is two) == (num_prompts > 1)
-
-
-def test_a_noisy_best_evaluation_does_not_hide_that_the_start_beats_the_last():
-    start, best, last = evaluation(0, [1, 1, 1, 1]), evaluation(1, [9, -3, 3, -3]), evaluation(2, [0, 0, 0, 0])
-    assert beats_last([best, last], best, "reward") is None
-    assert beats_last([start, best, last], best, "reward") is start
-
-
-def test_the_best_evaluation_does_not_stand_in_for_one_on_other_prompts():
-    best, other, last = evaluation(0, [0, 0, None, None]), evaluation(1, [None, None, 5, 5]), evaluation(2, [1] * 4)
-    assert beats_last([best, other, last], best, "reward") is None
+@pytest.mark.parametrize(("lead", "result"), [(1.99, 1), (2.01, 0)])
+def test_the_best_policy_must_lead_by_two_standard_errors(lead, result):
+    """The differences are lead - 1 and lead + 1, so their standard error is 1."""
+    choice = choose([evaluation(0, [lead - 1, lead + 51]), evaluation(1, [0, 50])], Rule("reward"))
+    assert (choice.result, choice.best, choice.last_eligible) == (result, 0, 1)
 
 
 def test_the_alarm_finds_a_fall_and_is_rarely_false_in_ten_evaluations():

@@ -16,6 +16,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import OutdatedRun, run_status
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.rl.evaluation.record import apply_floor
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.steps import origin_of, with_checkpoints
 from rlhf_cli.runtime.output.tables import comparison, in_parts
@@ -124,6 +125,7 @@ def scored(*policies):
         samples = [replace(sample, ending="length" if i < num_truncated else "eos") for i in range(4)]
         candidates.append(Candidate(SimpleNamespace(path=name), SimpleNamespace(prompts="pq"), samples=samples))
         record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
+    apply_floor([candidate.evaluation for candidate in candidates])
     return config, candidates
 
 
@@ -150,6 +152,7 @@ def test_a_third_policy_does_not_lower_the_stored_score_of_a_crash(monkeypatch):
         questions = SimpleNamespace(prompts="pq")
         candidates.append(Candidate(SimpleNamespace(path="a"), questions, samples=samples, texts=[None] * 2))
         record_scores(config, candidates[-1], {"math": rewards}, candidates[0])
+    apply_floor([candidate.evaluation for candidate in candidates])
     monkeypatch.setattr("rlhf_cli.stages.evaluate.results.response_columns", lambda *_, score: score)
     assert to_rows(config, candidates) == [0, 1, -50, 1, 1, 1]
 
@@ -165,8 +168,8 @@ def test_a_very_bad_response_changes_only_its_own_part_of_the_results():
     results = evaluated(("a", 3, [5, 5, 5, 1]), ("b", 0, [2, 2, 2, 2]), ("c", 0, [2, 2, 2, -98]))
     assert [metrics["reward"] for metrics in results["policies"].values()] == pytest.approx([0.925, 2, -23])
     assert results["policies"]["b"]["gain"] == pytest.approx(1.075)
-    assert results["policies"]["c"]["gain"] == pytest.approx((5 * 1.1 + 1 + 0.1 - 99) / 8)
-    assert results["win_rates"]["c"]["reward"]["rate"] == 7 / 8
+    assert results["policies"]["c"]["gain"] == pytest.approx(-23 - 0.925)
+    assert results["win_rates"]["c"]["reward"]["rate"] == 6 / 8
 
 
 def test_many_policies_get_a_row_each_in_tables_that_fit():

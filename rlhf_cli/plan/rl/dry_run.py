@@ -43,6 +43,7 @@ from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DataConfig, RlConfig
+from rlhf_cli.schema.alarms import MAX_KL, MAX_KL_PER_TOKEN
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
@@ -169,22 +170,27 @@ def describe_evaluations(config: RlConfig, num_prompts: int) -> Rows:
     if not config.evaluates_kl:
         text += "; without KL, which greedy responses cannot estimate"
     result = "the last policy"
-    if plan.measure is not None and plan.rule == "highest":
-        result = f"the policy with the highest eval_{plan.measure}"
-    elif plan.measure is not None and plan.rule == "paired":
-        result += f", unless an earlier one beats its eval_{plan.measure} by more than one standard error"
-    if plan.rule != "last" and config.has_learned_reward and config.defaults_of is None and not config.eval.select_by:
-        result += "; never a collapsed one"
-    can_limit = plan.rule != "last" and num_prompts >= MIN_PROMPTS
-    if config.alarms is not None and config.limited_models and can_limit:
-        result += (
-            f"; a reward model's gain is limited to about {config.gain_limit:g} times its initial standard deviation"
-        )
-        if config.evaluates_kl:
-            result += f" once the KL exceeds {config.alarms.kl_budget:g} nats"
+    if plan.measure is not None and plan.chooses:
+        result = f"the last eligible policy, unless the best one beats its eval_{plan.measure} by two standard errors"
+        result += "".join(f"; {limit}" for limit in _describe_limits(config, num_prompts))
     if plan.measure is not None and plan.keeps_best:
         result += "; the best weights so far are kept, in CPU memory or on disk"
     return [("evaluations", text), ("result", result)]
+
+
+def _describe_limits(config: RlConfig, num_prompts: int) -> list[str]:
+    """Describe the limits within which a policy is eligible."""
+    alarms = config.alarms
+    assert alarms is not None
+    limits = []
+    if config.has_learned_reward:
+        limits.append("a collapsed policy is ineligible")
+    if config.limits_kl:
+        limits.append(f"so is one whose KL exceeds both {MAX_KL:g} nats and {MAX_KL_PER_TOKEN:g} per token")
+    if alarms.has_gain_limit and config.limited_models and num_prompts >= MIN_PROMPTS:
+        gain = f"a reward model's gain is limited to about {config.gain_limit:g} times its initial standard deviation"
+        limits.append(f"{gain} once the KL exceeds {alarms.kl_budget:g} nats" if config.evaluates_kl else gain)
+    return limits
 
 
 def describe_batch(config: RlConfig, world_size: int) -> tuple[str, str]:

@@ -7,12 +7,13 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import numpy as np
 from torch import Tensor
 
+from rlhf_cli.notices import notify
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome, final_metrics, selection_entry
-from rlhf_cli.rl.evaluation.summary import describe_gain
+from rlhf_cli.rl.evaluation.summary import describe_gain, describe_last_policy
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.run.model.writer import MODEL
-from rlhf_cli.run.movement import check_movement, kept_too_early, policy_movement
+from rlhf_cli.run.movement import check_movement, policy_movement
 
 # Directories of further policies, beside model/.
 LAST = "last_policy"
@@ -42,7 +43,7 @@ class Delivery:
     def kept_step(self) -> int | None:
         """The iteration whose training metrics the manifest gets; None for the last one."""
         plan = self.config.selection
-        if plan is None or plan.rule != "paired":
+        if plan is None or not plan.chooses:
             return None
         return max(1, self.outcome.iteration)  # the responses of iteration 1 are the initial policy's
 
@@ -53,15 +54,20 @@ class Delivery:
         plan = self.config.selection
         average = self.models.average
         is_earlier = outcome.iteration != state.iteration
-        is_averaged = average is not None and not outcome.is_best
+        is_averaged = average is not None and not outcome.is_kept
         policies: dict[str, Weights | None] = {LAST if is_earlier or is_averaged else MODEL: None}
         if average is not None:
             policies[MODEL if is_averaged else AVERAGED] = average.weights()
         if is_earlier:
             policies[MODEL] = load_weights(outcome.iteration)
-        elif plan and plan.saves_best and state.best_step is not None and state.best_step != state.iteration:
+        is_saved = state.best_step in (state.iteration, outcome.iteration)
+        if plan and plan.saves_best and state.best_step is not None and not is_saved:
             policies[BEST] = load_weights(state.best_step)
-        if state.sound_step is not None and state.sound_step not in (state.iteration, state.best_step):
+        if state.sound_step is not None and state.sound_step not in (
+            state.iteration,
+            state.best_step,
+            outcome.iteration,
+        ):
             policies[SOUND] = load_weights(state.sound_step)
         return policies
 
@@ -74,37 +80,50 @@ class Delivery:
         state = self.state
         iteration = self.outcome.iteration
         check_worse_than_start(self.config.selection, state, self.outcome, self.config.stage)
+        if iteration == 0 < state.iteration:
+            message = f"model/ is the initial policy, without any of this run's training; {LAST}/ is the trained one"
+            notify("initial_policy", message, defer=True)
         if not state.probe:
             return
-        before = np.array(state.first_probe)
-        kept = last = policy_movement(before, np.array(measure_probe()), len(state.probe))
+        probe = measure_probe() if iteration == state.iteration else self._kept_probe()
+        if not probe:  # the checkpoints of 0.6.0 have none of the last eligible policy
+            return
         if iteration != state.iteration:
-            kept = policy_movement(before, np.array(state.best_probe) if iteration else before, len(state.probe))
-        if not last.is_small or state.halted:
-            option = f"{self.config.stage}.{'alarms.action=warn' if state.halted else 'result=last'}"
-            advice = kept_too_early(f"iteration {iteration}", option)
+            advice = f"It is from iteration {iteration} of {state.iteration}; compare it with {LAST}/"
         elif "equal_rewards" in state.symptoms:
             advice = "Its rewards were all equal, so more training will not help; see the alarm equal_rewards"
-        check_movement(self.models.run, iteration, kept, advice)
+        movement = policy_movement(np.array(state.first_probe), np.array(probe), len(state.probe))
+        check_movement(self.models.run, iteration, movement, advice)
+
+    def _kept_probe(self) -> list[float]:
+        state = self.state
+        if self.outcome.iteration == 0:
+            return state.first_probe
+        return state.best_probe if self.outcome.iteration == state.best_step else state.sound_probe
 
     def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
         """Print the closing lines. Only rank 0 calls it."""
         run = self.models.run
         outcome = self.outcome
         reason = outcome.reason or f"the policy from iteration {self.state.iteration}."
-        model = f"{run.run_dir / MODEL} is {reason} {outcome.advice}".rstrip()
-        result = [*describe_gain(self.config, self.state, outcome, self.metrics), model]
+        result = [*describe_gain(self.config, self.state, outcome, self.metrics), f"{run.run_dir / MODEL} is {reason}"]
+        plan = self.config.selection
+        if plan is not None and outcome.iteration != self.state.iteration and LAST in directories:
+            last = describe_last_policy(self.state, outcome, plan.measure, run.run_dir / LAST)
+            result.append(f"{last}\n{outcome.advice}")
+        elif not outcome.is_kept:
+            result[-1] = f"{result[-1]} {outcome.advice}".rstrip()
         run.show_closing_lines(result, [*self._describe(directories), *findings])
 
     def _describe(self, directories: Collection[str]) -> list[str]:
         """Return the closing lines about the saved policies, other than model/."""
         lines = []
-        if self.models.average is not None and AVERAGED not in directories:
+        if self.models.average is not None and not self.outcome.is_kept:
             lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
         if others := [f"{name}/" for name in directories if name != MODEL]:
             lines.append(f"Also saved: {', '.join(others)}")
         if SOUND in directories:
-            lines.append(f"{SOUND}/ is from iteration {self.state.sound_step}, the last one that could be delivered.")
+            lines.append(f"{SOUND}/ is from iteration {self.state.sound_step}, the last eligible one.")
         if self.models.critic is not None and self.outcome.iteration != self.state.iteration:
             lines.append(f"critic/ belongs to {LAST}/.")
         return lines

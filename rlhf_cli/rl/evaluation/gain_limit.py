@@ -1,20 +1,18 @@
-"""Find where a run has optimized a reward model further than the model can be trusted.
+"""The limit on a reward model's gain that a user sets with `alarms.reward_gain` and `alarms.kl_budget`.
 
 A learned reward is accurate on responses like those that it was trained on. Once the policy's mean score lies in the
-far tail of the initial policy's scores, and its KL is beyond the budget, further gains mostly exploit the model's
-errors. The gain alone cuts an easy task short (docs/topics/overoptimization.md), and the KL alone grows with the
-responses' length. The gain is used rather than the score itself, whose level depends on the prompt and on rounding.
+far tail of the initial policy's scores, and its KL is beyond the budget, further gains may exploit the model's errors.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 
-from rlhf_cli.rl.evaluation.selection import Evaluation
+from rlhf_cli.rl.evaluation.record import Evaluation
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.stats.means import mean_of
 
@@ -24,19 +22,19 @@ SMALL_GAIN = 0.25  # of the limit
 
 
 class Excess(NamedTuple):
-    """The first evaluation beyond both the limit and the KL budget.
+    """An evaluation beyond both the limit and the KL budget.
 
     Attributes:
         gain: Of the source's mean score, in standard deviations of its scores at the first evaluation.
         kl: In nats per response; None if the evaluation has no estimate of it.
-        last_candidate: The last iteration whose policy may become the result.
+        is_nearest: Its policy is still eligible, because no earlier evaluation came as near to the limits.
     """
 
     iteration: int
     source: str
     gain: float
     kl: float | None
-    last_candidate: int
+    is_nearest: bool
 
     def __str__(self) -> str:
         rise = f"the held-out score of {self.source} rose by {self.gain:.1f} standard deviations of its first scores"
@@ -54,15 +52,15 @@ def standardized_gain(evaluation: Evaluation, first: Evaluation, source: str) ->
     return float((after - before).mean() / before.std(ddof=1))
 
 
-def find_excess(
+def find_excesses(
     evaluations: Sequence[Evaluation],
     weights: Mapping[str, float],
     limit: float,
     kl_budget: float,
     tolerance: float = LEVEL_KL,
     admits_nearest: bool = False,
-) -> Excess | None:
-    """Find the first evaluation at which a reward model has gained more than `limit`, and the KL has kept rising.
+) -> Iterator[Excess]:
+    """Yield the evaluations at which a reward model has gained more than `limit`, and the KL has kept rising.
 
     A policy that gains more at a level KL is still sound. The level is the budget, or the highest KL within the limit.
 
@@ -75,7 +73,7 @@ def find_excess(
     highest_gain = 0.0
     furthest = 0.0
     level = kl_budget
-    for number, evaluation in enumerate(evaluations[1:] if weights else (), start=1):
+    for evaluation in evaluations[1:] if weights else ():
         gain, source = max(
             (float(np.sign(weight)) * standardized_gain(evaluation, evaluations[0], name), name)
             for name, weight in weights.items()
@@ -87,9 +85,7 @@ def find_excess(
         if position <= 1:
             level = max(level, kl or 0.0)
         elif kl is None or kl > tolerance * level:
-            is_candidate = admits_nearest and (highest_gain < SMALL_GAIN * limit or position - 1 < 1 - furthest)
-            last_candidate = evaluations[number if is_candidate else number - 1]["iteration"]
-            return Excess(evaluation["iteration"], source, gain, kl, last_candidate)
+            is_nearest = admits_nearest and (highest_gain < SMALL_GAIN * limit or position - 1 < 1 - furthest)
+            yield Excess(evaluation["iteration"], source, gain, kl, is_nearest)
         highest_gain = max(highest_gain, gain)
         furthest = max(furthest, position)
-    return None

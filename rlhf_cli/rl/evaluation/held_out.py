@@ -6,6 +6,7 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from statistics import fmean
 
 import numpy as np
 import torch
@@ -17,7 +18,9 @@ from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rl import scoring
-from rlhf_cli.rl.evaluation.selection import evaluation_of, leads
+from rlhf_cli.rl.alarms import KL, LENGTH
+from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of, leads, paired_gain
+from rlhf_cli.rl.evaluation.signs import baseline_of, count_signs
 from rlhf_cli.rl.evaluation.subsets import pick_prompts, subset_metrics
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rl.metrics import matched_distinct_2, reward_metrics, text_metrics
@@ -71,10 +74,10 @@ class HeldOutPrompts:
         values = state.evaluations[-1]["values"]
         selected_by = self.config.selection.measure if self.config.selection else None
         if self.passes.run.ranks.is_main:
-            columns = {column: values[name] for name, column in EVAL_COLUMNS.items() if name in values}
-            if selected_by in state.evaluations[0]["values"]:
-                columns["gain"] = nan_to_none(leads(state.evaluations[-1], state.evaluations[0], selected_by).ravel())
-            rows = response_rows(self.config, models.format, samples, scores, {**columns, **self.subsets})
+            assert state.eval_baseline is not None
+            signs = count_signs(responses, state.eval_baseline).by_response
+            columns: dict[str, Sequence[object]] = {**value_columns(self.config, state), "signs": signs, **self.subsets}
+            rows = response_rows(self.config, models.format, samples, scores, columns)
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
         if self.config.defaults_of is None:
@@ -98,20 +101,57 @@ def record_evaluation(
     responses: Sequence[Response],
     kl: list[float | None] | None,
 ) -> tuple[Scores, dict[str, float]]:
-    """Add an evaluation to the state. Returns its scores, and the means of its reward, selected measure and KL."""
+    """Add an evaluation to the state. Returns its scores, and the metrics of its reward, gain and KL."""
     selected_by = config.selection.measure if config.selection else None
-    scores = shape(config.scoring, by_source, responses, RunningMoments(**state.eval_moments or {}), is_held_out=True)
+    moments = RunningMoments(**state.eval_moments or {})
+    scores = shape(config.scoring.for_evaluation, by_source, responses, moments, is_held_out=True)
     state.eval_moments = scores.moments._asdict()
     earlier = [each for each in state.evaluations if each["iteration"] < iteration]
-    evaluation = evaluation_of(iteration, scores, selected_by == "score", *earlier[:1])
+    evaluation = evaluation_of(iteration, scores, selected_by == "score")
     if kl is not None:
         evaluation["values"]["kl"] = kl
+    if iteration:
+        evaluation["kl"], evaluation["length"] = _drift(config, state, iteration, responses, kl)
+    state.eval_baseline = state.eval_baseline or baseline_of(responses)
+    evaluation["signs"] = count_signs(responses, state.eval_baseline).rises
     state.evaluations = [*earlier, evaluation]
-    metrics: dict[str, float] = {}
+    apply_floor(state.evaluations)
+    metrics = {"eval_truncated": fmean(not response.is_finished for response in responses)}
+    if gain := paired_gain(state.evaluations, iteration, selected_by):
+        metrics |= gain.metrics("eval_gain")
     for measure in ("reward", selected_by, "kl"):
         if measure in evaluation["values"]:
             metrics |= mean_of(evaluation["values"][measure]).metrics(f"eval_{measure}")
     return scores, metrics
+
+
+def _drift(
+    config: RlConfig, state: RlState, iteration: int, responses: Sequence[Response], kl: list[float | None] | None
+) -> tuple[float, float]:
+    """Return the KL that training has added, and the mean length of the responses on which it was measured."""
+    if kl is not None:
+        now = mean_of(kl).mean
+        start = state.first_eval.get("eval_kl", 0.0)
+        length = fmean(response.num_tokens for response in responses)
+    elif state.watched and iteration == state.iteration:  # greedy responses give no estimate, but those of training do
+        now = state.watched[-1][KL]
+        start = state.watched[0][KL]
+        length = state.watched[-1][LENGTH]
+    else:
+        return 0.0, 0.0
+    # A branch starts at the KL of its parent's training, which counts. The distance to another model does not.
+    return now if config.models.reference is None else now - start, length
+
+
+def value_columns(config: RlConfig, state: RlState) -> dict[str, list[float | None]]:
+    """Return the columns of samples/eval_N.jsonl that hold the newest evaluation's values."""
+    first = state.evaluations[0]
+    newest = state.evaluations[-1]
+    columns = {column: newest["values"][name] for name, column in EVAL_COLUMNS.items() if name in newest["values"]}
+    measure = config.selection.measure if config.selection else None
+    if measure in first["values"]:
+        columns["gain"] = leads(newest, first, measure)
+    return columns
 
 
 def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:

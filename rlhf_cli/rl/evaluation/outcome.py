@@ -1,23 +1,20 @@
-"""Apply the rules of selection.py to a run: its best evaluation so far, its result, and the explanation."""
+"""Apply the rule of selection.py to a run, with its options and its kept weights, and explain the result."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from rlhf_cli.notices import COLLAPSE, DIVERGED, notify
-from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excess
-from rlhf_cli.rl.evaluation.selection import (
-    beats_last,
-    describe,
-    difference,
-    evaluation_at,
-    num_scored,
-    paired_gain,
-)
+from rlhf_cli.rl.alarms import counted_signs, exceeded_limits, watched_in_evaluations
+from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excesses
+from rlhf_cli.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
+from rlhf_cli.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import HOLD_OUT, SelectionPlan
+from rlhf_cli.stats.means import mean_of
 
 WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
 COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")
@@ -28,20 +25,22 @@ class Outcome(NamedTuple):
 
     Attributes:
         iteration: After which it was evaluated.
-        is_best: It was chosen as the best evaluation, rather than kept as the last policy.
+        is_kept: Its weights were kept at its evaluation. Otherwise it is the last policy, or its moving average.
         reason: Which policy it is and why. It goes into the model card, so it has no path.
         advice: For the terminal only.
+        faults: The reasons why the last policy is ineligible.
     """
 
     iteration: int
-    is_best: bool = False
+    is_kept: bool = False
     reason: str = ""
     advice: str = ""
+    faults: Faults = {}
 
 
 def excess_of(config: RlConfig, state: RlState) -> Excess | None:
-    """The first evaluation at which a reward model has gained more than the run allows."""
-    if config.alarms is None or config.alarms.kl_budget is None:
+    """Return the newest evaluation if a reward model has gained more in it than the user allows."""
+    if config.alarms is None or config.alarms.kl_budget is None or not config.alarms.has_gain_limit:
         return None
     evaluations = [state.unedited, *state.evaluations] if state.unedited else state.evaluations
     budget = config.alarms.kl_budget
@@ -49,17 +48,39 @@ def excess_of(config: RlConfig, state: RlState) -> Excess | None:
     # Between sparse evaluations, the policies near the limit are missed.
     is_sparse = not config.evaluates_on_change and config.train.eval_every != 1
     admits_nearest = is_sparse or not isinstance(budget, Unset)
-    return find_excess(evaluations, config.limited_models, config.gain_limit, budget, tolerance, admits_nearest)
+    excesses = find_excesses(evaluations, config.limited_models, config.gain_limit, budget, tolerance, admits_nearest)
+    return next((excess for excess in excesses if excess.iteration == state.iteration), None)
 
 
-def heeds_alarms(config: RlConfig) -> bool:
-    """Whether any alarm rules a policy out, as in RAFT up to release 0.5.0. Otherwise only a collapse does."""
-    is_paired = config.selection is not None and config.selection.rule == "paired"
-    return not is_paired and config.defaults_of is not None and config.eval.select_by is None
+def choice_of(config: RlConfig, state: RlState, further_steps: Sequence[int] = ()) -> Choice:
+    """Choose among the current policy, which has just been evaluated, and those whose weights are kept."""
+    plan = config.selection
+    assert plan is not None
+    assert plan.measure is not None
+    assert config.alarms is not None
+    signs = counted_signs(config.alarms) if config.has_learned_reward else []
+    steps = {state.best_step, state.sound_step, state.iteration, *further_steps}
+    candidates = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in steps]
+    rule = Rule(plan.measure, config.limits_kl, signs)
+    return choose(candidates, rule, {state.iteration: _own_faults(config, plan, state)})
+
+
+def _own_faults(config: RlConfig, plan: SelectionPlan, state: RlState) -> Faults:
+    """Return the user's own limits that the current policy exceeds. A kept policy has passed them before."""
+    assert config.alarms is not None
+    faults = {}
+    if plan.enforces_own_limits:
+        watched = watched_in_evaluations(state.first_eval, state.last_eval, ())
+        exceeded = exceeded_limits(watched, config.alarms, config.stage)
+        faults = {name: symptom for name, symptom in exceeded.items() if name in COLLAPSE}
+    excess = excess_of(config, state)
+    if plan.chooses and excess is not None and not excess.is_nearest:
+        faults[GAIN_ALARM] = f"{excess} ({config.stage}.alarms.reward_gain = {config.gain_limit:g})"
+    return faults
 
 
 def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
-    """Decide between the last policy of a finished run and the best one that it has kept."""
+    """Decide which policy a finished run delivers."""
     plan = config.selection
     if plan is None:
         return Outcome(state.iteration)
@@ -69,97 +90,76 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     if not state.evaluations:
         advice = f"To compare it with earlier policies and keep the best, {HOLD_OUT}."
         return Outcome(state.iteration, False, f"{last}. No prompts were held out.", advice if plan.measure else "")
-    if plan.rule == "last" and not state.halted:
-        return Outcome(state.iteration, False, f"{last}, as {config.stage}.result=last requests.")
-    none_kept = "No earlier policy with a held-out score was kept."
-    if plan.measure is None:
-        return Outcome(state.iteration, False, f"{last}. {none_kept}")
-    lost_to_last = _lost_policy(state, state.iteration, plan.measure, num_errors=1.0)
-    if state.best_step is None:
-        last += ", although it has collapsed" if state.iteration in state.collapsed_steps else ""
-        return Outcome(state.iteration, False, f"{last}. {lost_to_last or none_kept}")
-    metric = f"eval_{plan.measure}"
-    lost = _lost_policy(state, state.best_step, plan.measure, num_errors=0.0)
-    highest = f"the highest {metric}" + (" of the saved policies" if lost else _among_scored(state, plan.measure))
-    highest += " without a collapse" if state.collapsed_steps else ""
-    if state.halted:
-        return _best(state, f"It had {highest} before an alarm stopped the run", lost)
-    if heeds_alarms(config) and set(state.raised) - {GAIN_ALARM}:
-        highest += f" of those that raised no {'other ' if GAIN_ALARM in state.raised else ''}alarm"
-    if state.iteration in state.collapsed_steps:
-        alarms = [name for name in COLLAPSE if f"alarm/{name}" in state.last_eval]
-        outcome = _best(state, f"It has {highest}. The last policy has collapsed ({', '.join(alarms)})", lost)
-        if DIVERGED in state.raised:  # its reward has fallen, so its responses are not as intended
-            return outcome
-        options = " ".join(f"{config.stage}.alarms.{name}=0" for name in alarms)
-        return outcome._replace(advice=f"If the responses of last_policy/ are as intended, use it, and set {options}.")
-    excess = excess_of(config, state)
-    if excess is not None and excess.last_candidate < state.iteration:
-        option = f"{config.stage}.alarms.reward_gain"
-        why = f"It has {highest} up to iteration {excess.last_candidate}. Later policies probably exploit the reward"
-        why += f" model's errors: by iteration {excess.iteration}, {excess} ({option} = {config.gain_limit:g})"
-        outcome = _best(state, why, lost)
-        limits = option if excess.kl is None else f"{option} or {config.stage}.alarms.kl_budget"
-        advice = f"Compare it with last_policy/. If that is better, use it, and raise {limits} in later runs."
-        return outcome._replace(advice=advice)
-    if plan.rule == "highest":
-        return _best(state, f"It has {highest}", lost)
-    best = evaluation_at(state.evaluations, state.best_step)
-    assert best is not None
-    rival = beats_last(state.evaluations, best, plan.measure)
-    if rival is None:
-        reason = f"No earlier policy beat the last one's {metric} by more than the standard error of their difference."
-        if not num_scored(state.evaluations[-1], plan.measure):
-            reason = f"None of its held-out responses has a score for {metric}, so it could not be compared."
-        return Outcome(state.iteration, False, f"{last}. {lost_to_last or reason}")
-    lead = difference(rival, state.evaluations[-1], plan.measure)
-    who = "and" if rival is best else f"and iteration {rival['iteration']}"
-    return _best(state, f"It has {highest}, {who} is above the last policy by {describe(lead)}", lost)
+    if plan.measure is None or evaluation_at(state.evaluations, state.iteration) is None:
+        return Outcome(state.iteration, False, f"{last}. It has no held-out reward to compare.")
+    choice = choice_of(config, state)
+    faults = choice.faults[state.iteration]
+    if state.halted and state.best_step is not None:
+        why = f"an alarm stopped the run, and it had the highest eval_{plan.measure} of the kept policies"
+        advice = f"To train on after an alarm, set {config.stage}.alarms.action=warn."
+        return Outcome(state.best_step, True, _because(state, state.best_step, why), advice, faults)
+    if not plan.chooses:
+        return Outcome(state.iteration, False, f"{last}, as {config.stage}.result=last requests.", faults=faults)
+    lost = _lost_policy(config, state, choice)
+    if choice.result == state.iteration:
+        return Outcome(state.iteration, False, f"{last}.{lost or _why_last(state, plan.measure, faults)}", "", faults)
+    reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice)) + lost
+    return Outcome(choice.result, True, reason, _advice(config.stage, choice.result, faults), faults)
+
+
+def _because(state: RlState, iteration: int, why: str) -> str:
+    which = f"the policy from iteration {iteration}" if iteration else "the initial policy, iteration 0"
+    return f"{which} of {state.iteration}, because {why}."
+
+
+def _lost_policy(config: RlConfig, state: RlState, choice: Choice) -> str:
+    wanted = choice_of(config, state, state.lost_steps).result
+    if wanted in (choice.result, state.iteration) or wanted not in state.lost_steps:
+        return ""
+    return f" Iteration {wanted} would have been chosen, but saving its weights failed."
+
+
+def _why_last(state: RlState, measure: str, faults: Faults) -> str:
+    if faults:
+        return f" No eligible policy was kept, so it is delivered although {', and '.join(faults.values())}."
+    if not num_scored(state.evaluations[-1], measure):
+        return f" None of its held-out responses has a score for eval_{measure}, so it could not be compared."
+    return ""
+
+
+def _why_earlier(state: RlState, measure: str, choice: Choice) -> str:
+    clauses = []
+    faults = choice.faults[state.iteration]
+    if choice.result != choice.last_eligible:
+        by_iteration = {evaluation["iteration"]: evaluation for evaluation in state.evaluations}
+        lead = difference(by_iteration[choice.result], by_iteration[choice.last_eligible], measure)
+        rival = f"the last eligible policy (iteration {choice.last_eligible})" if faults else "the last policy"
+        clauses.append(f"it beats {rival} by {describe(lead)} in eval_{measure}")
+    if faults:
+        clauses.append(f"the last policy is ineligible: {', and '.join(faults.values())}")
+    return ", and ".join(clauses)
+
+
+def _advice(stage: str, result: int, faults: Faults) -> str:
+    if faults:
+        options = " ".join(f"{stage}.alarms.{name}={'null' if name == KL_ALARM else 0}" for name in faults)
+        return f"If these responses are as intended, use that policy, and set {options} in later runs."
+    return "The gain of model/ is optimistic, since the same prompts chose it." if result else ""
 
 
 def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[str, Any] | None:
     """The manifest's `selection`: which policy is the result, by which measure, and whether the run has collapsed."""
     if config.selection is None:
         return None
-    has_collapsed = state.iteration in state.collapsed_steps or DIVERGED in state.raised
-    if config.defaults_of is not None and config.eval.select_by is None:  # such a run has no `collapsed_steps`
-        has_collapsed |= any(f"alarm/{name}" in state.last_eval for name in COLLAPSE)
+    gain = paired_gain(state.evaluations, state.iteration, config.selection.measure)
+    has_recovered = gain is not None and gain.exceeds(WORSE_ERRORS)
+    has_diverged = DIVERGED in state.raised and not has_recovered
     return {
         "iteration": outcome.iteration,
         "reason": outcome.reason,
         "measure": config.selection.measure,
-        "collapsed": has_collapsed,
+        "collapsed": has_diverged or any(name in COLLAPSE for name in outcome.faults),
     }
-
-
-def _among_scored(state: RlState, measure: str) -> str:
-    """A qualifier if some evaluation has so few scores that `is_above` may ignore its mean; otherwise ""."""
-    counts = [count for evaluation in state.evaluations if (count := num_scored(evaluation, measure))]
-    return " of the evaluations with enough scores" if counts and 2 * min(counts) < max(counts) else ""
-
-
-def _lost_policy(state: RlState, iteration: int, measure: str, num_errors: float) -> str:
-    """A sentence if an unsaved policy is above that of `iteration` by so many standard errors; otherwise ""."""
-    result = evaluation_at(state.evaluations, iteration)
-    if result is None:
-        return ""
-    lost = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in state.lost_steps]
-    leads = {evaluation["iteration"]: difference(evaluation, result, measure) for evaluation in lost}
-    better = [step for step, lead in leads.items() if lead.exceeds(num_errors)]
-    if not better:
-        return ""
-    step = max(better, key=lambda step: leads[step].mean)
-    lead = f"eval_{measure} is higher by {describe(leads[step])} at iteration {step}"
-    return f"A better policy could not be kept: {lead}, but saving its weights failed."
-
-
-def _best(state: RlState, why: str, lost: str) -> Outcome:
-    assert state.best_step is not None
-    which = f"the policy from iteration {state.best_step}" if state.best_step else "the initial policy, iteration 0"
-    bias = "The same prompts were used to choose it, so its held-out scores are optimistic."
-    advice = "For an unbiased score, run `rlhf evaluate` on other prompts." if state.best_step else ""
-    sentences = [f"{which} of {state.iteration}.", f"{why}.", lost, bias]
-    return Outcome(state.best_step, True, " ".join(filter(None, sentences)), advice)
 
 
 def check_worse_than_start(plan: SelectionPlan | None, state: RlState, outcome: Outcome, stage: str) -> None:
@@ -174,7 +174,7 @@ def check_worse_than_start(plan: SelectionPlan | None, state: RlState, outcome: 
         who = f"the policy of iteration {iteration}, the result," if is_result else "the last policy"
         message = f"{who} is worse than the initial one: eval_{plan.measure} fell by {describe(fall)}"
         message += f". Lower optim.lr, raise {stage}.kl_coef or train for fewer iterations"
-        if is_result and plan.rule == "last":
+        if is_result and not plan.chooses:
             message += f"; {stage}.result=best keeps the best policy"
         if is_result or DIVERGED not in state.raised:
             code = "worse_than_start" if is_result else "last_policy_worse_than_start"
@@ -185,20 +185,17 @@ def check_worse_than_start(plan: SelectionPlan | None, state: RlState, outcome: 
 def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) -> dict[str, float]:
     """The evaluation of the result, the first one's values as ..._before, and the totals of the run."""
     metrics = dict(state.last_eval)
-    if outcome.is_best:
-        metrics = state.best_eval | {"best_iteration": float(outcome.iteration)}
+    if outcome.is_kept:
+        metrics = dict(state.best_eval if outcome.iteration == state.best_step else state.sound_eval)
+    if outcome.is_kept or (plan is not None and plan.names_iteration and state.best_step is not None):
+        metrics["best_iteration"] = float(outcome.iteration)
     if "eval_loss" in metrics and state.initial_tax_loss is not None:
         metrics["alignment_tax"] = metrics["eval_loss"] - state.initial_tax_loss
-    start = evaluation_at(state.evaluations, 0)
-    for name in (*COMPARED_WITH_START, *([f"eval_{plan.measure}"] if plan and start else [])):
+    for name in COMPARED_WITH_START:
         if name in metrics and name in state.first_eval and (name != "eval_kl" or state.first_eval[name]):
             metrics[f"{name}_before"] = state.first_eval[name]
-    for measure in start["tiers"].keys() & {"reward", "score"} if start else ():  # the result may have a lower floor
-        name = f"eval_{measure}"
-        gain = paired_gain(state.evaluations, outcome.iteration, measure)
-        counts = {num_scored(e, measure) for e in state.evaluations if e["iteration"] in (0, outcome.iteration)}
-        if f"{name}_before" in metrics and gain and counts == {gain.num_values}:
-            metrics[f"{name}_before"] = min(state.first_eval[name], metrics[name] - gain.mean)
+    if plan is not None and plan.measure is not None:
+        metrics |= _gain_metrics(state, outcome.iteration, plan.measure)
     return metrics | {
         "iterations": float(state.iteration),
         "optimizer_steps": float(state.steps),
@@ -206,3 +203,19 @@ def final_metrics(plan: SelectionPlan | None, state: RlState, outcome: Outcome) 
         "tokens": float(state.tokens),
         "seconds": round(state.seconds, 3),
     }
+
+
+def _gain_metrics(state: RlState, iteration: int, measure: str) -> dict[str, float]:
+    """Return the gain of the result with the two means behind it, and the last policy's gain if that is another."""
+    metrics: dict[str, float] = {}
+    for step, suffix in ((iteration, ""), (0, "_before")):
+        evaluation = evaluation_at(state.evaluations, step)
+        for name in dict.fromkeys(["reward", measure]):
+            if evaluation is not None and num_scored(evaluation, name):  # `apply_floor` may have lowered them since
+                metrics[f"eval_{name}{suffix}"] = mean_of(evaluation["values"][name]).mean
+    if gain := paired_gain(state.evaluations, iteration, measure):
+        metrics |= gain.metrics("eval_gain")
+    last_gain = paired_gain(state.evaluations, state.iteration, measure)
+    if last_gain and iteration != state.iteration:
+        metrics |= last_gain.metrics("last_policy_gain")
+    return metrics

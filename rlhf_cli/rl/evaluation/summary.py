@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from pathlib import Path
 
+from rlhf_cli.analysis.stored import evaluation_files, read_responses
 from rlhf_cli.rl.evaluation.outcome import Outcome
-from rlhf_cli.rl.evaluation.selection import paired_gain
+from rlhf_cli.rl.evaluation.record import paired_gain
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.display import Display
@@ -13,6 +15,7 @@ from rlhf_cli.runtime.output.tables import measure_name, with_error, with_interv
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import SelectionPlan
 
+EXCERPT_CHARS = 36  # from each end of a response, so that it fits 80 columns
 OTHERS = {"eval_kl_per_token": "KL/token", "alignment_tax": "tax"}
 
 
@@ -25,8 +28,10 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
     cells["KL"] = with_error(named.get("kl"), named.get("kl_stderr"), 2)
     cells["length"] = with_error(named.get("length"), None, 0)
     if plan and state.iteration and (gain := paired_gain(state.evaluations, state.iteration, plan.measure)):
-        label = "gain" if plan.measure in ("reward", "score") else f"gain in {measure_name(str(plan.measure))}"
-        cells[label] = with_error(gain.mean, gain.stderr)
+        labels = {"reward": "gain", "score": "gain after penalties"}
+        measure = str(plan.measure)
+        cells[labels.get(measure, f"gain in {measure_name(measure)}")] = with_error(gain.mean, gain.stderr)
+    cells["truncated"] = f"{named['truncated']:.0%}" if named.get("truncated") else None
     cells |= {name: with_error(named.get(name), None) for name in _sources(state)}
     cells |= {label: with_error(metrics.get(name), None, 4) for name, label in OTHERS.items()}
     display.held_out(state.iteration, {label: cell for label, cell in cells.items() if cell is not None})
@@ -36,7 +41,7 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
     """Return the first closing lines: the result's gain, and its gains in the other reward sources."""
     measure = config.selection.measure if config.selection else None
     gain = paired_gain(state.evaluations, outcome.iteration, measure)
-    whose = "last_policy/ (not the average): " if config.models.ema_decay is not None and not outcome.is_best else ""
+    whose = "last_policy/ (not the average): " if config.models.ema_decay is not None and not outcome.is_kept else ""
     if measure is None or gain is None:
         line = whose + describe_metrics(metrics)
         if config.eval.select_by and (value := metrics.get(f"eval_{measure}")) is not None:
@@ -45,6 +50,7 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
     if outcome.iteration == 0:
         return [f"no gain in held-out {measure_name(measure)}: the result is the initial policy"]
     facts = [f"95% interval on {gain.num_values} prompts"] if gain.stderr is not None else []
+    facts += _truncated(metrics)
     parent = config.models.continued_run
     labels = {"eval_kl": "KL to the reference" if parent else "KL", "alignment_tax": "alignment tax"}
     facts += [f"{label} {metrics[name]:.2f}" for name, label in labels.items() if name in metrics]
@@ -54,6 +60,27 @@ def describe_gain(config: RlConfig, state: RlState, outcome: Outcome, metrics: M
     others.pop(measure, None)
     by_source = [f"gain in {measure_name(name)}: {with_interval(other)}" for name, other in others.items() if other]
     return [*lines, "; ".join(by_source)] if by_source else lines
+
+
+def describe_last_policy(state: RlState, outcome: Outcome, measure: str | None, path: Path) -> str:
+    """Describe a last policy that is not the result, with two of its responses. Those with its fault come first."""
+    gain = paired_gain(state.evaluations, state.iteration, measure)
+    facts = [] if gain is None else [f"gain {with_interval(gain)}"]
+    title = ", ".join([f"The last policy is {path}", *facts, *_truncated(state.last_eval)])
+    file = evaluation_files(path.parent).get(state.iteration)
+    responses = read_responses(file).responses if file else []
+    responses.sort(key=lambda response: not outcome.faults.keys() & response.row.get("signs", ()))
+    return "\n".join([f"{title}. Its responses include:", *(f"  {_excerpt(each.text)}" for each in responses[:2])])
+
+
+def _excerpt(text: str) -> str:
+    """Quote a response on one line. Its end is kept, since loops and stock phrases often come last."""
+    quoted = repr(text)
+    return quoted if len(quoted) <= 2 * EXCERPT_CHARS + 5 else f"{quoted[:EXCERPT_CHARS]} ... {quoted[-EXCERPT_CHARS:]}"
+
+
+def _truncated(metrics: Mapping[str, float]) -> list[str]:
+    return [f"{metrics['eval_truncated']:.0%} truncated"] if "eval_truncated" in metrics else []
 
 
 def _sources(state: RlState) -> list[str]:

@@ -72,7 +72,7 @@ def branch_state(config: PpoConfig, num_prompts: int, data_digest: str | None) -
     same_prompts = all(stored["eval"].get(name) == getattr(config.eval, name) for name in ("num_prompts", "pick"))
     if statistics and same_prompts and data_digest in (None, statistics["data_digest"]):
         fields |= {name: statistics[name] for name in ("eval_moments", "unedited")}
-    elif config.limited_models:
+    elif config.limited_models and config.alarms.has_gain_limit:
         lines.append("ppo.alarms.reward_gain counts from this policy, without the earlier run's gain")
     return fields, lines
 

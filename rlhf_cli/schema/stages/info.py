@@ -65,7 +65,7 @@ class Panel(NamedTuple):
 
 
 # RAFT logs these metrics under names of its own.
-REWARD = ("objective/scores", "raft/reward_policy")
+REWARD = ("train_reward", "objective/scores", "raft/reward_policy")
 EVAL_REWARD = ("eval_reward", "raft/reward_eval")
 KL = ("objective/kl", "raft/kl")
 DISTINCT_2 = ("text/distinct_2", "raft/distinct_2")

@@ -157,9 +157,9 @@ class PpoMethodConfig(RlMethodConfig):
     )
     missing_eos: str = opt(
         "auto",
-        "treatment of truncated responses; none; last: rank them below finished ones; ignore: mask them out of the"
-        " loss; set:VALUE: like last, and score them at most this; subtract:VALUE lowers the score; auto = last if a"
-        " learned reward is trained on and the initial policy ends most responses",
+        "treatment of truncated responses; none; last: rank them below finished ones in training; ignore: mask them"
+        " out of the loss; set:VALUE: like last, and score them at most this; subtract:VALUE lowers the score; auto ="
+        " last if a learned reward is trained on and the initial policy ends most responses",
     )
     overlong_tokens: int = opt(
         0,
@@ -192,8 +192,8 @@ class PpoMethodConfig(RlMethodConfig):
     )
     result: Literal["best", "last"] = opt(
         "best",
-        "policy saved as model/; best: the last one, unless an earlier one beats it on held-out prompts by more than"
-        " the standard error of their difference, and the other one is saved too; last: the last one",
+        "policy saved as model/; best: the last eligible one, unless the best one beats it on held-out prompts by two"
+        " standard errors, and the others are saved too; last: the last one",
         before="last",
     )
     keep_final_state: bool = opt(
@@ -369,9 +369,14 @@ class PpoConfig(RewardMaximizingConfig):
         # With result=last, an alarm chooses by the reward alone, as it did in release 0.4.0.
         if measure == "reward" and self.scoring.penalizes_length and (ppo.result == "best" or not stops):
             measure = "score"
-        if ppo.result == "last":
-            return SelectionPlan(measure, "last", keeps_best=stops, saves_best=False)
-        return SelectionPlan(measure, "paired", keeps_best=self.has_held_out and measure is not None)
+        chooses = ppo.result == "best"
+        return SelectionPlan(
+            measure,
+            chooses,
+            keeps_best=(self.has_held_out and measure is not None) if chooses else stops,
+            saves_best=chooses,
+            enforces_own_limits=self.eval.select_by is None and self.defaults_of is None,
+        )
 
     def eval_interval(self, num_prompts: int) -> int:
         """`auto` depends on counts and not on the clock, so that a run and its result can be repeated."""

@@ -61,13 +61,14 @@ class RaftMethodConfig(RlMethodConfig):
     )
     missing_eos: Literal["auto", "none", "last"] = opt(
         "auto",
-        "last: rank truncated responses below finished ones; auto = last if a learned reward is trained on and the"
-        " initial policy ends most responses",
+        "last: rank truncated responses below finished ones in training; auto = last if a learned reward is trained on"
+        " and the initial policy ends most responses",
         before="none",
     )
     result: Literal["best", "last"] = opt(
         "best",
-        "policy saved as model/: best on held-out prompts (see eval.select_by), or last; the other one is saved too",
+        "policy saved as model/; best: the last eligible one, unless the best one beats it on held-out prompts by two"
+        " standard errors, and the others are saved too; last: the last one",
     )
     keep_models: bool = opt(False, "save the model of every iteration in models/")
 
@@ -206,8 +207,14 @@ class RaftConfig(RewardMaximizingConfig):
 
     @property
     def selection(self) -> SelectionPlan:
-        rule: Literal["highest", "last"] = "highest" if self.raft.result == "best" else "last"
-        return SelectionPlan(self.selected_measure, rule, keeps_best=self.has_held_out)
+        chooses = self.raft.result == "best"
+        return SelectionPlan(
+            self.selected_measure,
+            chooses,
+            keeps_best=self.has_held_out,
+            enforces_own_limits=self.eval.select_by is None,
+            names_iteration=chooses,
+        )
 
     @property
     def legacy_kl_samples(self) -> int:

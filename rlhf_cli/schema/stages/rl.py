@@ -214,15 +214,19 @@ class SelectionPlan(NamedTuple):
 
     Attributes:
         measure: The held-out metric to maximize, without its prefix `eval_`; None if the run has no reward.
-        rule: "highest" takes the best evaluation; "paired" only if the last policy is clearly beaten; "last" never.
+        chooses: The result may be an earlier policy; False with result=last.
         keeps_best: The weights of the best evaluation are kept.
         saves_best: They become best_policy/ if they are not the result.
+        enforces_own_limits: A limit of collapse that the user has set makes a policy ineligible, beside its alarm.
+        names_iteration: The final metrics have `best_iteration` even if the result is the last policy.
     """
 
     measure: str | None
-    rule: Literal["highest", "paired", "last"]
+    chooses: bool
     keeps_best: bool
     saves_best: bool = True
+    enforces_own_limits: bool = True
+    names_iteration: bool = False
 
 
 @dataclass
@@ -278,12 +282,18 @@ class RlConfig(TrainingStageConfig, Options):
         """The value of `alarms.reward_gain`, in standard deviations."""
         assert self.alarms is not None
         limit = self.alarms.reward_gain
-        return AUTO_GAIN if isinstance(limit, Unset) and self.evaluates_kl else float(limit)
+        is_lowered = isinstance(limit, Unset) and self.evaluates_kl and self.defaults_of is None
+        return AUTO_GAIN if is_lowered else float(limit)
 
     @property
     def has_learned_reward(self) -> bool:
         """Whether a model's opinion is trained on, whose errors a policy can exploit."""
         return any(source.weight and (source.is_model or source.type == "judge") for source in self.reward.sources)
+
+    @property
+    def limits_kl(self) -> bool:
+        """Whether a policy beyond the automatic limit on the KL is ineligible."""
+        return self.has_learned_reward and self.alarms is not None and not self.alarms.has_gain_limit
 
     @property
     def evaluates_on_change(self) -> bool:

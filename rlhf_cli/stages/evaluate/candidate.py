@@ -9,7 +9,7 @@ import numpy as np
 
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.rl.evaluation.selection import Evaluation, leads
+from rlhf_cli.rl.evaluation.record import Evaluation
 from rlhf_cli.rl.responses import Questions
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import ReadModelConfig
@@ -53,6 +53,5 @@ class Candidate:
 
     def leads(self, other: Candidate, measure: str) -> np.ndarray:
         """Return the lead of each response over each of the other policy's to the same prompt, (N, K x K)."""
-        assert self.evaluation is not None
-        assert other.evaluation is not None
-        return leads(self.evaluation, other.evaluation, measure, self.values(measure).shape[1]).numpy()
+        leads: np.ndarray = self.values(measure)[:, :, None] - other.values(measure)[:, None, :]
+        return leads.reshape(len(leads), -1)

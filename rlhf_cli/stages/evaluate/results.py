@@ -15,7 +15,6 @@ from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import pairwise_accuracy, pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
-from rlhf_cli.rl.evaluation.selection import on_one_floor
 from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.run.steps import origin_of
 from rlhf_cli.runtime.output.display import Display
@@ -66,7 +65,7 @@ def summarise(config: EvaluateConfig, candidates: Sequence[Candidate]) -> dict[s
 
 
 def score_measure(config: EvaluateConfig) -> str:
-    """As in a run's evaluations, the score is on the sources' scale unless there are length penalties."""
+    """Return the measure that includes all rules and penalties, as in a run's evaluations."""
     return "score" if config.scoring.penalizes_length else "reward"
 
 
@@ -129,17 +128,14 @@ def metrics_of(config: EvaluateConfig, candidate: Candidate, first: Candidate) -
 
 def to_rows(config: EvaluateConfig, candidates: Sequence[Candidate]) -> list[dict[str, Any]]:
     """Return responses.jsonl: the policies' responses side by side, with the columns of `rlhf score`."""
-    evaluations = [candidate.evaluation for candidate in candidates if candidate.evaluation]
-    # Readers subtract the scores of different policies. Without by_source, the report draws its gains from them.
-    floors = [evaluations] if evaluations and _shows_sources(config) else [[each] for each in evaluations]
-    values = [row for sharing in floors for row in on_one_floor(sharing, score_measure(config))]
+    values = [each.evaluation["values"][score_measure(config)] for each in candidates if each.evaluation]
     rows = []
     for number in range(len(candidates[0].samples)):
         prompt, sample = divmod(number, config.evaluate.samples_per_prompt)
         for index, candidate in enumerate(candidates):
             scores: dict[str, Any] = {}
             if candidate.scores:
-                scores["score"] = nan_to_none(values[index][number])
+                scores["score"] = values[index][number]
                 if _shows_sources(config):
                     apart = candidate.scores.by_source.items()
                     scores["by_source"] = {name: nan_to_none(values[number]) for name, values in apart}
@@ -159,8 +155,6 @@ def show(display: Display, evaluation: dict[str, Any], candidates: Sequence[Cand
     table = comparison(evaluation, title)
     for part in in_parts(table, display.console.width) if len(candidates) > SIDE_BY_SIDE else [table]:
         display.grid(part)
-    if evaluation["win_rates"] and any(each.evaluation and each.evaluation["tiers"] for each in candidates):
-        display.say("Responses that rank last follow their policy's worst one in its reward, but not in its gain.")
     if asked := evaluation.get(JUDGE):
         display.say("judge: " + ", ".join(f"{name.replace('_', ' ')} {value}" for name, value in asked.items()))
     if position := evaluation.get(POSITION):

@@ -52,7 +52,7 @@ from rlhf_cli.reward.judge.position import BothOrders, position_bias
 from rlhf_cli.reward.rewards import Rewards, nan_to_none, open_rewards
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, shape
 from rlhf_cli.reward.source import ScoredText, group_indices, pack_groups, scored_response
-from rlhf_cli.rl.evaluation.selection import evaluation_of
+from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.rl.forward import ResponseBatch, measure_tokens, predict_tokens
 from rlhf_cli.rl.responses import (
     Questions,
@@ -318,6 +318,7 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
             scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)
         candidate.reward_stats = scored.get("stats", {})
         record_scores(config, candidate, scored["by_source"], candidates[0])
+    apply_floor([candidate.evaluation for candidate in candidates if candidate.evaluation])
     totals = torch.cat([candidate.scores.total for candidate in candidates if candidate.scores])
     if count := int(totals.isnan().sum()):  # also among scores that an earlier release has stored
         notify("unscored", f"{count} of {len(totals)} responses are unscored", subject="responses")
@@ -329,11 +330,10 @@ def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[
     values = {name: torch.from_numpy(np.array(column, np.float64)) for name, column in by_source.items()}
     moments = first.scores.moments if first.scores else NO_MOMENTS
     candidate.scores = shape(plan, values, [Response.of(sample) for sample in candidate.samples], moments, True)
-    candidate.evaluation = evaluation_of(0, candidate.scores, plan.penalizes_length, first.evaluation)
+    candidate.evaluation = evaluation_of(0, candidate.scores, plan.penalizes_length)
     for name, column in by_source.items():  # a single source is shown as it is, also for a crash
         candidate.evaluation["values"][f"reward/{name}"] = column
         candidate.evaluation["tiers"].pop(f"reward/{name}", None)
-        candidate.evaluation["compared"].pop(f"reward/{name}", None)
 
 
 def score_texts(

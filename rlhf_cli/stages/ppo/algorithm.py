@@ -52,6 +52,7 @@ from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
 
 SUMMARY = (
+    "train_reward",
     "objective/scores",
     "objective/kl",
     "objective/kl_stderr",

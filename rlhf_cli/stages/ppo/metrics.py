@@ -38,7 +38,7 @@ def report_iteration(
     line |= engine_gap(batch) if models.engine_name == "vllm" else {}
     critic = {EXPLAINED: line[EXPLAINED]} if EXPLAINED in line else {}
     kl = Mean(line["objective/kl"], line.get("objective/kl_stderr"), int(line["objective/kl_samples"]))
-    loop.monitor.watch(watched_metrics(kl, line, samples, scores) | critic, samples, scores)
+    loop.monitor.watch(watched_metrics(kl, line, samples, scores) | critic, samples)
     symptoms = find_symptoms(config, samples, scores, loop.models.bundle.template.name)
     if config.ppo.has_own_advantage and batch.advantages.any():
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
@@ -79,6 +79,7 @@ def objective_metrics(batch: RolloutBatch, scores: Scores, kl_coef: float, rewar
         "objective/scores": known.mean().item(),
         "objective/scores_std": known.std().item() if len(known) > 1 else 0.0,
         "objective/ref_perplexity": math.exp(min(700.0, -masked_sum(reference, keep).item() / int(keep.sum()))),
+        "train_reward": scores.plain_reward.nanmean().item(),
         "objective/reward": scores.total.nanmean().item(),
     }
     return metrics | reward_metrics(scores)
@@ -127,7 +128,7 @@ def lag_metrics(batch: RolloutBatch, cap: float | None) -> dict[str, float]:
 def progress_line(line: dict[str, float], has_reward: bool) -> dict[str, str]:
     """The metrics of the iteration's row, by label."""
     return {
-        **({"reward": f"{line['objective/scores']:.3f}"} if has_reward else {}),
+        **({"reward": f"{line['train_reward']:.3f}"} if has_reward else {}),
         "KL": str(with_error(line["objective/kl"], line.get("objective/kl_stderr"), 2)),
         "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",

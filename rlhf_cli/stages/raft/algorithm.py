@@ -56,6 +56,7 @@ from rlhf_cli.supervised.text import TextObjective, TextReader
 
 ITERATIONS = "models"  # directories of further policies in a run
 SUMMARY = (
+    "train_reward",
     "raft/reward_policy",
     "raft/reward_selected",
     "raft/kl",

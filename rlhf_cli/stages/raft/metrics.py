@@ -35,9 +35,9 @@ def report_iteration(
     text = text_metrics(unranked, loop.models.bundle.tokenizer, loop.models.vocab_size)
     line |= sample_metrics(selection, config) | {RENAMED.get(name, name): value for name, value in text.items()}
     without_kl = scores._replace(score=scores.task_score)
-    loop.monitor.watch(watched_metrics(mean_of(selection.kl.tolist()), text, samples, without_kl), unranked, scores)
+    loop.monitor.watch(watched_metrics(mean_of(selection.kl.tolist()), text, samples, without_kl), unranked)
     shown = {
-        "reward": f"{line['raft/reward_policy']:.3f}",
+        "reward": f"{line['train_reward']:.3f}",
         "KL": str(with_error(line["raft/kl"], line.get("raft/kl_stderr"), 2)),
         "selected": f"{line['raft/reward_selected']:.3f}",
         "length": f"{line['raft/length']:.0f}",
@@ -80,6 +80,7 @@ def sample_metrics(selection: Selection, config: RaftConfig) -> dict[str, float]
     num_compared = min(BLEU_RESPONSES, config.raft.samples_per_prompt)
     compared = [[text.tolist() for text in texts[i : i + num_compared]] for i in own[:BLEU_PROMPTS]]
     return reward_metrics(scores, own) | {
+        "train_reward": scores.plain_reward[own].nanmean().item(),
         "raft/reward_policy": known.mean().item(),
         "raft/reward_policy_std": known.std().item() if len(known) > 1 else 0.0,
         "raft/reward_selected": ((rewards[chosen] * weights).sum() / weights.sum()).item(),

@@ -20,10 +20,12 @@ from rlhf_cli.rl.alarms import (
     KL,
     LENGTH,
     SEPARATORS,
+    exceeded_limits,
+    excessive_kl,
     find_alarms,
     watched_in_evaluations,
 )
-from rlhf_cli.schema import AlarmConfig, PpoMethodConfig
+from rlhf_cli.schema import PpoMethodConfig
 from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
@@ -188,8 +190,14 @@ def test_a_critics_first_scale_and_what_it_explains_by_hand() -> None:
 # --- alarms
 
 USUAL = {KL: 1.0, DISTINCT_2: 0.8, SEPARATORS: 0.2, LENGTH: 30.0, ENDED: 0.9}
-WATCHED = {"kl_budget": 10.0, "length_drift": 0.5, "distinct_2_drop": 0.5}
+WATCHED = {"kl_budget": 10.0, "length_drift": 0.5, "distinct_2_drop": 0.5, "separator_drop": 0.5, "ended_drop": 0.5}
 ALL = ["kl_budget", "distinct_2_drop", "separator_drop", "ended_drop", "length_drift"]
+
+
+def alarms_for(watched, **limits):
+    config = monitor_of(alarms=limits).config
+    symptoms = excessive_kl(watched, config.alarms, "ppo") | exceeded_limits(watched, config.alarms, "ppo")
+    return find_alarms(symptoms, watched, config)
 
 
 @pytest.mark.parametrize(
@@ -203,7 +211,7 @@ def test_a_collapse_is_noticed_in_a_run_of_few_iterations(metric: str, values: l
     for value in values:
         monitor.watch(USUAL | {metric: value})
         watched = monitor.state.watched
-        found.append(len(find_alarms(watched, monitor.config.alarms, "raft")))
+        found.append(len(alarms_for(watched, kl_budget=25, distinct_2_drop=0.5)))
     assert found == [0, 0, 0, 0, 1]
     assert [line[metric] for line in watched] == [values[0], *values[-3:]], "what lies between is forgotten"
 
@@ -211,19 +219,19 @@ def test_a_collapse_is_noticed_in_a_run_of_few_iterations(metric: str, values: l
 def test_an_evaluation_is_compared_in_the_metrics_that_it_has() -> None:
     first = {"eval_reward": 0.1, "eval_distinct_2": 0.9, "eval_length": 30.0, "eval_ended": 1.0}
     last = {"eval_reward": 0.9, "eval_distinct_2": 0.3, "eval_length": 96.0, "eval_ended": 0.2}
-    settings = AlarmConfig(length_drift=1.0)
+    settings = {"distinct_2_drop": 0.35, "ended_drop": 0.5, "length_drift": 1.0}
     before, now = watched_in_evaluations(first, last, [])
-    found = find_alarms([before, now], settings, "raft")
+    found = alarms_for([before, now], **settings)
     assert list(found) == ["distinct_2_drop", "ended_drop", "length_drift"]
-    assert find_alarms([before, before], settings, "raft") == {}
-    assert find_alarms([{}, {}], settings, "raft") == {}, "of a run without held-out prompts"
+    assert alarms_for([before, before], **settings) == {}
+    assert alarms_for([{}, {}], **settings) == {}, "of a run without held-out prompts"
 
 
 def test_a_reward_that_falls_while_the_penalized_score_rises_is_no_divergence():
     first = {"iteration": 0, "values": {"reward": [5, 6], "score": [0, 1]}, "tiers": {}, "scale": [0, 1]}
     last = first | {"iteration": 1, "values": {"reward": [3, 4], "score": [2, 3]}}
     watched = watched_in_evaluations({"eval_ended": 1.0}, {"eval_ended": 0.0}, [first, last])
-    assert list(find_alarms(watched, AlarmConfig(), "ppo")) == ["ended_drop"]
+    assert list(alarms_for(watched, ended_drop=0.5)) == ["ended_drop"]
 
 
 @pytest.mark.parametrize(
@@ -233,8 +241,8 @@ def test_a_reward_that_falls_while_the_penalized_score_rises_is_no_divergence():
 def test_a_run_has_diverged_if_a_symptom_comes_with_a_clear_fall_of_the_reward(reward, kl, expected):
     """The error of the difference is 0.5."""
     watched = [USUAL | {"reward": 0.0, "reward_stderr": 0.3}, USUAL | {"reward": reward, "reward_stderr": 0.4, KL: kl}]
-    assert list(find_alarms(watched, AlarmConfig(kl_budget=25), "ppo")) == expected
-    assert ("diverged" in find_alarms(watched, AlarmConfig(), "ppo")) == ("diverged" in expected)
+    assert list(alarms_for(watched, kl_budget=25)) == expected
+    assert ("diverged" in alarms_for(watched)) == ("diverged" in expected)
 
 
 @pytest.mark.parametrize(
@@ -248,11 +256,11 @@ def test_a_run_has_diverged_if_a_symptom_comes_with_a_clear_fall_of_the_reward(r
     ],
 )
 def test_what_goes_off(settings: dict[str, float], newest: dict[str, float], expected: list[str]) -> None:
-    found = find_alarms([USUAL, *[USUAL | newest] * 2], AlarmConfig(**settings), "ppo")  # type: ignore[arg-type]
+    found = alarms_for([USUAL, *[USUAL | newest] * 2], **settings)
     assert list(found) == expected
     assert all(f"ppo.alarms.{name}" in what for name, what in found.items()), "each names its option"
     rare = USUAL | {ENDED: 0.29}
-    assert not find_alarms([rare, rare | {ENDED: 0.0}], AlarmConfig(), "ppo"), "a fall that may be chance"
+    assert not alarms_for([rare, rare | {ENDED: 0.0}], ended_drop=0.5), "a fall that may be chance"
 
 
 def test_what_ppo_alone_looks_at() -> None:

@@ -39,15 +39,14 @@ def low(completions, **columns):
     return [len(response) / 10 - 50 for response in completions]
 
 def collapsing(completions, trainer_state, **columns):
-    from rlhf_cli.rl import metrics
-    from rlhf_cli.rl.evaluation import held_out
+    from rlhf_cli.rl.evaluation import held_out, signs
 
-    def text_metrics(*arguments):
-        held_out.text_metrics = metrics.text_metrics
-        return metrics.text_metrics(*arguments) | {"text/blank_rate": 1.0}
+    def count_signs(responses, baseline):
+        held_out.count_signs = signs.count_signs
+        return signs.count_signs([response._replace(text="") for response in responses], baseline)
 
     if trainer_state.global_step == 3:
-        held_out.text_metrics = text_metrics
+        held_out.count_signs = count_signs
     return [[0, 5, 2, 9][trainer_state.global_step] + letters(response) for response in completions]
 
 def falling(completions, trainer_state, **columns):
@@ -111,7 +110,7 @@ def test_the_peak_of_the_gold_is_delivered_until_a_longer_run_beats_it(ppo, root
     status.main([str(whole)])
     for text in (said(whole), (whole / "model/README.md").read_text(), capsys.readouterr().out):
         assert "the policy from iteration 1 of 2" in text
-        assert "optimistic" in text
+        assert "because it beats the last policy by" in " ".join(text.split())
         assert "the last policy is worse than the initial one" in text
 
     evaluated = rows(whole / "samples/eval_00000002.jsonl")
@@ -141,7 +140,7 @@ def test_no_policy_after_a_reward_models_limit_is_delivered_also_after_a_kill(pp
     assert alarms(whole)["reward_gain"] == 1
     assert not equal(weights(whole), weights(whole, "last_policy"))
     for text in (said(whole), (whole / "model/README.md").read_text()):
-        assert "up to iteration 1" in text
+        assert "ppo.alarms.reward_gain" in text
     ppo.run(cut, *options, phase="end", iteration=1, how="kill")
     ppo.run(cut, *options)
     assert_same_run(whole, cut, "model", "last_policy")
@@ -163,7 +162,7 @@ def test_the_last_sound_policy_is_saved_when_a_run_collapses_also_after_a_kill(p
     run(tmp_path / "short", *options, "ppo.num_iterations=2", "ppo.result=last")
     assert run(whole, *options, "ppo.num_iterations=3")["best_iteration"] == 1
     assert equal(weights(whole, "last_sound_policy"), weights(tmp_path / "short"))
-    assert "has collapsed (blank_rise)" in (whole / "model/README.md").read_text()
+    assert re.search(r"ineligible: a further \d+% of the responses are blank", (whole / "model/README.md").read_text())
     run(cut, *options, "ppo.num_iterations=3", phase="end", iteration=2, how="kill")
     run(cut, *options, "ppo.num_iterations=3")
     assert_same_run(whole, cut, "model", "last_sound_policy", "last_policy")
@@ -191,7 +190,7 @@ def test_unscored_responses_are_not_compared(ppo, root, tmp_path):
     assert first["reward"] == first["score"] == [None] * 9
     assert last["reward"] == [None] * 2 + [-90] * 7
     assert last["score"][:2] == [None] * 2
-    assert set(last["score"][2:]) <= {0, -1}, "normalized by the real rewards, less the penalty"
+    assert set(last["score"][2:]) <= {-90, -91}, "the real rewards, less the penalty"
     evaluated = rows(run_dir / "samples/eval_00000001.jsonl")
     assert {(row["score"], row["reference"]) for row in evaluated} == {(None, "x"), (-90, "x")}
     assert fmean(row["tokens"] for row in evaluated) == pytest.approx(metrics["eval_length"])

@@ -1,0 +1,124 @@
+"""Signs of collapse. Each is counted by itself, as a fraction of the responses, and compared with the start."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from statistics import fmean
+from typing import NamedTuple, TypedDict
+
+from rlhf_cli.ops.diversity import repetition
+from rlhf_cli.reward.shaping import Response
+
+# A sign has the name of its alarm and of its option.
+LOOPS = "repetition_rise"
+BLANK = "blank_rise"
+UNFINISHED = "ended_drop"
+PHRASE = "overlap_rise"
+SHORT = "length_drop"
+
+PHRASE_WORDS = 4
+LOOP_REPETITION = 0.5  # a response loops if more of its 4-grams of tokens repeat an earlier one
+RARE_PHRASE = 0.02  # of the initial responses; rarer phrases are not stored
+# In scripts without spaces (Thai, Lao, Burmese, Khmer, Japanese and Chinese), each character counts as a word.
+UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
+MARKS = "\u0300-\u036f\u064b-\u065f\u0900-\u0dff'’"  # accents and vowel signs, which \w does not match
+WORD = re.compile(rf"[{UNSPACED}]|\w(?:[^\W{UNSPACED}]|[{MARKS}])*")
+
+
+class Sign(NamedTuple):
+    """A sign of collapse.
+
+    Attributes:
+        predicate: Completes "the responses ...".
+        limit: A greater rise makes a policy ineligible under a learned reward.
+        warning_level: A greater rise raises the alarm, unless it may be chance.
+        may_be_intended: A reward function can rightly ask for it, as for a format or a short answer.
+    """
+
+    predicate: str
+    limit: float
+    warning_level: float
+    may_be_intended: bool = False
+
+    def describe(self, rise: float) -> str:
+        return f"a further {rise:.0%} of the responses {self.predicate}"
+
+
+SIGNS = {
+    LOOPS: Sign("loop", 0.25, 0.1),
+    BLANK: Sign("are blank", 0.25, 0.1),
+    UNFINISHED: Sign("are unfinished", 0.25, 0.25),
+    PHRASE: Sign("share one phrase", 0.75, 0.75, may_be_intended=True),
+    SHORT: Sign("have fewer than four words", 0.75, 0.75, may_be_intended=True),
+}
+
+
+class Baseline(TypedDict):
+    """The fraction of the initial policy's responses with each sign, and with each phrase that several share."""
+
+    signs: dict[str, float]
+    phrases: dict[str, float]
+
+
+class SignCounts(NamedTuple):
+    """The signs of each response, and the rise of each sign's fraction since the start."""
+
+    by_response: list[list[str]]
+    rises: dict[str, float]
+
+
+def baseline_of(responses: Sequence[Response]) -> Baseline:
+    """Measure the initial policy's responses."""
+    shared = _shared_phrases([_phrases(response.text) for response in responses])
+    signs = [_own_signs(response) for response in responses]
+    return Baseline(
+        signs={name: fmean(name in own for own in signs) for name in SIGNS},
+        phrases={phrase: shared[phrase] for phrase in sorted(shared) if shared[phrase] >= RARE_PHRASE},
+    )
+
+
+def count_signs(responses: Sequence[Response], baseline: Baseline) -> SignCounts:
+    """Compare responses with the initial policy's.
+
+    The shared phrase is the one that has spread most, so an opening that all responses always had hides no new one.
+    """
+    signs = [_own_signs(response) for response in responses]
+    rises = {name: fmean(name in own for own in signs) - baseline["signs"][name] for name in SIGNS}
+    phrases = [_phrases(response.text) for response in responses]
+    spread = ((now - baseline["phrases"].get(text, 0.0), text) for text, now in _shared_phrases(phrases).items())
+    rises[PHRASE], phrase = max(spread, default=(0.0, ""))
+    for own, own_phrases in zip(signs, phrases, strict=True):
+        if rises[PHRASE] > SIGNS[PHRASE].limit and phrase in own_phrases:
+            own.append(PHRASE)
+    return SignCounts(signs, {name: round(rise, 9) for name, rise in rises.items()})  # 0.55 - 0.3 exceeds 0.25
+
+
+def exceeded_signs(rises: Mapping[str, float], names: Sequence[str]) -> dict[str, str]:
+    """Describe those of the named signs that have risen by more than their limit."""
+    return {name: SIGNS[name].describe(rises[name]) for name in names if rises.get(name, 0.0) > SIGNS[name].limit}
+
+
+def _own_signs(response: Response) -> list[str]:
+    """Name the signs that a response shows without a comparison with others."""
+    has_sign = {
+        LOOPS: repetition([response.text_ids]) > LOOP_REPETITION,
+        BLANK: not response.text.strip(),
+        UNFINISHED: not response.is_finished,
+        SHORT: len(WORD.findall(response.text)) < PHRASE_WORDS,
+    }
+    return [name for name, is_shown in has_sign.items() if is_shown]
+
+
+def _phrases(text: str) -> set[str]:
+    words = WORD.findall(text.lower())
+    return set(map(" ".join, zip(*(words[start:] for start in range(PHRASE_WORDS)), strict=False)))
+
+
+def _shared_phrases(by_response: Sequence[set[str]]) -> dict[str, float]:
+    """Return the fraction of the responses with each phrase that at least two of them have."""
+    counts = Counter[str]()
+    for phrases in by_response:
+        counts.update(phrases)
+    return {phrase: count / len(by_response) for phrase, count in counts.items() if count > 1}
