@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 from rlhf_cli import artifacts, schema
 from rlhf_cli.artifacts import Artifact
 from rlhf_cli.config.stored import read_stored
+from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.export.checkpoints import prepare_checkpoint, prepare_checkpoints
@@ -59,10 +60,12 @@ class Problems(list[Problem]):
             return None
         try:
             prepare_checkpoint(path, read_stored)
-            return question(path, *kinds, **options)
+            model = question(path, *kinds, **options)
         except ModelError as error:
             self.add(key, str(error))
             return None
+        warn_if_untrained(model)
+        return model
 
 
 def is_within(path: str, directories: Sequence[Path]) -> bool:

@@ -1,0 +1,23 @@
+"""Warn when a stage reads the result of an RL run that has delivered its initial policy."""
+
+from __future__ import annotations
+
+from rlhf_cli.artifacts import Artifact
+from rlhf_cli.notices import notify, stored_notices
+from rlhf_cli.schema import STAGES
+
+CODE = "untrained_input"
+
+
+def warn_if_untrained(model: Artifact) -> None:
+    """Check a model that a run has made. A merged or exported model passes the warning on."""
+    manifest = model.manifest
+    stage = STAGES.get(str(manifest.get("stage")))
+    if stage is None:
+        return
+    inherits = not stage.trains and any(notice.name == CODE for notice in stored_notices(manifest))
+    if (manifest.get("metrics") or {}).get("best_iteration") == 0:
+        problem = f"{model.named} holds the initial policy of its run, without any of that run's training"
+        notify(CODE, f"{problem}. `rlhf status` says why, and the run's last_policy/ is the trained one")
+    elif inherits:
+        notify(CODE, f"{model.named} was made from the initial policy of an RL run, without any of that run's training")
