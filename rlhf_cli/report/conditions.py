@@ -106,14 +106,27 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     return sources
 
 
+def selected_measure(run: RunRecord) -> str:
+    """The measure by which an RL run has chosen its policy; see `SelectionPlan.measure`."""
+    select_by = run.settings.get("eval.select_by")
+    selection = run.manifest.get("selection")
+    measure = selection.get("measure") if isinstance(selection, dict) else None
+    return str(measure or (f"reward/{select_by}" if select_by else "reward"))
+
+
+def _truncation_penalty(run: RunRecord) -> object:
+    """The treatment of truncated responses, if it counts in a run's gain. Up to 0.6.0, `last` did so too."""
+    treatment = str(run.settings.get(f"{run.stage}.missing_eos"))
+    had_floor = treatment.lower() == "last" and "eval_gain" not in run.final_metrics
+    return treatment if ":" in treatment or had_floor else None
+
+
 def gain_conditions(run: RunRecord) -> GainConditions:
     """The conditions of an RL run's own gain. Options count as requested, since derived ones depend on the seed."""
     run = _as_requested(run)
     settings = run.settings
     select_by = settings.get("eval.select_by")
-    selection = run.manifest.get("selection")
-    measure = selection.get("measure") if isinstance(selection, dict) else None
-    measure = str(measure or (f"reward/{select_by}" if select_by else "reward"))
+    measure = selected_measure(run)
     sources = reward_sources(run)
     reward: list[object] = [sources[select_by].identity] if select_by in sources else []
     if not reward:
@@ -121,7 +134,7 @@ def gain_conditions(run: RunRecord) -> GainConditions:
         pairs = zip(sources.values(), weights, strict=True)
         reward = [(source.identity, float(weight)) for source, weight in pairs if weight]
         reward += [settings.get(key) or None for key in ("reward.rules", "reward.clip")]
-        reward += [settings.get(f"{run.stage}.{name}") or None for name in ("missing_eos", "overlong_tokens")]
+        reward += [_truncation_penalty(run), settings.get(f"{run.stage}.overlong_tokens") or None]
         reward += [settings.get("reward.normalize") if measure == "score" else None]
     branch = run.info.branch_option
     parent = content_of(run, branch, settings[branch]) if branch and settings.get(branch) else ""

@@ -14,11 +14,11 @@ from statistics import fmean
 from typing import NamedTuple
 
 from rlhf_cli.notices import affecting_result, stored_notices
-from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed
+from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed, selected_measure
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord, attempt
 from rlhf_cli.report.settings import differing_options
 from rlhf_cli.runtime.output.plots import COLOURS, Chart, Curve, as_number
-from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, with_error, with_interval
+from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, truncated, with_error, with_interval
 from rlhf_cli.schema.stages.info import EVAL_REWARD, KL, REWARD
 from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
@@ -102,8 +102,8 @@ def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
     others = [setting for setting in settings if setting not in ordered]
     if others:
         verdicts.append(f"Not ranked, for lack of a gain: {', '.join(setting.label for setting in others)}.")
-    caption = "Held-out gain of the delivered policy ± standard error; KL in nats"
-    head = ["setting", "seeds", "gain", "KL", "max KL", "delivered", "notices"]
+    caption = "Held-out gain of model/ ± standard error, and of the last policy; KL in nats"
+    head = ["setting", "seeds", "gain", "truncated", "last", "KL", "max KL", "delivered", "notices"]
     table = Table(caption, head, [*rows, *(_row("", setting) for setting in others)])
     return Ranking([*ordered, *others], table, verdicts, winners)
 
@@ -167,6 +167,15 @@ def _prompt_gains(before: Responses, after: Responses, column: str) -> dict[Prom
     return {prompt: gain for prompt, gain in gains.items() if gain is not None}
 
 
+def _last_gain(run: RunRecord) -> float | None:
+    """The gain of a finished run's last policy. For releases up to 0.6.0, it is the change of the logged mean."""
+    metrics = run.final_metrics
+    if "eval_gain" in metrics or run.manifest.get("code_changes"):
+        return metrics.get("eval_gain" if run.earlier_result is None else "last_policy_gain")
+    points = run.series(f"eval_{selected_measure(run)}", *EVAL_REWARD)
+    return points[-1].y - points[0].y if points else None
+
+
 def _lead(first: Setting, second: Setting) -> Mean | None:
     """The difference of two gains, prompt by prompt. Equal seeds are paired; a setting with fewer repeats its runs."""
     shared = [seed for seed in first.gains if seed in second.gains]
@@ -223,9 +232,9 @@ def _measured_limits(run: RunRecord) -> tuple[object, object]:
 def _row(prefix: str, setting: Setting) -> list[Cell]:
     finished = [run for run in setting.runs if run.status == "complete"]
 
-    def mean(values: Sequence[float | None]) -> Cell:
+    def mean(values: Sequence[float | None]) -> float | None:
         known = [value for value in values if value is not None]
-        return f"{fmean(known):.2f}" if known else None
+        return fmean(known) if known else None
 
     steps = ", ".join(dict.fromkeys(str(run.delivered) for run in finished))
     totals = "/".join(dict.fromkeys(str(run.num_iterations) for run in finished))
@@ -233,8 +242,10 @@ def _row(prefix: str, setting: Setting) -> list[Cell]:
         prefix + setting.label,
         str(len(setting.gains)),
         setting.gain and with_error(setting.gain.mean, setting.gain.stderr),
-        mean([run.final_metrics.get("eval_kl") for run in finished]),
-        mean([max((point.y for run in setting.runs for point in run.series("eval_kl")), default=None)]),
+        truncated(mean([run.final_metrics.get("eval_ended") for run in finished])),
+        setting.gain and with_error(mean([_last_gain(run) for run in finished]), None),
+        with_error(mean([run.final_metrics.get("eval_kl") for run in finished]), None, 2),
+        with_error(max((point.y for run in setting.runs for point in run.series("eval_kl")), default=None), None, 2),
         f"{steps} of {totals}" if totals else None,
         describe_notices(setting.runs),
     ]

@@ -7,9 +7,9 @@ from datetime import datetime
 from statistics import fmean
 
 from rlhf_cli.report.runs import Group, RunRecord, entries
-from rlhf_cli.runtime.output.plots import Point
+from rlhf_cli.runtime.output.plots import Point, as_number
 from rlhf_cli.runtime.output.score_tables import score_tables
-from rlhf_cli.runtime.output.tables import Cell, Table, with_error
+from rlhf_cli.runtime.output.tables import Cell, Table, gain_cell, with_error
 from rlhf_cli.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 from rlhf_cli.store.manifest import describe_memory_plan
 
@@ -49,6 +49,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "algorithm": lambda run: run.algorithm,
         "iterations": _progress,
         "held-out reward, before → after": reward_change,
+        "gain": _gain,
         "best": _best,
         "reward in training": _last(".3f", *REWARD),
         "KL": _kl,
@@ -77,6 +78,8 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "status": lambda run: run.status,
         "metrics": lambda run: ", ".join(f"{k} {v:.4g}" for k, v in run.final_metrics.items()) or None,
     }
+    if not any(map(_gain, runs)):
+        del policies["gain"]
     if any(AUC in panel.held_out for run in runs for panel in run.panels):
         supervised["AUC"] = _auc
     students = {
@@ -118,6 +121,8 @@ def key_metric(run: RunRecord) -> Cell:
     if run.is_rl:
         rewards = [f"{point.y:.3f}" for point in _up_to_result(run, _comparable(run, *EVAL_REWARD))]
         earlier = "" if run.earlier_result is None else f" (iteration {run.earlier_result})"
+        if gain := _gain(run):
+            return f"gain {gain}{earlier}"
         return f"reward {' → '.join(dict.fromkeys([rewards[0], rewards[-1]]))}{earlier}" if rewards else None
     if (accuracy := _accuracy(run)) is not None:
         return f"accuracy {accuracy}"
@@ -127,6 +132,15 @@ def key_metric(run: RunRecord) -> Cell:
         if (loss := run.last(name)) is not None:
             return f"{label} {loss:.3f}"
     return None
+
+
+def _gain(run: RunRecord) -> Cell:
+    """The gain of the result, or else the newest one, with the source of eval.select_by. Runs log it since 0.7.0."""
+    newest = next((line for line in reversed(run.lines) if "eval_reward" in line), {})
+    numbers = {name: number for name, value in newest.items() if (number := as_number(value)) is not None}
+    gain = gain_cell(run.final_metrics or numbers)
+    source = run.settings.get("eval.select_by")
+    return f"in {source} {gain}" if gain and source else gain
 
 
 def _up_to_result(run: RunRecord, points: list[Point]) -> list[Point]:
@@ -189,6 +203,10 @@ def _change(run: RunRecord, *names: str) -> Cell:
     shown = [with_error(point.y, point.error) for point in _up_to_result(run, points)]
     if run.earlier_result == 0:
         shown *= 2
+    if names == EVAL_REWARD and len(shown) > 1 and "eval_gain" in run.final_metrics:
+        # The logged values may predate an upgrade, or the floor of penalized responses.
+        shown[0] = with_error(run.final_metrics.get("eval_reward_before"), points[0].error)
+        shown[-1] = with_error(run.last("eval_reward"), run.last("eval_reward_stderr"))
     if names == EVAL_REWARD and len(_comparable(run, *names)) < len(points):
         return f"– → {shown[-1]}" if shown else None
     return f"{shown[0]} → {shown[-1] if len(shown) > 1 else '–'}" if shown else None

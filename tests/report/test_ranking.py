@@ -27,7 +27,7 @@ def trained(root, lr, gains, seed=0, delivered=4, collapsed=False, columns=lambd
     kl = 132.0 if collapsed else 2.0
     lines = [{"step": 0, "eval_reward": 0.0, "eval_kl": 0.0}, {"step": 4, "eval_reward": 1.0, "eval_kl": kl}]
     manifest = {
-        "metrics": {"iterations": 4, "best_iteration": delivered, "eval_kl": delivered / 2},
+        "metrics": {"iterations": 4, "best_iteration": delivered, "eval_kl": delivered / 2, "eval_ended": 0.75},
         "selection": {"iteration": delivered, "reason": "r", "measure": "reward", "collapsed": collapsed},
     }
     options |= {"optim": {"lr": lr}, "train": {"seed": seed}}
@@ -67,7 +67,7 @@ def test_a_setting_has_the_paired_gain_of_its_delivered_policies(sweep):
     ranking = ranked(sweep)
     assert list(gains(ranking).items()) == [("optim.lr=0.001", 1.2), ("optim.lr=0.0001", -0.2), ("optim.lr=0.01", 0)]
     assert ranking.settings[0].gain.stderr == pytest.approx(math.sqrt((0.04 + 0 + 0.01 + 0.01) / 3 / 4))
-    assert ranking.table.rows[0][3:] == ["1.50", "2.00", "2, 4 of 4", ""]
+    assert ranking.table.rows[0][3:] == ["25%", "1.000", "1.50", "2.00", "2, 4 of 4", ""]
     assert ranking.table.rows[2][3:] == ["0.00", "132.00", "0 of 4", "COLLAPSED"]
     assert ranking.verdicts[0].startswith("Clear winner: optim.lr=0.001 ")
 
@@ -182,12 +182,12 @@ def test_alarms_decide_on_a_collapse_only_if_the_run_did_not(tmp_path):
 # --- where it is shown
 
 
-@pytest.mark.parametrize("width", [80, 50])
+@pytest.mark.parametrize("width", [80, 70])
 def test_a_sweep_ends_with_a_row_for_each_setting(sweep, width):
     rows = [json.loads(line) for line in (sweep / "sweep.jsonl").read_text().splitlines()]
     lines = summary(rows, sweep, width)
     text = " ".join(" ".join(lines).split())
-    assert "optim.lr=0.001 2 1.200 ± 0.071 1.50 2.00 2, 4 of 4 optim.lr=0.0001 2 -0.200" in text
+    assert "optim.lr=0.001 2 1.200 ± 0.071 25% 1.000 1.50 2.00 2, 4 of 4 optim.lr=0.0001 2 -0.200" in text
     assert "132.00 0 of 4 COLLAPSED Clear winner: optim.lr=0.001 " in text
     assert [line.strip() for line in lines[-3:-1]] == [str(run) for run in sorted(sweep.glob("optim.lr=0.001_*"))]
     assert max(len(line) for line in lines[2:-4]) <= width

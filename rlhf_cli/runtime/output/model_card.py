@@ -25,6 +25,7 @@ from rlhf_cli.models.heads.pooled_head import POOLED
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.notices import Notice, affecting_result, notify, stored_notices
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
+from rlhf_cli.runtime.output.tables import gain_cell, measure_name, with_error
 from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
 from rlhf_cli.schema.stages.info import CONTINUED, applying
 from rlhf_cli.store.layout import ADAPTER, CONFIG
@@ -351,6 +352,11 @@ def _selections(stages: Sequence[Stage]) -> Iterator[str]:
     for number, stage in enumerate(stages, start=1):
         if selection := stage.manifest.get("selection"):
             yield f"The result of stage {number} is {_plain(selection['reason'])}"
+            metrics = stage.manifest.get("metrics") or {}
+            if gain := gain_cell(metrics):
+                last = with_error(metrics.get("last_policy_gain"), metrics.get("last_policy_gain_stderr"))
+                sentence = f"Held-out gain in {_plain(measure_name(selection['measure']))}: {gain}."
+                yield f"{sentence} The last policy's gain is {last}." if last else sentence
         for text in dict.fromkeys(map(_public_text, affecting_result(stored_notices(stage.manifest)))):
             yield f"Warning for stage {number}: {text}"
 
@@ -400,7 +406,9 @@ def _results(stages: Sequence[Stage]) -> list[str]:
     ]
     note = f"Metrics of stage {trained[-1]}" + (", before the merge." if trained[-1] < len(stages) else ".")
     if any(name.startswith("eval_") for name in metrics):
-        which = "best" if metrics.keys() & {"best_step", "best_iteration"} else "last"
+        which = "best" if "best_step" in metrics else "last"
+        if "best_iteration" in metrics:
+            which = "delivered policy's"
         note += f" The `eval_` metrics are from its {which} evaluation, or its first if they end in `_before`."
     if "alignment_tax" in metrics:
         note += " `alignment_tax` is the increase of the loss on held-out text during that stage, in nats per token."

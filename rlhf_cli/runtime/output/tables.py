@@ -21,7 +21,6 @@ GAIN = "gain"  # of a reward over the first policy, as gain or gain/NAME
 SIDE_BY_SIDE = 4  # policies that get a column each; more get a row each
 NAMES = {
     "kl": "KL to the baseline",
-    "ended": "finished",
     "length": "tokens",
     "distinct_2": "distinct-2",
     JUDGE: "wins by the judge",
@@ -88,14 +87,19 @@ def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
         return [with_error(metrics.get(measure), metrics.get(f"{measure}_stderr")) for metrics in policies.values()]
 
     rows: list[list[Cell]] = []
+    num_reward_rows = 0
     for measure in dict.fromkeys(name for metrics in policies.values() for name in metrics):
-        if not measure.endswith("_stderr") and not measure.startswith(GAIN):
+        if not measure.endswith("_stderr") and not measure.startswith(GAIN) and measure != "ended":
             name = NAMES.get(measure, measure.removeprefix(f"{REWARD}/").replace(f"{ACCURACY}/", "accuracy of "))
             rows.append([name, *means(measure)])
             if measure.startswith(REWARD) and any(gains := means(GAIN + measure.removeprefix(REWARD))):
                 rows.append([f"gain in {name}", *gains])
             if measure.startswith(REWARD) and win_rates:
                 rows.append([f"wins by {name}", *wins(measure)])
+            if measure.startswith(REWARD):
+                num_reward_rows = len(rows)
+    if any(fractions := [truncated(metrics.get("ended")) for metrics in policies.values()]):
+        rows.insert(num_reward_rows, ["truncated", *fractions])
     if any(JUDGE in rates for rates in win_rates.values()):
         rows.append([NAMES[JUDGE], *wins(JUDGE)])
         rates = [win_rates.get(policy, {}).get(JUDGE, {}) for policy in policies]
@@ -110,6 +114,11 @@ def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
         head = ("", "step", *head[1:])
         by_policy = [(name, step, *cells) for (name, *cells), step in zip(by_policy, steps, strict=True)]
     return Table(caption, head, by_policy)
+
+
+def truncated(ended: float | None) -> Cell:
+    """Return the fraction of truncated responses, given that of the finished ones."""
+    return None if ended is None else f"{1 - ended:.0%}"
 
 
 def in_parts(table: Table, width: int) -> list[Table]:
@@ -152,6 +161,14 @@ def with_interval(gain: Mean) -> str:
     digits = max(3, min(8, 1 - math.floor(math.log10(width or 1))))
     interval = f"{gain.mean - width:.{digits}f} to {gain.mean + width:.{digits}f}"
     return f"{gain.mean:+.{digits}f} ({interval})".replace(" ", "\u00a0")
+
+
+def gain_cell(metrics: Mapping[str, float]) -> Cell:
+    """Return an RL run's gain with its standard error and the truncated fraction; None if the metrics have no gain."""
+    gain = with_error(metrics.get("eval_gain"), metrics.get("eval_gain_stderr"))
+    if gain is None or "eval_truncated" not in metrics:
+        return gain
+    return f"{gain}, {metrics['eval_truncated']:.0%} truncated"
 
 
 def measure_name(measure: str) -> str:
