@@ -30,6 +30,7 @@ from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.models.memory.pinned import with_exact_sizes
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
+from rlhf_cli.store.manifest import has_result
 
 POLL_SECONDS = 0.1
 # After a failure the other ranks get this long for reports of their own; some hang in a collective that never ends.
@@ -142,7 +143,9 @@ def start_once(job: NodeJob, stop: StopInput) -> FailureReport | None:
             process.request_stop(run_dir, stop.stop_signal)
         return None
     run_ranks(job, rendezvous, stop)
-    return None if stop.closed or stop.stop_signal else process.requested_restart(run_dir)
+    if stop.closed or stop.stop_signal or has_result(run_dir):
+        return None
+    return process.requested_restart(run_dir)
 
 
 def _clear_failed_start(job: NodeJob) -> None:

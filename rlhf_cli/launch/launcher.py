@@ -26,11 +26,13 @@ from typing import IO, NamedTuple
 
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem, tell
 from rlhf_cli.launch.agent import NodeJob
+from rlhf_cli.launch.late_failure import report_late_failure
 from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
 from rlhf_cli.launch.signals import handling_signals, reported_signal
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
 from rlhf_cli.schema import LaunchConfig
+from rlhf_cli.store.manifest import has_result
 
 POLL_SECONDS = 0.05
 # timeout(1) and wrappers that pass Ctrl-C on deliver one signal twice, within microseconds; fingers are slower.
@@ -96,7 +98,7 @@ def run_job(run_dir: Path, launch: LaunchConfig | None, module: str = "rlhf_cli.
 
     launch: None for one rank. The failing rank's error is shown to the user, once.
     Exit code: 0, the failing rank's (2 for a request that is wrong, else 1), or 128 + the signal that stopped the job.
-    Where the same command runs on several nodes, all return the same.
+    A failure after the run is complete only warns. Where the same command runs on several nodes, all return the same.
     """
     plan = layout(launch)
     launch = launch or LaunchConfig()
@@ -134,6 +136,12 @@ def run_job(run_dir: Path, launch: LaunchConfig | None, module: str = "rlhf_cli.
         return JobResult(128 + stop_signal, signals=signals)
     # Slurm may have sent its signal to the agents only.
     result = job_result(start, stop_signal or process.requested_stop(run_dir), lost_agents)
+    # A node that never found the others may see the status of an earlier start.
+    has_joined = all(ended.exit_code != EXIT_BAD_REQUEST for ended in lost_agents)
+    if result.failure and has_joined and has_result(run_dir):
+        if plan.node == 0:
+            report_late_failure(run_dir, result.failure, show)
+        return JobResult(EXIT_DONE, signals=signals)
     if result.failure:
         show(f"error: {result.failure}")
     return result._replace(signals=signals)

@@ -14,6 +14,7 @@ from rlhf_cli.runtime.distributed import PHASE, TRAINING
 from rlhf_cli.runtime.process import RestartRequested
 from rlhf_cli.schema import flatten, public, to_dict
 from rlhf_cli.store.layout import OUT_OF_MEMORY
+from rlhf_cli.store.manifest import has_result
 
 VERSION = 1
 MAX_RESTARTS = 6  # for each phase
@@ -64,6 +65,8 @@ def record_failure(run_dir: Path, failures: Failures | None, cause: BaseExceptio
     """
     phase = getattr(cause, PHASE, TRAINING)
     message = f"rank {rank} ran out of memory in {phase}"
+    if has_result(run_dir):
+        return RunFailed(message)
     if failures is None:
         options = "lower train.micro_batch_size, or set model.gradient_checkpointing=true or deepspeed=zero3"
         return RunFailed(f"{message}. Check that no other program uses the GPUs; otherwise {options}")

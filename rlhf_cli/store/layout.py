@@ -9,6 +9,7 @@ CONFIG = "config.json"  # of a full model
 ADAPTER = "adapter_config.json"
 RUN_CONFIG = "config.yaml"
 CHECKPOINTS = "checkpoints"
+PARTIAL_PREFIX = ".tmp-"  # before the name of a checkpoint that is being written or deleted
 ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
 # The folders of a run that can hold a model.
 MODELS = ("model", "last_model", "critic", "last_policy", "best_policy", "last_sound_policy", "averaged_policy")

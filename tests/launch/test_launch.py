@@ -23,6 +23,7 @@ from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch.agent import GRACE_SECONDS, MAX_RESTARTS, NodeJob, NodeMissing, join
 from rlhf_cli.launch.launcher import SAME_SIGNAL_SECONDS, _catch_signals
 from rlhf_cli.runtime.process import FailureReport, rank_log, read_failures, request_stop, write_record
+from rlhf_cli.store.manifest import read_manifest
 from tests.support.launch_case import Job, all_gone, until
 
 pytestmark = pytest.mark.distributed
@@ -113,6 +114,25 @@ def test_all_ranks_start_again_when_one_asks_for_it(tmp_path, num_nodes):
     assert [job.wait() for job in jobs] == [0] * num_nodes
     assert [(tmp_path / f"starts_{rank}").read_text() for rank in (0, 1)] == ["xx", "xx"]
     assert jobs[0].output.count("no memory") == 1
+
+
+@pytest.mark.parametrize(("fault", "num_nodes"), [("restart", 2), ("crash", 1), ("kill", 1)])
+def test_a_failure_after_completion_neither_fails_nor_restarts_the_run(tmp_path, fault, num_nodes):
+    nodes = [{"num_processes": 1, "nodes": 2, "node_rank": node} for node in range(2)] if num_nodes == 2 else [TWO]
+    jobs = [Job(tmp_path, {"do": fault, "rank": 1, "times": 1, "completes": True}, launch) for launch in nodes]
+    assert [job.wait() for job in jobs] == [0] * num_nodes
+    assert jobs[0].log(1).count("rank 1 of 2") == 1, "it was started once"
+    assert "a warning about the result" in jobs[0].output
+    assert not any("error:" in job.output for job in jobs)
+    manifest = read_manifest(tmp_path)
+    assert manifest["status"] == "complete"
+    assert "write_failed" in [alarm["name"] for alarm in manifest["alarms"]]
+    assert not list(tmp_path.glob("checkpoints/*"))
+
+
+def test_a_node_that_finds_no_others_fails_although_an_earlier_start_was_complete(tmp_path):
+    (tmp_path / "manifest.json").write_text('{"status": "complete"}')
+    assert Job(tmp_path, {"do": "talk"}, {"num_processes": 1, "nodes": 2, "node_rank": 1, "timeout": 1}).wait() == 1
 
 
 def test_restarts_are_bounded(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import json
 import os
 import signal
 import sys
@@ -35,6 +36,10 @@ def act(config: dict[str, Any], me: RankProcess, run_dir: Path) -> None:
     (run_dir / f"pid_{me.rank}").write_text(str(os.getpid()))
     (run_dir / f"env_{me.rank}").write_text(yaml.safe_dump({name: os.environ.get(name) for name in ENVIRONMENT}))
     reports = lambda: len(list((run_dir / "logs").glob("error_rank_*.json")))
+    if config.get("completes") and me.rank == config["rank"]:
+        (run_dir / "checkpoints/.tmp-step_00000001").mkdir(parents=True)
+        alarms = [{"name": "worse_than_start", "step": 0, "message": "a warning about the result"}]
+        (run_dir / "manifest.json").write_text(json.dumps({"status": "complete", "alarms": alarms}))
     match config["do"], me.rank == config.get("rank", me.rank):
         case "talk", _:
             print("chatter on stdout")
