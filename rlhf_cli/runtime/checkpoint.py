@@ -15,7 +15,7 @@ import json
 import random
 import shutil
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -29,12 +29,12 @@ from rlhf_cli.files import check_space, digest_file, digest_files, follow_umask,
 from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.store.bases import carry_base, is_base
-from rlhf_cli.store.layout import CHECKPOINTS
+from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX
 
 SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
 LOOP_STATE = "loop_state.json"
 DIGESTS = "digests.json"
-ASIDE, OLD = ".tmp-", ".old-"  # before the name of a checkpoint that is being written, and of one that is replaced
+OLD = ".old-"  # before the name of a checkpoint that is being replaced
 HEADROOM_BYTES = 64 * 2**20  # index, RNG and loop state, and room for the log files beside them
 
 WRITE_FAILURES = (OSError, SafetensorError, RunFailed)  # safetensors reports a full disk as an error of its own
@@ -73,7 +73,7 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
     """
     root = run_dir / CHECKPOINTS
     final = step_dir(run_dir, step)
-    aside = root / f"{ASIDE}{final.name}"
+    aside = root / f"{PARTIAL_PREFIX}{final.name}"
     with failing_together():
         if ranks.is_main:
             num_bytes = sum(part.num_bytes for part in parts.values())
@@ -145,9 +145,11 @@ def superseded(run_dir: Path, step: int, keep: int) -> list[Path]:
 
 def remove(path: Path) -> None:
     """Delete a checkpoint. It is renamed first, so that a kill leaves nothing that looks like a checkpoint."""
-    temp_dir = path.with_name(ASIDE + path.name)
+    temp_dir = path.with_name(PARTIAL_PREFIX + path.name)
     shutil.rmtree(temp_dir, ignore_errors=True)
-    shutil.rmtree(path.rename(temp_dir))
+    with suppress(OSError):  # a full disk may have no space for the new name
+        path = path.rename(temp_dir)
+    shutil.rmtree(path)
 
 
 @contextmanager
@@ -178,7 +180,7 @@ def newest_valid(run_dir: Path) -> Path | None:
             shutil.rmtree(leftover)
         else:
             leftover.rename(final)  # killed between the two renames of `put_in_place`
-    for leftover in root.glob(f"{ASIDE}step_*"):
+    for leftover in root.glob(f"{PARTIAL_PREFIX}step_*"):
         shutil.rmtree(leftover)
     found = newest_first(run_dir)
     for path, older in zip_longest(found, found[1:]):

@@ -2,29 +2,24 @@
 
 import json
 import os
-from multiprocessing.connection import wait
 from unittest import mock
 
 import pytest
 import torch
 
-from rlhf_cli.config.run_dir import freeze
-from rlhf_cli.launch import worker
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.rollout.builtin.slots import Slots
 from rlhf_cli.run.model import trial
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime import process
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.host_memory import total_host_bytes
 from rlhf_cli.store.layout import OUT_OF_MEMORY
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import simulated_gpu
 from tests.support.family_runs import ZERO3, FamilyRuns, logged, run_words, tensors
-from tests.support.ranks import fork_context
+from tests.support.forked_job import start
 from tests.support.same_runs import assert_same
-from tests.support.stage_cases import compose, quick
 
 pytestmark = pytest.mark.distributed
 PLACES = {"generation": (Slots, "collect"), "scoring": (ModelSource, "_logits"), "training": (Engine, "backward")}
@@ -54,32 +49,6 @@ def fail_after_checkpoint(run_dir, phase, step):
 def on_small_gpu(run_dir, max_tokens):
     simulated_gpu.install()
     fail_in(Engine, "forward", lambda input_ids, **_: torch.is_grad_enabled() and input_ids.numel() > max_tokens)
-
-
-def be_rank(run_dir, rank, world_size, disturb=None, *arguments):
-    os.environ |= {"RANK": str(rank), "LOCAL_RANK": str(rank), "WORLD_SIZE": str(world_size)}
-    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0", process.STORE_VARIABLE: str(run_dir / ".store")}
-    if disturb is not None:
-        disturb(run_dir, *arguments)
-    with quick(plots=False):
-        worker.main([str(run_dir / "config.yaml")])
-
-
-def start(run_dir, stage, words, world_size, *disturbance):
-    """Start forked ranks once, as an agent would. Returns the first failure report, if there is one."""
-    freeze(run_dir, compose(stage, tuple(words)).values | {"run_dir": str(run_dir)})
-    process.clear_records(run_dir)
-    (run_dir / ".store").unlink(missing_ok=True)
-    arguments = [(run_dir, rank, world_size, *disturbance) for rank in range(world_size)]
-    ranks = [fork_context().Process(target=be_rank, args=args) for args in arguments]
-    for rank in ranks:
-        rank.start()
-    has_ended = wait([rank.sentinel for rank in ranks], timeout=240)
-    for rank in ranks:
-        rank.kill()
-        rank.join()
-    assert has_ended
-    return next(iter(process.read_failures(run_dir)), None)
 
 
 @pytest.mark.slow

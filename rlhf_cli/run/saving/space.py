@@ -34,4 +34,6 @@ def free_space(run_dir: Path, num_bytes: int, checkpoints: list[Path]) -> list[P
 
 
 def _size(directories: Iterable[Path]) -> int:
-    return sum(path.stat().st_size for directory in directories for path in directory.rglob("*") if path.is_file())
+    """Return the bytes that deleting these directories frees. A file with another hard link frees none."""
+    files = [path.stat() for directory in directories for path in directory.rglob("*") if path.is_file()]
+    return sum(file.st_size for file in files if file.st_nlink == 1)
