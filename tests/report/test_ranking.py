@@ -68,7 +68,7 @@ def test_a_setting_has_the_paired_gain_of_its_delivered_policies(sweep):
     assert list(gains(ranking).items()) == [("optim.lr=0.001", 1.2), ("optim.lr=0.0001", -0.2), ("optim.lr=0.01", 0)]
     assert ranking.settings[0].gain.stderr == pytest.approx(math.sqrt((0.04 + 0 + 0.01 + 0.01) / 3 / 4))
     assert ranking.table.rows[0][3:] == ["25%", "1.000", "1.50", "2.00", "2, 4 of 4", ""]
-    assert ranking.table.rows[2][3:] == ["0.00", "132.00", "0 of 4", "COLLAPSED"]
+    assert ranking.table.rows[2][4:] == ["1.000", "0.00", "132.00", "0 of 4", "COLLAPSED"]
     assert ranking.verdicts[0].startswith("Clear winner: optim.lr=0.001 ")
 
 
