@@ -211,7 +211,8 @@ def test_an_input_record_tells_which_file_was_edited(stored, release, name):
     Path("own_agents.py").write_text(Path("own_agents.py").read_text().replace("total = 0", "total = 1"))
     compared = compare_request(run_dir, read_manifest(run_dir), compose_stage(stage, overrides).values)
     states = {entry.input.option: entry.state for entry in compared}
-    assert states == {"model.path": "same", "data.path": "same", "environment.agent": "changed"}
+    imports = {} if release == "0.5.0" else {"environment.agent (imports agent_client.py)": "same"}
+    assert states == {"model.path": "same", "data.path": "same", "environment.agent": "changed"} | imports
 
 
 @pytest.mark.parametrize("release", RELEASES)
@@ -296,6 +297,28 @@ def test_rl_runs_resume_on_the_same_prompts(rlhf, release, name):
     if release not in UNNUMBERED:  # today's update is theirs, so it shows whether the optimizer's state was restored
         assert_same_metrics(read_metrics(run_dir)[-1:], [expected])
     assert names_in(run_dir) >= names
+
+
+@pytest.mark.parametrize(("release", "name"), runs("ppo_evaluated", "raft_evaluated"))
+def test_rl_runs_resume_with_their_held_out_evaluations(rlhf, name):
+    """runs/NAME_half was interrupted after four evaluations; the other run was not interrupted."""
+    whole = Path("runs", name)
+    half = Path(f"runs/{name}_half")
+    (checkpoint,) = half.glob("checkpoints/step_*")
+    evaluations = saved_state(checkpoint)["evaluations"]
+    assert len(evaluations) >= 4
+
+    assert f"resumed from {checkpoint.name}" in rlhf(name, f"run_dir={half}")
+
+    assert read_manifest(half)["data_changes"] == []
+    expected = [{key: line[key] for key in line if not key.startswith("alarm/")} for line in read_metrics(whole)]
+    assert_same_metrics(read_metrics(half)[:6], expected[:6])  # later iterations amplify another CPU's rounding
+    kept = saved_state(max(half.glob("checkpoints/step_*")))["evaluations"]
+    assert [evaluation["iteration"] for evaluation in kept[:10]] == list(range(10))
+    for found, stored in zip(kept, evaluations, strict=False):
+        assert found["values"]["reward/model"] == stored["values"]["reward/model"]
+    assert api.metrics(half)["eval_reward_before"] == as_stored(api.metrics(whole)["eval_reward_before"])
+    assert names_in(half) >= names_in(whole)
 
 
 @pytest.mark.parametrize("release", ["0.1.0", "0.5.0"])
@@ -481,7 +504,7 @@ def test_score_reuses_the_stored_parts_that_match_their_rows(rlhf):
 
 
 @pytest.mark.parametrize(("release", "name"), runs("evaluate"))
-def test_an_evaluation_reuses_its_responses(rlhf, name):
+def test_an_evaluation_reuses_its_responses(rlhf, release, name):
     run_dir = Path("runs", name)
     responses = {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")}
     before = json.loads((run_dir / "evaluation.json").read_text())
@@ -493,7 +516,8 @@ def test_an_evaluation_reuses_its_responses(rlhf, name):
 
     rlhf(name)
 
-    assert all(row["score"] < 50 for row in rows_of(run_dir / "responses.jsonl")), "the sources are called again"
+    is_scored_again = RELEASES.index(release) < RELEASES.index("0.6.0")  # which corrected the inputs of the sources
+    assert {row["score"] < 50 for row in rows_of(run_dir / "responses.jsonl")} == {is_scored_again}
     assert {path: path.read_bytes() for path in run_dir.glob(".parts/*/written_*")} == responses != {}
     after = json.loads((run_dir / "evaluation.json").read_text())
     assert after.keys() >= before.keys()

@@ -109,7 +109,7 @@ def commands() -> dict[str, list[str]]:
     # Enough responses for a significant finding.
     many = "ppo.num_iterations=2 ppo.rollout_batch_size=64 ppo.samples_per_prompt=8"
     # The default checkpoints and selection, and enough iterations for `interrupt_evaluated`.
-    evaluated = f"model.path=runs/sft {prompts} reward.sources=[{{path:runs/rm_head}}] optim.lr=0.01"
+    evaluated = f"model.path=runs/sft {prompts} reward.sources=[{{path:runs/merge}}] optim.lr=0.01"
     evaluated += " data.validation_split_percentage=50 train.eval_every=1"
     lines = {
         "sft": f"{sft} conf=quickstart data.path=sft.jsonl {tiny}",
@@ -199,7 +199,7 @@ def prune(runs: Path) -> None:
     """Remove the weights that no test reads, which are most of the archive."""
     for run_dir in runs.iterdir():
         unused = sorted(run_dir.glob("checkpoints/step_*"))[1:]
-        unused += [run_dir / "critic", run_dir / "last_policy", run_dir / "last_sound_policy"]
+        unused += [run_dir / name for name in ("critic", "last_policy", "best_policy", "last_sound_policy")]
         if run_dir.name in ("dolly", "solution", "dpo", "grpo", "grpo_tools", "grpo_judge", "kto", "grpo_lag"):
             unused.append(run_dir / "model")
         if run_dir.name in ("raft_environment", "teacher", *EVALUATED):  # no test resumes these
