@@ -148,9 +148,6 @@ class Engine:
         self.inner = self.unhooked = None  # type: ignore[assignment]
         inner.destroy()
         # What it leaves on the model would keep all of it alive, and have the next engine's backward pass run by it.
-        for hook in (inner.module_forward_pre_hook, inner.module_forward_post_hook):
-            if hook is not None:  # DeepSpeed 0.20 takes them off itself
-                hook.remove()
         for owner in [*model.modules(), *model.parameters()]:
             for name in LEFTOVERS:
                 vars(owner).pop(name, None)
@@ -374,6 +371,8 @@ def offloaded(engine: Engine) -> Iterator[None]:
     if engine.zero_stage == 3:
         # They are only 1/N of the model, and DeepSpeed's layout for them assumes one group that has all parameters.
         states.remove(OffloadStateTypeEnum.lp_params)
+        if len({p.dtype for p in engine.module.parameters()}) > 1:  # it cannot move them if it keeps weights in fp32
+            states.remove(OffloadStateTypeEnum.lp_grads)
     if engine.shares_masters:  # DeepSpeed would move them apart from the weights, as a second copy
         states.remove(OffloadStateTypeEnum.hp_params)
         in_place.unshare_master_weights(engine.inner.optimizer)

@@ -125,5 +125,3 @@ class TrainingStageConfig(StageConfig):
             yield Problem("model.quantization", "nf4 weights cannot be trained; set lora.enabled=true (QLoRA)")
         if model.quantization == "nf4" and self.deepspeed.zero_stage == 3:
             yield Problem("deepspeed", "zero3 cannot shard nf4 weights; use deepspeed=zero2")
-        if model.dtype == "fp16" and self.deepspeed.offloads("optimizer"):
-            yield Problem("model.dtype", "fp16 with an offloaded optimizer is not supported; use bf16")
