@@ -44,6 +44,7 @@ from rlhf_cli.models.load import check_gradient_checkpointing, meta_model, num_r
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.memory import block_sizes
+from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
 from rlhf_cli.ops.logprobs import chunk_rows
@@ -195,14 +196,35 @@ def _state(
         sizes["buckets"] = 0
     host = 0
     if deepspeed.offloads("optimizer"):
-        host += sizes["optimizer"] + sizes["gradients"]
+        largest = 0 if lora.enabled else max(p.numel() for p in shell.parameters() if p.requires_grad)
+        host += _offloaded_optimizer(deepspeed, w, share(trained), largest)
         sizes |= {"optimizer": 0} | ({"gradients": 0} if stage == 3 else {})  # ZeRO-2 sums them up on the device
-        if stage < 3 and not lora.enabled:  # DeepSpeed keeps a buffer there for the largest gradient
-            sizes["optimizer"] = w * max(p.numel() for p in shell.parameters() if p.requires_grad)
+        if stage < 3:  # DeepSpeed keeps a buffer there for the largest gradient
+            sizes["optimizer"] = w * largest
     if deepspeed.offloads("param"):
-        host += sizes["weights"]
+        host += pinned_bytes(sizes["weights"])
         sizes["weights"] = 0
     return MemoryEstimate(total, trained, sizes, host)
+
+
+def _offloaded_optimizer(deepspeed: DeepspeedConfig, width: int, num_own: int, largest: int) -> int:
+    """Return the bytes that DeepSpeed allocates in a rank's CPU memory for an offloaded optimizer.
+
+    Args:
+        width: The bytes of a weight.
+        num_own: The trained parameters that this rank updates.
+        largest: The elements of the largest trained tensor.
+    """
+    buffers = [4 * num_own, 4 * num_own]  # master weights and their gradient
+    if deepspeed.zero_stage == 3:
+        buffers.append(4 * num_own)  # the gradient's running sum
+    else:
+        buffers += [width * num_own, width * largest]  # weights and a gradient in transit
+        if width == 4:  # in 16 bits, the running sum stays on the device
+            buffers.append(width * num_own)
+    is_pinned = deepspeed.zero["offload_optimizer"].get("pin_memory", True)
+    moments = 8 * num_own
+    return moments + sum(map(pinned_bytes, buffers) if is_pinned else buffers)
 
 
 def nf4_saving(shell: PreTrainedModel, dtype: torch.dtype) -> int:
