@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
 from rlhf_cli.errors import RunFailed, message
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.runtime.process import NUM_GPUS_VARIABLE, STORE_VARIABLE
 
 if TYPE_CHECKING:
@@ -29,11 +30,11 @@ CONNECT_SECONDS = 300.0
 HEARTBEAT_SECONDS = 10.0
 POLL_SECONDS = 0.5
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, MOST_BYTES = -1, -3, 2**31 - 1  # malloc.h; an int
-CUDA_ERROR_MEMORY_ALLOCATION = 2  # of cudaError_t
 # Where a run can run out of memory; see `memory_phase`.
 LOADING = "loading"
 SAVING = "saving"
 GENERATION = "generation"
+VLLM = "vLLM"  # in its own process
 SCORING = "scoring"
 REFERENCE = "the reference"  # or the teacher
 TRAINING = "training"
@@ -169,10 +170,7 @@ def out_of_memory(error: BaseException | None) -> BaseException | None:
     Such an error must end its rank without any further collective, because the other ranks may be inside one.
     """
     while error is not None:
-        is_cuda_error = isinstance(error, getattr(torch, "AcceleratorError", ()))
-        if is_cuda_error and getattr(error, "error_code", None) == CUDA_ERROR_MEMORY_ALLOCATION:
-            return error
-        if isinstance(error, torch.OutOfMemoryError):
+        if is_memory_error(error):
             return error
         error = error.__cause__ or error.__context__
     return None

@@ -1,5 +1,6 @@
 """An out-of-memory error leaves its rank with its phase, and without a collective in which the rank could block."""
 
+import json
 from contextlib import ExitStack
 from unittest import mock
 
@@ -8,6 +9,7 @@ import torch
 
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.rollout.vllm.client import LearnerClient
+from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.runtime import distributed
 from tests.support import rl_cases
 from tests.support.family_runs import ZERO3
@@ -65,3 +67,41 @@ def test_no_collective_follows_the_error(place, words, run_on_ranks, tmp_path):
         words = [*words, *(word.replace("model.path", "ppo.ref") for word in words if word.startswith("model.path"))]
     num_ranks = 2 if place in ("generation", "reward_model") else 1  # where all ranks fail alike
     run_on_ranks(num_ranks, f"{__name__}:run_out_of_memory", place=place, run_dir=str(tmp_path / "run"), words=words)
+
+
+@pytest.mark.parametrize(
+    ("error", "is_out_of_memory"),
+    [
+        (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 2 'out of memory'"), True),
+        (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 'out of memory'"), True),
+        (torch.distributed.DistBackendError("Last error:\nFailed to CUDA calloc async 608 bytes"), True),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_ALLOC_FAILED when calling `cublasCreate(handle)`"), True),
+        (RuntimeError("Triton Error [CUDA]: out of memory"), True),
+        (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 1 'invalid argument'"), False),
+        (RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED"), False),
+        (RuntimeError("the graded program ran out of memory"), False),
+        (RunFailed("the reward server answered: CUDA out of memory"), False),
+    ],
+)
+def test_the_memory_errors_of_other_libraries_are_recognized(error, is_out_of_memory):
+    assert (distributed.out_of_memory(error) is error) == is_out_of_memory
+
+
+@pytest.mark.parametrize(
+    ("text", "phase"),
+    [
+        ("RuntimeError: CUDA Error: out of memory at cumem_allocator.cpp:62", distributed.VLLM),
+        ("OutOfMemoryError: CUDA out of memory. Tried to allocate 2.00 GiB", distributed.VLLM),
+        ("ValueError: No available memory for the cache blocks", distributed.GENERATION),
+        ("KeyError: 'lm_head.weight'", None),
+    ],
+)
+def test_an_error_that_vllm_reports_names_the_side_that_has_to_shrink(text, phase):
+    process = VllmProcess.__new__(VllmProcess)
+    process.first_rank = 0
+    process._unread = bytearray(json.dumps({"error": text}).encode() + b"\n")
+    with pytest.raises(RlhfError) as raised, distributed.memory_phase(distributed.GENERATION):
+        process.receive()
+    assert getattr(distributed.out_of_memory(raised.value), distributed.PHASE, None) == phase
+    assert isinstance(raised.value, RunFailed) == (phase is None)
+    assert (raised.value.exit_code, process.has_failed) == (1, True)

@@ -15,6 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
 
 MAX_FLASH_WIDTH = 256
@@ -85,9 +86,9 @@ def passes(
         expected = _with_gradients(formula, [part.float() for part in states], weights.float(), has_backward)
         try:
             found = _with_gradients(partial(kernel, scale=scale), states, weights, has_backward)
-        except torch.OutOfMemoryError:
-            raise
         except RuntimeError as failure:
+            if is_memory_error(failure):
+                raise
             notify("slow_path", f"{name} does not run here ({failure}), so a slower kernel is used", subject=name)
             return False
     error = float(torch.stack([_error(*pair) for pair in zip(found, expected, strict=True)]).max())

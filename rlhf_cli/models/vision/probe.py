@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.models import architecture
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import IMAGES, has_bidirectional_images, taking_images, vision_of
 from rlhf_cli.models.vision.processor import Processor, probe_images
 
@@ -44,9 +45,9 @@ def image_input_error(model: nn.Module, processor: Processor, forward: Forward, 
         ours = {"input_ids": input_ids, "position_ids": positions, IMAGES: tuple(map(image_ref, paths))}
         try:
             problem = _compare(model, processor, forward, ours, theirs)
-        except (RlhfError, torch.OutOfMemoryError):
-            raise
         except Exception as error:  # the model's own code rejects an input
+            if isinstance(error, RlhfError) or is_memory_error(error):
+                raise
             problem = f"a trial with an image fails ({type(error).__name__}: {error!s:.300})"
     if problem is None:
         return None

@@ -21,6 +21,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.varlen import CachedRows, reads_cache
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.builtin import ragged
 from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window
@@ -286,7 +287,7 @@ class GraphDecoder(InPlaceDecoder):
             try:
                 logits = self._replay(rows, columns)
             except RuntimeError as error:
-                self._out_of_memory = isinstance(error, torch.OutOfMemoryError)
+                self._out_of_memory = is_memory_error(error)
                 if not self._out_of_memory:
                     self.without_graphs.add(type(self.model))
                 self._graphs.clear()  # gives their memory back, the lack of which may be the error

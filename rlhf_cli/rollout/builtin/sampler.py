@@ -23,6 +23,7 @@ from rlhf_cli.errors import EXIT_FAILED, RlhfError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
@@ -180,7 +181,9 @@ def told_when_out_of_memory(num_rows: int) -> Iterator[None]:
     """Inside, a GPU without memory left raises OutOfGpuMemory, which says what to set."""
     try:
         yield
-    except torch.OutOfMemoryError as error:
+    except RuntimeError as error:
+        if not is_memory_error(error):
+            raise
         advice = "use a smaller model or a lower generation.max_new_tokens"
         if num_rows > 1:
             advice = f"set generation.batch_size={num_rows // 2}"

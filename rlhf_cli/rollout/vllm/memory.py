@@ -26,6 +26,10 @@ STEP_TOKENS = 8192  # in a run with images, of one step; vLLM reserves the tower
 LARGEST_IMAGE_PATCHES = 2**16  # or for the largest image, if that has more: this is Qwen3-VL's default limit
 
 
+class MemoryLimit(float):
+    """A generation.vllm.memory that is `auto`, but at most this fraction."""
+
+
 class VllmNeeds:
     """What vLLM needs of each of its GPUs, in bytes.
 
@@ -76,9 +80,11 @@ class VllmNeeds:
 
     def share(self, free: int, total: int) -> float:
         """generation.vllm.memory as a number, for a GPU of `total` bytes of which the trainer leaves `free`."""
-        if self.settings.memory != "auto":
-            return self.settings.memory
-        return max(0.0, math.floor(1000 * (free / total - memory.SPARE)) / 1000)
+        setting = self.settings.memory
+        available = max(0.0, math.floor(1000 * (free / total - memory.SPARE)) / 1000)
+        if isinstance(setting, MemoryLimit):
+            return min(float(setting), available)
+        return available if setting == "auto" else setting
 
     def num_sequences(self, num_bytes: int) -> int:
         """How many sequences of full length the KV cache holds if vLLM gets `num_bytes` of each GPU."""

@@ -21,13 +21,21 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import psutil
+import torch
 
-from rlhf_cli.errors import ConfigError, Problem, RunFailed
-from rlhf_cli.runtime.distributed import Ranks, gather_objects, launch_timeout
+from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
+from rlhf_cli.models.memory.errors import FAILED_ALLOCATION, NO_ROOM_FOR_KV_CACHE
+from rlhf_cli.runtime.distributed import PHASE, VLLM, Ranks, gather_objects, launch_timeout
 
 SERVER = Path(__file__).with_name("server.py")
 EXIT_SECONDS = 20.0
 PEER_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
+
+
+class VllmOutOfMemory(RlhfError):
+    """vLLM lacks GPU memory. It is not a RunFailed, which stages may answer with a collective."""
+
+    exit_code = EXIT_FAILED
 
 
 class Member(NamedTuple):
@@ -106,6 +114,7 @@ class VllmProcess:
 
         Raises:
             RunFailed: The server reported an error, died, or has been silent for `launch.timeout`.
+            VllmOutOfMemory: The error that it reported is a lack of GPU memory.
         """
         while b"\n" not in self._unread:
             seconds = self._timeout if timeout is None else timeout
@@ -125,6 +134,7 @@ class VllmProcess:
         line, _, self._unread = self._unread.partition(b"\n")
         message: dict[str, Any] = json.loads(line)
         if "error" in message:
+            self._raise_if_out_of_memory(message["error"])
             raise self._failure(message["error"])
         return message
 
@@ -144,6 +154,21 @@ class VllmProcess:
                 worker.kill()
                 while worker.status() != psutil.STATUS_ZOMBIE:
                     time.sleep(0.05)
+
+    def _raise_if_out_of_memory(self, error: str) -> None:
+        cause = torch.OutOfMemoryError(error)
+        if FAILED_ALLOCATION.search(error):
+            setattr(cause, PHASE, VLLM)
+            advice = "lower generation.vllm.memory"
+        elif NO_ROOM_FOR_KV_CACHE.search(error):
+            advice = "raise generation.vllm.memory or generation.vllm.tensor_parallel"
+        else:
+            return
+        self.has_failed = True
+        raise VllmOutOfMemory(
+            f"vLLM failed: {error}. Its output is in logs/rank_{self.first_rank}.log. Check that no other program uses"
+            f" the GPUs; otherwise {advice}"
+        ) from cause
 
     def _hang(self) -> RunFailed:
         failure = self._failure(f"it made no progress for {self._timeout:g} seconds (launch.timeout)")

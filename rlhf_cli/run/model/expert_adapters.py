@@ -17,6 +17,7 @@ from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.models.lora.adapter import ADAPTER_NAME
 from rlhf_cli.models.lora.experts import adapted_experts, use_factors
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
@@ -82,9 +83,9 @@ def _probe(wrapper: Any, width: int, dtype: torch.dtype, device: torch.device) -
         expected = results()
         use_factors(experts)
         found = results()
-    except torch.OutOfMemoryError:
-        raise
     except (RuntimeError, ValueError, TypeError, AttributeError) as error:
+        if is_memory_error(error):
+            raise
         return f"cannot be checked ({type(error).__name__}: {message(str(error), MAX_ERROR_CHARS)})"
     finally:
         for parameter in experts.parameters():  # the modules refer to themselves, and would be freed much later

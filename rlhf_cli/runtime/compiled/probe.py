@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
+from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.logprobs import HeadKernels
 from rlhf_cli.runtime.compiled.forwards import Method, linear_forward, suspendable
@@ -106,9 +107,9 @@ def _first_problem(checks: Sequence[tuple[str, Check]], device: torch.device) ->
         expected = _results(check.plain, inputs)
         try:
             found = _results(check.compiled, inputs)
-        except torch.OutOfMemoryError:
-            raise
         except Exception as error:  # a missing compiler or Triton, an unwritable cache and so on have no common class
+            if is_memory_error(error):
+                raise
             reason = next(iter(str(error).strip().splitlines()), "")
             return f"the kernels of its {part} failed ({type(error).__name__}: {reason})"
         is_low = any(tensor.dtype.itemsize < 4 for tensor in inputs)
