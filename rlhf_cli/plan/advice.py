@@ -10,10 +10,13 @@ from typing import NamedTuple
 from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.plan import overrides
+from rlhf_cli.plan.fit import NOTHING_FITS
 from rlhf_cli.plan.overrides import DEEPSPEED, GENERATION_BATCH, ROWS, TILED_MLP, TOKENS, Overrides
 from rlhf_cli.plan.search import Search
 from rlhf_cli.run.session import TrainingConfig
 from rlhf_cli.schema.options import AUTO, Unset
+
+LORA = "r16"  # the group that is tried
 
 
 class Change(NamedTuple):
@@ -42,6 +45,24 @@ def how_to_fit(search: Search, requested: TrainingConfig) -> str | None:
                     chosen = rest
             shown = {key: value for change in chosen for key, value in change.shown.items()}
             return f"it fits with {overrides.as_arguments(shown)}"
+    obstacle = _lack_of_cpu_memory(search)
+    if _fits_with_lora(search):
+        return f"{obstacle or NOTHING_FITS}; lora={LORA} fits, and trains an adapter instead of all weights"
+    return obstacle
+
+
+def _fits_with_lora(search: Search) -> bool:
+    if search.config.lora.enabled:
+        return False
+    config = overrides.with_overrides(search.config, overrides.lora_group(LORA))
+    try:
+        schema.check(config)
+        return replace(search, workload=search.workload.with_config(config), config=config).can_fit()
+    except (ConfigError, ModelError):
+        return False
+
+
+def _lack_of_cpu_memory(search: Search) -> str | None:
     unlimited = replace(search, hardware=search.hardware._replace(host_bytes=math.inf))
     if unlimited.can_fit():
         needed = f"{unlimited.fastest().needs.host / 2**30:.1f} GiB of CPU memory per rank"

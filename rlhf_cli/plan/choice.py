@@ -132,6 +132,18 @@ def check(choice: Choice, requested: TrainingConfig) -> None:
         config = with_overrides(search.config, choice.options)
         advise = partial(how_to_fit, search, requested)
         fit.check_fit(needs.phases, search.hardware.gpu_bytes, config, advise, needs.problem)
+        _check_cpu_memory(needs.host, search.hardware.host_bytes / HOST_FRACTION)
+
+
+def _check_cpu_memory(needed: int, available: float) -> None:
+    """Warn if the offloading that the user has set exceeds a rank's part of the node. Swap may still let it run."""
+    if needed > available:
+        notify(
+            "memory",
+            f"the run needs {needed / 2**30:.1f} GiB of CPU memory per rank, but the node has"
+            f" {available / 2**30:.1f} GiB for each, so the kernel will probably kill it; offload less, train fewer"
+            " parameters, or use a node with more memory",
+        )
 
 
 # --- a run

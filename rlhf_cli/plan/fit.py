@@ -13,7 +13,7 @@ from transformers import PretrainedConfig
 from rlhf_cli.errors import ConfigError, ModelError, Problem, RunFailed, UnknownStructure
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, SPARE
 from rlhf_cli.notices import notify
-from rlhf_cli.runtime.distributed import GENERATION, SCORING, TRAINING, Ranks, broadcast_object, gather_objects
+from rlhf_cli.runtime.distributed import GENERATION, SCORING, TRAINING, VLLM, Ranks, broadcast_object, gather_objects
 from rlhf_cli.schema import RlConfig, SupervisedConfig
 
 PLANNED_GPUS = tuple(size * 2**30 for size in (24, 40, 80))  # what a dry run plans for on a node without a GPU
@@ -167,6 +167,8 @@ def less_memory(config: SupervisedConfig | RlConfig, phase: str) -> str:
     options = [f"lower {batch} or {length}"]
     if phase == GENERATION and isinstance(config, RlConfig) and config.generation.engine == "vllm":
         options = ["set generation.vllm.memory=auto, raise generation.vllm.tensor_parallel"]
+    if phase == VLLM:
+        options = ["lower generation.vllm.memory or generation.batch_size, raise generation.vllm.tensor_parallel"]
     if phase == TRAINING and config.model.recomputed_fraction < 1:
         options.append("set model.gradient_checkpointing=true")
     return f"{', '.join(options)}, or {_less_state(config, phase)}"

@@ -20,6 +20,7 @@ TOKENS = "train.micro_batch_tokens"
 ROWS = "train.micro_batch_size"
 REWARD_BATCH = "reward.batch_size"
 GENERATION_BATCH = "generation.batch_size"
+VLLM_MEMORY = "generation.vllm.memory"
 MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
 
 ConfigT = TypeVar("ConfigT", bound=TrainingConfig)
@@ -96,6 +97,11 @@ def _with_group(current: DeepspeedConfig, name: str) -> DeepspeedConfig:
 @cache
 def _shipped_groups() -> dict[str, dict[str, Any]]:
     return {path.stem: DeepspeedConfig(**read_yaml(path)).zero for path in (conf_dir() / DEEPSPEED).glob("*.yaml")}
+
+
+def lora_group(name: str) -> Overrides:
+    """Return the values that `lora=NAME` sets."""
+    return {f"lora.{key}": value for key, value in read_yaml(conf_dir() / "lora" / f"{name}.yaml").items()}
 
 
 def larger_groups(key: str, size: int, num_ranks: int) -> list[Overrides]:

@@ -24,12 +24,14 @@ from rlhf_cli.plan.overrides import (
     ROWS,
     TILED_MLP,
     TOKENS,
+    VLLM_MEMORY,
     Overrides,
     with_overrides,
 )
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
+from rlhf_cli.rollout.vllm.memory import MemoryLimit
 from rlhf_cli.run.session import TrainingConfig
-from rlhf_cli.runtime.distributed import LOADING, REFERENCE, TRAINING
+from rlhf_cli.runtime.distributed import LOADING, REFERENCE, TRAINING, VLLM
 
 TOKEN_STEP = 64  # between the token budgets that are tried
 OFFLOAD_PENALTY = 2  # offloading is the last resort: it must be this many times as fast as any other plan that fits
@@ -48,6 +50,13 @@ class Hardware(NamedTuple):
     host_bytes: float = math.inf
 
 
+class VllmFractions(NamedTuple):
+    """The fraction of a GPU that a plan gives vLLM, and the least with which vLLM starts."""
+
+    planned: float
+    least: float
+
+
 class Needs(NamedTuple):
     """The estimate of one rank for a config.
 
@@ -57,6 +66,7 @@ class Needs(NamedTuple):
         seconds: Of a step, or of an iteration.
         batches: For generation and scoring: the option that sets its batch size, and the size in effect.
         problem: Why vLLM does not fit, if it does not.
+        vllm: None unless the plan decides how much memory vLLM gets.
     """
 
     phases: dict[str, dict[str, int]]
@@ -64,6 +74,7 @@ class Needs(NamedTuple):
     seconds: float
     batches: Mapping[str, tuple[str, int]] = {}
     problem: Problem | None = None
+    vllm: VllmFractions | None = None
 
 
 class Workload(Protocol):
@@ -89,6 +100,9 @@ class Workload(Protocol):
     def further_changes(self, config: Any) -> list[Overrides]:
         """Return overrides that save memory but are only ever suggested, the cheapest first."""
 
+    def with_config(self, config: Any) -> Workload:
+        """Return the workload of the same data under a config that trains other parameters."""
+
 
 class Plan(NamedTuple):
     """Values for the unset options, and their estimate."""
@@ -105,6 +119,7 @@ class Search:
         config: With numbers for its batch sizes.
         unset: The options to choose.
         max_bytes, max_sizes: Limits from plans that ran out of memory, by phase and by batch size option.
+        vllm_limit: The override that limits vLLM, after it has run out of memory.
     """
 
     workload: Workload
@@ -113,6 +128,7 @@ class Search:
     hardware: Hardware
     max_bytes: Mapping[str, float] = field(default_factory=dict)
     max_sizes: Mapping[str, int] = field(default_factory=dict)
+    vllm_limit: Overrides = field(default_factory=dict)
 
     def fastest(self) -> Plan:
         """Return the fastest plan within the limits, or else among those that exceed them least."""
@@ -139,6 +155,8 @@ class Search:
         Args:
             is_last: Take the plan that needs the least in this phase.
         """
+        if phase == VLLM and plan.needs.vllm is not None:
+            return self._with_room_beside_vllm(plan, plan.needs.vllm, is_last)
         key, size = plan.needs.batches.get(phase, ("", 0))
         if phase in (TRAINING, REFERENCE) and (key := self._pass_option):
             size = plan.options[key]
@@ -158,6 +176,16 @@ class Search:
         following = search.fastest()
         return (search, following) if halved or fit.with_margin(following.needs.phases[phase]) < before else None
 
+    def _with_room_beside_vllm(self, plan: Plan, vllm: VllmFractions, is_last: bool) -> tuple[Search, Plan] | None:
+        """Take SHRINK of the GPU from vLLM, or else from the trainer. Neither may grow into the freed memory."""
+        lowered = round(vllm.planned - SHRINK, 3)
+        if lowered < vllm.least:
+            limited = replace(self, vllm_limit={VLLM_MEMORY: MemoryLimit(vllm.planned)})
+            return limited.smaller(plan, LOADING, is_last)
+        max_bytes = {**self.max_bytes, LOADING: fit.with_margin(plan.needs.phases[LOADING])}
+        search = replace(self, max_bytes=max_bytes, vllm_limit={VLLM_MEMORY: MemoryLimit(lowered)})
+        return search, search.fastest()
+
     def completed(self, options: Overrides) -> Overrides:
         """Add the settings that follow from a plan's options."""
         if GENERATION_BATCH in options:  # half of an estimate may be more than the GPU has room for
@@ -176,6 +204,7 @@ class Search:
         values = {key: choices for key, choices in values.items() if key in self.unset}
         usual, *layouts = (dict(zip(values, layout, strict=True)) for layout in product(*values.values()))
         least = {key: sizes[0] for key, sizes in self._batch_sizes().items()} | self._recomputation()[-1]
+        least |= self.vllm_limit
         first = self._plan(usual | least)  # its errors are the run's own
         yield first
         for layout in layouts:

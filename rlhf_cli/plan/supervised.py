@@ -139,6 +139,9 @@ class SupervisedWorkload:
         if for_gpu:
             warn_of_slow_kernels(architecture)
 
+    def with_config(self, config: SupervisedConfig) -> SupervisedWorkload:
+        return SupervisedWorkload(config, self.data, self.architecture, self.world_size, self.for_gpu)
+
     def training_memory(self, config: SupervisedConfig) -> MemoryEstimate:
         """Estimate a micro-batch of the longest rows."""
         num_rows, length = self.rows.largest_pass(config)
@@ -336,7 +339,9 @@ def _on_one_line(text: str) -> str:
 
 
 def planned_dtype(model: ModelLoadingConfig, for_gpu: bool) -> torch.dtype:
-    """The precision of weights on another machine than this one."""
+    """Return the precision that the run would have on this node's GPUs. GPUs elsewhere are assumed to have bf16."""
+    if for_gpu and torch.cuda.is_available() and torch.cuda.device_count():
+        return resolve_dtype(model.dtype, torch.device("cuda"))
     return resolve_dtype("bf16" if for_gpu and model.dtype == "auto" else model.dtype, torch.device("cpu"))
 
 

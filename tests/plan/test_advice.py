@@ -7,6 +7,7 @@ import sys
 from contextlib import redirect_stdout
 
 import pytest
+import torch
 from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 from rlhf_cli import notices
@@ -156,6 +157,34 @@ def test_if_nothing_fits_the_advice_is_general(planned):
     message = complaint(planned(SFT, 2))
     assert fit.NOTHING_FITS in message
     assert "lora=r16" in message
+
+
+@pytest.fixture
+def small_node(monkeypatch):
+    """A node with 16 GiB of CPU memory and 8 GPUs without bf16."""
+    monkeypatch.setattr(choice, "total_host_bytes", lambda: 16 * GIB)
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation: including_emulation)
+
+
+def test_the_plan_has_the_precision_of_this_nodes_gpus(planned, small_node):
+    assert re.search(r"\bfloat16", planned(f"{SFT} data.max_length=64", 80))
+    assert not is_rejected(f"{SFT} model.dtype=fp16 deepspeed=zero2_offload")
+
+
+@pytest.mark.parametrize("command", [f"{SFT} data.max_length=64", f"grpo {RL} generation.max_new_tokens=64"])
+def test_lora_is_named_only_if_it_fits(planned, small_node, command):
+    command += " launch.num_processes=1"
+    assert "lora=r16 fits" in complaint(planned(command, 15))
+    assert not complaint(planned(f"{command} lora=r16", 15))
+    assert "lora=r16 fits" not in complaint(planned(f"{command} deepspeed=zero2", 5))
+
+
+def test_offloading_that_the_user_has_set_is_compared_with_the_node(planned, small_node):
+    command = f"{SFT} data.max_length=64 deepspeed=zero2_offload"
+    assert "the node has 2.0 GiB" in planned(command, 80)
+    assert "the node has" not in planned(f"{command} lora=r16", 80)
 
 
 def test_without_a_gpu_each_usual_size_has_a_line(planned):

@@ -32,7 +32,7 @@ from rlhf_cli.rl.micro_batches import Batching, plan_padded
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.out_of_memory import MAX_RESTARTS, record_failure
-from rlhf_cli.runtime.distributed import GENERATION, PHASE, REFERENCE, SCORING, TRAINING
+from rlhf_cli.runtime.distributed import GENERATION, PHASE, REFERENCE, SCORING, TRAINING, VLLM
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import SftConfig, to_dict
 from tests.support.dist_cases import rows, token_loss_sum
@@ -161,12 +161,27 @@ def test_a_failure_outside_of_training_only_halves_its_batch(plan_8b, tmp_path, 
     assert isinstance(after.overrides[option], BatchLimit) == (phase == GENERATION)
 
 
+@pytest.mark.parametrize("memory", ["auto", "0.3"])
+def test_each_failure_of_vllm_leaves_more_of_the_gpu_unused(plan_8b, tmp_path, memory):
+    used = []
+    for _ in range(5 if memory == "auto" else 2):
+        choice = plan_8b(f"grpo generation.engine=vllm generation.vllm.memory={memory}", 80, run_dir=tmp_path)
+        config = with_overrides(choice.search.config, choice.overrides)
+        estimate = choice.search.workload.estimate(config, USABLE[80])
+        assert estimate.vllm_problem() is None
+        used.append(estimate.total("generate") / USABLE[80])
+        fail_in([VLLM], choice, tmp_path)
+    assert all(after < before - 0.075 for before, after in pairwise(used)), used
+    # On a GPU with only 20% free, the limit must not make vLLM ask for more than `auto` would.
+    assert estimate.vllm.share(20 * GIB, 100 * GIB) == (0.1 if memory == "auto" else 0.3)
+
+
 def test_each_phase_has_its_own_restarts(plan_8b, tmp_path):
     phases = [GENERATION] * 4 + [SCORING] * 3 + [TRAINING]
     fail_in(phases, plan_8b("raft", 80, run_dir=tmp_path), tmp_path)
     choice = plan_8b("raft", 80, run_dir=tmp_path)
     assert choice.options["reward.batch_size"] == 16 // 2**3
-    assert agent.MAX_RESTARTS > 6 * (MAX_RESTARTS + 1), "six phases"
+    assert agent.MAX_RESTARTS > 7 * (MAX_RESTARTS + 1), "seven phases"
 
 
 @pytest.mark.parametrize(

@@ -27,6 +27,7 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.trainable import matching_patterns
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.rl.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
@@ -35,12 +36,13 @@ from rlhf_cli.plan.rl.sources import (
     frozen_placement,
     reference_placement,
 )
+from rlhf_cli.plan.search import VllmFractions
 from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, gib, planned_dtype
 from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.client import GPU_ROWS
 from rlhf_cli.rollout.vllm.images import check_images
-from rlhf_cli.rollout.vllm.memory import RESIDENT, VllmNeeds, plan_vllm
+from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, SCORING, TRAINING
 from rlhf_cli.runtime.frozen import Placement
@@ -63,7 +65,7 @@ class Estimate:
     """The memory plan of one rank.
 
     Args:
-        for_gpu: Plan for GPUs, where model.dtype=auto means bf16.
+        for_gpu: Plan for GPUs, which decides what model.dtype=auto means.
         gpu_bytes: The size of the GPUs, if it is known.
         found: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
 
@@ -131,8 +133,9 @@ class Estimate:
         self.at_rest["frozen"] = sum(self._resident(model) for model in self.frozen)
         if self.on_cpu:
             self.at_rest["libraries"] = memory.LIBRARIES
-        self.host = sum(m.host for m in needs) + self._offloaded
-        self.host += sum(self._share(m.num_bytes) for m in self.frozen if m.placement in ("offload", "stream"))
+        self.host = sum(m.host for m in needs) + pinned_bytes(self._offloaded)
+        in_cpu_memory = [model for model in self.frozen if model.placement in ("offload", "stream")]
+        self.host += sum(pinned_bytes(self._share(model.num_bytes)) for model in in_cpu_memory)
         self.checkpoint = (4 if config.models.resets_optimizer else 12) * sum(m.trainable_params for m in needs)
         if config.models.ema_decay is not None:
             average = 4 * needs[0].trainable_params
@@ -169,6 +172,15 @@ class Estimate:
         if self.vllm is None or self.gpu_bytes is None:
             return None
         return self.vllm.problem(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
+
+    def vllm_fractions(self) -> VllmFractions | None:
+        """Return vLLM's part of a GPU; None if the user has set it, vLLM is not used, or the GPUs are unknown."""
+        setting = self.config.generation.vllm.memory
+        is_automatic = setting == "auto" or isinstance(setting, MemoryLimit)
+        if self.vllm is None or self.gpu_bytes is None or not is_automatic:
+            return None
+        planned = self.vllm.share(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
+        return VllmFractions(planned, self.vllm.minimum / self.gpu_bytes)
 
     def describe_memory(self) -> Rows:
         """The dry run's lines about memory."""

@@ -44,6 +44,9 @@ class RlWorkload:
         if for_gpu:
             warn_of_slow_kernels(models.trained[0].config)
 
+    def with_config(self, config: RlConfig) -> RlWorkload:
+        return RlWorkload(config, self.bundle, self.longest_prompt, self.world_size, self.for_gpu)
+
     def estimate(self, config: RlConfig, gpu_bytes: int | None) -> Estimate:
         return Estimate(config, self.bundle, self.longest_prompt, self.world_size, self.for_gpu, gpu_bytes, self.models)
 
@@ -56,7 +59,9 @@ class RlWorkload:
         host = estimate.host
         if self._changes_base and config.deepspeed.zero_stage == 3:
             host += estimate.dtype.itemsize * self.sizes[0].total
-        return Needs(estimate.checked_phases, host, seconds, batches, estimate.vllm_problem())
+        return Needs(
+            estimate.checked_phases, host, seconds, batches, estimate.vllm_problem(), estimate.vllm_fractions()
+        )
 
     def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> float:
         """Assumes responses of full length to prompts of half the longest one's."""
