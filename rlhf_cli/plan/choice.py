@@ -15,11 +15,12 @@ import torch
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.notices import notify
-from rlhf_cli.plan import cost, fit, overrides
+from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
 from rlhf_cli.plan.overrides import TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
 from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.run import out_of_memory
+from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.out_of_memory import MAX_RESTARTS, Failures
 from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import TRAINING, TRIAL, Ranks, gather_objects
@@ -146,6 +147,11 @@ def _check_cpu_memory(needed: int, available: float) -> None:
         )
 
 
+def _check_disk(choice: Choice, run_dir: Path) -> None:
+    config = with_overrides(choice.search.config, choice.overrides)
+    disk.check_disk(choice.search.workload.disk_needs(config), config, run_dir)
+
+
 # --- a run
 
 
@@ -156,7 +162,7 @@ def plan_run(config: ConfigT, run: Run, open_workload: Callable[[bool], Workload
         open_workload: Called on rank 0, with whether the ranks have GPUs.
 
     Raises:
-        ConfigError, ModelError, RunFailed: On all ranks; see `check` and `choose`.
+        ConfigError, ModelError, RunFailed: On all ranks; see `check`, `choose` and `disk.check_disk`.
     """
     hardware = _hardware_of(run.ranks)
     requested = run.requested or config
@@ -170,6 +176,7 @@ def plan_run(config: ConfigT, run: Run, open_workload: Callable[[bool], Workload
             raise
         report(choice, run.say)
         check(choice, requested)
+        _check_disk(choice, run.run_dir)
         stored = {"arguments": choice.arguments, "gpu_bytes": hardware.gpu_bytes}
         run.update_manifest(memory_plan=stored | {"out_of_memory": choice.failures.phases})
         return choice.overrides, choice.failures, has_gpu and not choice.has_failed_trial
@@ -206,7 +213,7 @@ def plan_dry_run(workload: Workload, config: TrainingConfig, requested: Training
 
 
 def finish_dry_run(choice: Choice, config: TrainingConfig, requested: TrainingConfig) -> None:
-    """Check the plan against this node's GPUs. Without any, print a line for each usual size of GPU."""
+    """Check the plan against this node's GPUs and disk. Without GPUs, print a line for each usual size of GPU."""
     report(choice, print)
     if fit.gpu_bytes() is not None:
         check(choice, requested)
@@ -214,6 +221,10 @@ def finish_dry_run(choice: Choice, config: TrainingConfig, requested: TrainingCo
         for size in fit.PLANNED_GPUS:
             other = choose(choice.search.workload, config, requested, Hardware(size), None)
             print(f"on GPUs of {size / 2**30:.0f} GiB, {_verdict(other, requested)}")
+    run_dir = disk.planned_run_dir(config)
+    is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0
+    if is_for_this_node and not (run_dir / MODEL).is_dir():  # a finished run may have nothing left to write
+        _check_disk(choice, run_dir)
 
 
 def _verdict(choice: Choice, requested: TrainingConfig) -> str:

@@ -172,3 +172,7 @@ def less_memory(config: SupervisedConfig | RlConfig, phase: str) -> str:
     if phase == TRAINING and config.model.recomputed_fraction < 1:
         options.append("set model.gradient_checkpointing=true")
     return f"{', '.join(options)}, or {_less_state(config, phase)}"
+
+
+def gib(count: int) -> str:
+    return f"{count / 2**30:.2f} GiB" if count >= 2**27 else f"{count / 2**20:.1f} MiB"

@@ -18,7 +18,8 @@ from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.plan import fit
-from rlhf_cli.plan.supervised import Rows, gib, num_ranks, planned_dtype
+from rlhf_cli.plan.fit import gib
+from rlhf_cli.plan.supervised import Rows, num_ranks, planned_dtype
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm

@@ -19,7 +19,8 @@ from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory.estimate import ReadingMemory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.notices import notify
-from rlhf_cli.plan.supervised import Rows, gib
+from rlhf_cli.plan.fit import gib
+from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.reward.model.source import ROW_TOKENS, ModelSource, rows_per_pass, source_errors
 from rlhf_cli.reward.source import RewardSource
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig

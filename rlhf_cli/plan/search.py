@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, Protocol
 from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.plan import fit
+from rlhf_cli.plan.disk import DiskNeeds
 from rlhf_cli.plan.overrides import (
     CHECKPOINTING,
     DEEPSPEED,
@@ -93,6 +94,9 @@ class Workload(Protocol):
 
     def needs(self, config: Any, gpu_bytes: int | None) -> Needs:
         """Estimate a config. Raises ConfigError or ModelError if the run would reject it."""
+
+    def disk_needs(self, config: Any) -> DiskNeeds:
+        """Estimate the files that a run of this config writes."""
 
     def pass_options(self, config: Any, unset: frozenset[str], on_cpu: bool) -> Overrides:
         """Return the settings that follow from a config's pass size, such as its `TokenBudget`."""

@@ -32,6 +32,8 @@ from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan import cost, fit, overrides
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.plan.disk import DiskNeeds, describe_disk
+from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
 from rlhf_cli.plan.search import Needs
 from rlhf_cli.run.advice import few_steps, length_in_epochs
@@ -200,6 +202,24 @@ class SupervisedWorkload:
             host += self.dtype.itemsize * self.size.total
         return Needs(phases, host, seconds, batches)
 
+    def disk_needs(self, config: SupervisedConfig) -> DiskNeeds:
+        train = config.train
+        estimate = self.training_memory(config)
+        trained = self.dtype.itemsize * estimate.trainable_params
+        model = trained if config.lora.enabled else self.dtype.itemsize * estimate.total_params
+        checkpoint = 12 * estimate.trainable_params
+        if config.model.trainable.mode == "lisa":  # every block may have been trained
+            checkpoint += model
+            trained = model
+        num_rows = int(self.data.train.repeats.sum())
+        num_steps = batches.num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
+        if not config.keeps_best or self.data.eval is None:
+            return DiskNeeds(model, checkpoint, num_steps)
+        last = model if config.HAS_SCORE_HEAD else 0
+        return DiskNeeds(
+            model, checkpoint, num_steps, alternative_models=last, kept_weights=trained, requires_kept=True
+        )
+
     def pass_options(self, config: SupervisedConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
         train = config.train
         fixed_tokens = cost.pass_tokens(self.size, on_cpu) * train.sequence_parallel
@@ -264,9 +284,7 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
     packing = _is_packed(config)
     length = workload.rows.length
     needs = workload.training_memory(config)
-    checkpoint = 12 * needs.trainable_params
-    if config.model.trainable.mode == "lisa":
-        checkpoint += dtype.itemsize * needs.total_params
+    disk = workload.disk_needs(config)
     data_size = settings.data_size(world_size)
     accumulation = math.ceil(settings.global_batch_size / (settings.micro_batch_size * data_size))
     per_epoch = batches.steps_per_epoch(rows, settings.global_batch_size)
@@ -295,7 +313,8 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
         ("longest row", f"{length} tokens"),
         *reference,
         ("memory per rank", f"{gib(sum(needs.device.values()))} ({describe_sizes(needs.device)})"),
-        *describe_storage(needs.host, checkpoint, settings),
+        *describe_storage(needs.host, disk.checkpoint, settings),
+        describe_disk(disk, config),
     ]
 
 
@@ -393,7 +412,3 @@ def describe_storage(host: int, checkpoint: int, train: Any, for_vllm: int = 0) 
 
 def num_ranks(count: int) -> str:
     return "1 rank" if count == 1 else f"{count} ranks"
-
-
-def gib(count: int) -> str:
-    return f"{count / 2**30:.2f} GiB" if count >= 2**27 else f"{count / 2**20:.1f} MiB"

@@ -17,7 +17,7 @@ from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_rows
 from rlhf_cli.launch.job import checked, request_problems
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
-from rlhf_cli.plan import choice, fit
+from rlhf_cli.plan import choice, disk, fit
 from rlhf_cli.schema import STAGES
 from tests.support.dry_run_inputs import write_model
 from tests.support.families import FAMILIES, family_config
@@ -163,6 +163,7 @@ def test_if_nothing_fits_the_advice_is_general(planned):
 def small_node(monkeypatch):
     """A node with 16 GiB of CPU memory and 8 GPUs without bf16."""
     monkeypatch.setattr(choice, "total_host_bytes", lambda: 16 * GIB)
+    monkeypatch.setattr(disk, "free_bytes", lambda run_dir: 1000 * GIB)
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 8)
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", lambda including_emulation: including_emulation)

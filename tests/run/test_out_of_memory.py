@@ -10,6 +10,7 @@ import torch
 from rlhf_cli.report.page import write_report
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.rollout.builtin.slots import Slots
+from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.run.model import trial
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.engine import Engine
@@ -20,6 +21,7 @@ from tests.support import simulated_gpu
 from tests.support.family_runs import ZERO3, FamilyRuns, logged, run_words, tensors
 from tests.support.forked_job import start
 from tests.support.same_runs import assert_same
+from tests.support.stand_in_vllm import write_python
 
 pytestmark = pytest.mark.distributed
 PLACES = {"generation": (Slots, "collect"), "scoring": (ModelSource, "_logits"), "training": (Engine, "backward")}
@@ -80,6 +82,34 @@ def test_the_trial_fails_before_the_first_step(runs, tmp_path):
     assert not logged(tmp_path, "loss")
     assert start(tmp_path, "sft", words, 1, on_small_gpu, 100) is None
     assert read_manifest(tmp_path)["memory_plan"]["out_of_memory"] == [trial.TRIAL]
+
+
+def with_small_vllm(run_dir, max_fraction):
+    """The server answers `wake` with vLLM's error if it was started with more than this fraction of the GPU."""
+    simulated_gpu.install()
+    send = VllmProcess.send
+    started = {}
+
+    def send_or_fail(process, method, **arguments):
+        started.update(arguments)
+        if method == "wake" and started["gpu_memory_utilization"] > max_fraction:
+            process._unread += b'{"error": "RuntimeError: CUDA Error: out of memory at cumem_allocator.cpp:62"}\n'
+        else:
+            send(process, method, **arguments)
+
+    VllmProcess.send = send_or_fail
+
+
+@pytest.mark.slow
+def test_a_vllm_that_cannot_wake_restarts_with_less_memory(runs, tmp_path):
+    python = write_python(runs.folder / "python")
+    words = runs.words("grpo", "generation.engine=vllm", f"generation.vllm.python={python}", "model.dtype=fp32")
+    report = start(tmp_path, "ppo", [*words, "method=grpo"], 1, with_small_vllm, 0.85)
+    assert report.kind == "restart", report
+    assert start(tmp_path, "ppo", [*words, "method=grpo"], 1, with_small_vllm, 0.85) is None
+    plan = read_manifest(tmp_path)["memory_plan"]
+    assert plan["out_of_memory"] == ["vLLM"]
+    assert "generation.vllm.memory=0.807" in plan["arguments"], "79 of 80 GiB are free, less 10% and 8%"
 
 
 def test_with_fixed_options_only_a_real_pass_ends_the_run(runs, tmp_path):

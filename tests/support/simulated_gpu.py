@@ -30,6 +30,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
 from rlhf_cli.ops import compiler
+from rlhf_cli.plan import disk
 from rlhf_cli.runtime import distributed
 from tests.support import flash_stand_in
 
@@ -489,6 +490,7 @@ def install_shapes(world_size: int, free: int | None = None, total: int = 80 * G
     os.environ.update(RANK="0", WORLD_SIZE=str(world_size), LOCAL_RANK="0", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     start = dist.init_process_group
     _State.shapes = True
+    disk.free_bytes = lambda run_dir: 2**50  # weights without values are never written
     install(Shapes())
     start("fake", store=dist.HashStore(), rank=0, world_size=world_size)
     torch.nn.functional.scaled_dot_product_attention = flash_attention

@@ -21,6 +21,7 @@ from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.layout.sequence_shard import check_split
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
+from rlhf_cli.plan.disk import describe_disk
 from rlhf_cli.plan.overrides import with_overrides
 from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.memory import with_engine
@@ -126,7 +127,7 @@ def show_plan(
         trials += try_on_prompt(rewards.subset(held_out_only=True), prompts.eval, format, workload, episode)
     rows += [*found.models, *tools, *rewards.descriptions.items(), *trials, *engine]
     rows += [(f"verdict on {name}", verdict) for name, verdict in stored_verdicts(config.reward)]
-    rows += [*found.describe_generation(), *found.describe_memory()]
+    rows += [*found.describe_generation(), *found.describe_memory(), describe_disk(planned.disk_needs(config), config)]
     if config.iterations.is_generated:
         rows.append(describe_limit(config.logging.max_rollouts_mb))
     command = command_name(config)

@@ -30,6 +30,7 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.trainable import matching_patterns
 from rlhf_cli.plan import fit
+from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.rl.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.plan.rl.sources import (
     AT_REST,
@@ -37,7 +38,7 @@ from rlhf_cli.plan.rl.sources import (
     reference_placement,
 )
 from rlhf_cli.plan.search import VllmFractions
-from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, gib, planned_dtype
+from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, planned_dtype
 from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.client import GPU_ROWS

@@ -10,6 +10,7 @@ import torch
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.models.kernels import warn_of_slow_kernels
 from rlhf_cli.plan import cost
+from rlhf_cli.plan.disk import DiskNeeds
 from rlhf_cli.plan.overrides import GENERATION_BATCH, REWARD_BATCH, ROWS, TOKENS, Overrides, larger_groups
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.rl.models import find_models
@@ -18,10 +19,11 @@ from rlhf_cli.plan.supervised import planned_dtype, why_unsplittable
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import changes_base, find_start
 from rlhf_cli.runtime.distributed import GENERATION, SCORING
-from rlhf_cli.schema import RlConfig
+from rlhf_cli.schema import RaftConfig, RlConfig
 from rlhf_cli.schema.options import AUTO
 
 MONITORED = 1 / 16  # about this fraction of the responses is read by a reference that only monitors the KL
+EARLIER_POLICIES = 2  # the most that a run keeps besides the current one
 
 
 class RlWorkload:
@@ -61,6 +63,28 @@ class RlWorkload:
             host += estimate.dtype.itemsize * self.sizes[0].total
         return Needs(
             estimate.checked_phases, host, seconds, batches, estimate.vllm_problem(), estimate.vllm_fractions()
+        )
+
+    def disk_needs(self, config: RlConfig) -> DiskNeeds:
+        estimate = self.estimate(config, None)
+        width = estimate.dtype.itemsize
+        counts = [needs for _, needs in estimate.trained]
+        policy, *others = (width * (m.trainable_params if config.lora.enabled else m.total_params) for m in counts)
+        num_iterations = config.iterations.num_iterations
+        if config.models.ema_decay is not None:
+            others.append(policy)
+        if isinstance(config, RaftConfig) and config.raft.keep_models:
+            others.append(num_iterations * policy)
+        keeps_best = config.selection is not None and config.selection.keeps_best
+        return DiskNeeds(
+            model=policy,
+            checkpoint=estimate.checkpoint,
+            num_steps=num_iterations,
+            other_models=sum(others),
+            alternative_models=EARLIER_POLICIES * policy if keeps_best else 0,
+            kept_weights=width * counts[0].trainable_params if keeps_best else 0,
+            num_kept=EARLIER_POLICIES,
+            keeps_final_state=config.models.keeps_final_state,
         )
 
     def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> float:

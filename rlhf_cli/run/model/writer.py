@@ -39,7 +39,8 @@ class ModelWriter:
         the factor for the head that they presume."""
         if reward and HEAD_FACTOR in reward:
             weights = with_scaled_head(weights, model, reward[HEAD_FACTOR])
-        check_space(directory.parent, sum(t.nbytes for t in weights.values()), f"{directory.name}/")
+        sizes = {id(tensor): tensor.nbytes for tensor in weights.values()}  # tied embeddings are written once
+        check_space(directory.parent, sum(sizes.values()), f"{directory.name}/")
         tokenizer, stop = self.bundle.tokenizer, self.bundle.template.stop
         tokenizer.chat_template = self.chat_template()
         processor = self.bundle.processor

@@ -1,0 +1,139 @@
+"""Estimate the disk space of a training run, and compare it with the free space before the run starts.
+
+The estimate follows the rules of run/saving/. It counts weights and optimizer state, but not logs, tokenizers, stored
+responses or the caches, so a run is only rejected for space that it is certain to need.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.notices import notify
+from rlhf_cli.plan.fit import gib
+from rlhf_cli.run.saving.schedule import has_fixed_interval
+from rlhf_cli.run.session import TrainingConfig
+from rlhf_cli.runtime.checkpoint import HEADROOM_BYTES
+
+# The files of an earlier start, whose space a resumed run does not need again.
+CHECKPOINTS = "checkpoints/step_*"
+KEPT_WEIGHTS = "checkpoints/best_*"
+ITERATION_MODELS = "models"
+PARTLY_WRITTEN = ("checkpoints/.*", ".model.tmp")
+
+
+class DiskNeeds(NamedTuple):
+    """The bytes that a run writes.
+
+    Attributes:
+        model: model/.
+        checkpoint: One checkpoint.
+        num_steps: The length of the run, in the unit of train.save_every.
+        other_models: Those that the run always writes, such as the critic.
+        alternative_models: Those that it writes only if the last step is not the best one.
+        kept_weights: The weights of the best step; 0 if they are not kept.
+        num_kept: The most steps whose weights are kept at a time.
+        requires_kept: The run fails if it cannot write them.
+        keeps_final_state: A further checkpoint follows the results.
+    """
+
+    model: int
+    checkpoint: int
+    num_steps: int
+    other_models: int = 0
+    alternative_models: int = 0
+    kept_weights: int = 0
+    num_kept: int = 1
+    requires_kept: bool = False
+    keeps_final_state: bool = False
+
+    @property
+    def required(self) -> int:
+        """The space without which the run cannot deliver model/."""
+        return self.model + (self.kept_weights if self.requires_kept else 0)
+
+
+class Peak(NamedTuple):
+    """The most bytes in a run directory at a time, with the fewest and the most weights of earlier steps."""
+
+    low: int
+    high: int
+
+
+def estimate_peak(needs: DiskNeeds, config: TrainingConfig) -> Peak:
+    """Return the peak of a run that is long enough for its automatic checkpoints."""
+    train = config.train
+    num_stored = 1
+    num_while_saving = 2  # an old checkpoint is deleted only when the new one is complete
+    if train.save_every:
+        num_written = math.ceil(needs.num_steps / train.save_every)
+        num_stored = min(num_written, train.keep_checkpoints)
+        num_while_saving = min(num_written, num_stored + 1)
+    while_saving = num_while_saving * needs.checkpoint
+    at_the_end = (num_stored + needs.keeps_final_state) * needs.checkpoint + needs.model
+    most_kept = (num_stored + 1) * needs.num_kept * needs.kept_weights  # each checkpoint may refer to its own
+    return Peak(
+        low=max(while_saving, at_the_end) + needs.other_models + needs.kept_weights,
+        high=max(while_saving, at_the_end + needs.alternative_models) + needs.other_models + most_kept,
+    )
+
+
+def describe_disk(needs: DiskNeeds, config: TrainingConfig) -> tuple[str, str]:
+    """Return the dry run's line about disk space."""
+    peak = estimate_peak(needs, config)
+    size = gib(peak.low) if peak.low == peak.high else f"{gib(peak.low)} to {gib(peak.high)}"
+    free = free_bytes(planned_run_dir(config))
+    return "disk space", f"{size} at the peak, {gib(needs.required)} for the result; {gib(free)} free"
+
+
+def check_disk(needs: DiskNeeds, config: TrainingConfig, run_dir: Path) -> None:
+    """Warn if the run's checkpoints may not fit on the disk.
+
+    Raises:
+        ConfigError: Its result cannot fit.
+    """
+    free = free_bytes(run_dir)
+    is_automatic = not has_fixed_interval(config.train.save_every)
+    checkpoints = _stored_bytes(run_dir, CHECKPOINTS)
+    available = free + _stored_bytes(run_dir, KEPT_WEIGHTS, *PARTLY_WRITTEN)
+    deletable = checkpoints if is_automatic else 0  # they give way to the result
+    if needs.required > available + deletable:
+        problem = f"not enough disk space in {run_dir}: the result needs {gib(needs.required)}, {gib(free)} are free"
+        raise ConfigError(Problem("run_dir", f"{problem}; free some (see `rlhf clean`), or use another disk"))
+    available += checkpoints + _stored_bytes(run_dir, ITERATION_MODELS)
+    missing = estimate_peak(needs, config).low + HEADROOM_BYTES - available
+    if missing <= 0:
+        return
+    consequence = "Automatic checkpoints that do not fit are skipped, so a crash may lose all progress"
+    if not is_automatic:
+        consequence = "The run fails if the checkpoints of train.save_every fill the disk"
+    notify(
+        "disk_space",
+        f"{run_dir} has {gib(free)} of free disk space, which is enough for the result but {gib(missing)} short of the"
+        f" run's peak. {consequence}. You can free space while it trains (see `rlhf clean`)",
+        subject="run_dir",
+    )
+
+
+def planned_run_dir(config: TrainingConfig) -> Path:
+    """Return the directory that a dry run plans for, which may not exist yet."""
+    return Path(config.run_dir or "runs").expanduser()
+
+
+def free_bytes(run_dir: Path) -> int:
+    """Return the free space of the file system on which a directory is or would be created."""
+    path = run_dir.resolve()
+    return shutil.disk_usage(next(folder for folder in (path, *path.parents) if os.path.exists(folder))).free
+
+
+def _stored_bytes(run_dir: Path, *patterns: str) -> int:
+    total = 0
+    for pattern in patterns:
+        with suppress(OSError):  # a dry run may look at a run that is deleting a checkpoint
+            total += sum(path.stat().st_size for path in run_dir.glob(f"{pattern}/**/*") if path.is_file())
+    return total
