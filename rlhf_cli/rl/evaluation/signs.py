@@ -19,7 +19,7 @@ PHRASE = "overlap_rise"
 SHORT = "length_drop"
 
 PHRASE_WORDS = 4
-LOOP_REPETITION = 0.5  # a response loops if more of its 4-grams of tokens repeat an earlier one
+LOOP_REPETITION = 0.5  # a response loops if more of its n-grams of tokens repeat an earlier one
 RARE_PHRASE = 0.02  # of the initial responses; rarer phrases are not stored
 # In scripts without spaces (Thai, Lao, Burmese, Khmer, Japanese and Chinese), each character counts as a word.
 UNSPACED = "\u0e00-\u0eff\u1000-\u109f\u1780-\u17ff\u3040-\u30ff\u3400-\u9fff"
@@ -102,8 +102,10 @@ def exceeded_signs(rises: Mapping[str, float], names: Sequence[str]) -> dict[str
 
 def _own_signs(response: Response) -> list[str]:
     """Name the signs that a response shows without a comparison with others."""
+    # Long lists and programs rightly repeat short n-grams, while a loop repeats those of any length.
+    n = min(16, max(4, len(response.text_ids) // 16))
     has_sign = {
-        LOOPS: repetition([response.text_ids]) > LOOP_REPETITION,
+        LOOPS: repetition([response.text_ids], n) > LOOP_REPETITION,
         BLANK: not response.text.strip(),
         UNFINISHED: not response.is_finished,
         SHORT: len(WORD.findall(response.text)) < PHRASE_WORDS,
