@@ -17,7 +17,7 @@ import torch
 
 from rlhf_cli.analysis.stored import evaluation_files, response_of
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
-from rlhf_cli.files import read_rows, write_rows
+from rlhf_cli.files import read_rows
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.shaping import Response, Tier
 from rlhf_cli.runtime.distributed import from_main
@@ -26,14 +26,12 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 Row = dict[str, Any]
 
 
-def upgrade_state(
-    state: Any, version: int, models: Any, num_prompts: int, record: Callable[..., Any], columns: Callable[[], Any]
-) -> None:
+def upgrade_state(state: Any, version: int, models: Any, num_prompts: int, record: Callable[..., Any]) -> None:
     """Convert a state of this version in place, unless it is current. All ranks call it.
 
     Args:
         models: The run's `rl.models.Models`.
-        record, columns: `record_evaluation` and `value_columns`, without their first two arguments.
+        record: `record_evaluation`, without its first two arguments.
     """
     if version >= 3:
         return
@@ -56,8 +54,6 @@ def upgrade_state(
             continue
         _, metrics = record(step, *_inputs(files[step], models.bundle.tokenizer))
         _update_metrics(state, step, metrics)
-        if version == 2 and run.ranks.is_main:
-            _update_file(evaluation_files(run.run_dir)[step], files[step], columns())
     _add_missing_best(state, num_prompts)
 
 
@@ -104,13 +100,6 @@ def _update_metrics(state: Any, step: int, metrics: dict[str, float]) -> None:
     ):
         if iteration == step:
             stored.update(metrics)
-
-
-def _update_file(path: Path, rows: list[Row], columns: dict[str, list[float | None]]) -> None:
-    """Correct the stored scores and gains, by which sweeps and reports rank the run."""
-    updated = [row | {name: values[i] for name, values in columns.items()} for i, row in enumerate(rows)]
-    if updated != rows:
-        write_rows(path, updated)
 
 
 def _add_missing_best(state: Any, num_prompts: int) -> None:

@@ -39,7 +39,7 @@ from rlhf_cli.rl.evaluation.held_out import (
     record_evaluation,
     restoring_generators,
     tax_metrics,
-    value_columns,
+    update_stored_values,
 )
 from rlhf_cli.rl.evaluation.monitor import Monitor
 from rlhf_cli.rl.evaluation.movement import make_probe, measure_probe
@@ -145,9 +145,8 @@ class IterationLoop(Generic[StateT]):
         self.eval_prompts = self.held_out.prompts
         if checkpoint is not None:
             record = partial(record_evaluation, config, state)
-            columns = partial(value_columns, config, state)
             version = saved_state(checkpoint).get("version", 1)
-            upgrade_state(state, version, models, len(self.eval_prompts), record, columns)
+            upgrade_state(state, version, models, len(self.eval_prompts), record)
         self.tax_meter = open_tax_meter(models, state)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1
@@ -423,6 +422,7 @@ class IterationLoop(Generic[StateT]):
         findings: list[str] = []
 
         def describe(written: list[str]) -> dict[str, Any]:
+            update_stored_values(self.config, state, run.run_dir)
             run.show_results(metrics, summary, kept_step=delivery.kept_step)
             findings[:] = report_findings(run, delivery.outcome.iteration, state.iteration)
             return {"output": self.models.writers[POLICY].output(), "metrics": metrics, "selection": delivery.selection}

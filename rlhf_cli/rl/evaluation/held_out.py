@@ -6,20 +6,23 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from statistics import fmean
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.metrics import episode_metrics
+from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rl import scoring
 from rlhf_cli.rl.alarms import KL, LENGTH
-from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of, leads, paired_gain
+from rlhf_cli.rl.evaluation.record import Evaluation, apply_floor, evaluation_of, leads, paired_gain
 from rlhf_cli.rl.evaluation.signs import baseline_of, count_signs
 from rlhf_cli.rl.evaluation.subsets import pick_prompts, subset_metrics
 from rlhf_cli.rl.generation import SampleGenerator
@@ -76,7 +79,8 @@ class HeldOutPrompts:
         if self.passes.run.ranks.is_main:
             assert state.eval_baseline is not None
             signs = count_signs(responses, state.eval_baseline).by_response
-            columns: dict[str, Sequence[object]] = {**value_columns(self.config, state), "signs": signs, **self.subsets}
+            numbers = value_columns(self.config, state.evaluations[-1], state.evaluations[0])
+            columns: dict[str, Sequence[object]] = {**numbers, "signs": signs, **self.subsets}
             rows = response_rows(self.config, models.format, samples, scores, columns)
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
@@ -143,15 +147,33 @@ def _drift(
     return now if config.models.reference is None else now - start, length
 
 
-def value_columns(config: RlConfig, state: RlState) -> dict[str, list[float | None]]:
-    """Return the columns of samples/eval_N.jsonl that hold the newest evaluation's values."""
-    first = state.evaluations[0]
-    newest = state.evaluations[-1]
-    columns = {column: newest["values"][name] for name, column in EVAL_COLUMNS.items() if name in newest["values"]}
+def value_columns(config: RlConfig, evaluation: Evaluation, first: Evaluation) -> dict[str, list[float | None]]:
+    """Return the columns of samples/eval_N.jsonl that hold an evaluation's values."""
+    values = evaluation["values"]
+    columns = {column: values[name] for name, column in EVAL_COLUMNS.items() if name in values}
     measure = config.selection.measure if config.selection else None
-    if measure in first["values"]:
-        columns["gain"] = leads(newest, first, measure)
+    if measure in first["values"] and measure in values:
+        columns["gain"] = leads(evaluation, first, measure)
     return columns
+
+
+def update_stored_values(config: RlConfig, state: RlState, run_dir: Path) -> None:
+    """Correct the scores and gains in samples/ that an upgrade or a lower floor has changed. Only rank 0 calls it.
+
+    Sweeps and reports rank a run by these gains. The files of releases up to 0.5.0 have none, and stay as they are.
+    """
+    files = evaluation_files(run_dir)
+    for evaluation in state.evaluations:
+        path = files.get(evaluation["iteration"])
+        if path is None:
+            continue
+        rows = read_rows(path, lambda row: "gain" in row)[0]
+        columns = value_columns(config, evaluation, state.evaluations[0])
+        if {len(values) for values in columns.values()} != {len(rows)}:
+            continue
+        updated = [row | {name: values[i] for name, values in columns.items()} for i, row in enumerate(rows)]
+        if updated != rows:
+            write_rows(path, updated)
 
 
 def open_tax_meter(models: Models, state: RlState) -> TaxMeter | None:
