@@ -139,6 +139,8 @@ def _gain(run: RunRecord) -> Cell:
     newest = next((line for line in reversed(run.lines) if "eval_reward" in line), {})
     numbers = {name: number for name, value in newest.items() if (number := as_number(value)) is not None}
     gain = gain_cell(run.final_metrics or numbers)
+    if gain and run.settings.get("ppo.ema") and run.earlier_result is None:
+        gain += " (average not evaluated)"
     source = run.settings.get("eval.select_by")
     return f"in {source} {gain}" if gain and source else gain
 
