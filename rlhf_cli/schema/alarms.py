@@ -20,7 +20,7 @@ class AlarmConfig(Options):
     kl_budget: FloatOrAuto | None = opt(
         UnsetFloat(25.0),
         "auto = under a learned reward, a policy is ineligible if its KL exceeds both 30 nats per response and 0.5 per"
-        " token; a number replaces that rule: alarm at this KL in nats per response, and apply reward_gain beyond it;"
+        " token; a number: alarm at this KL in nats per response, and limit a reward model by reward_gain instead;"
         " null = off, and so is reward_gain",
         gt=0,
     )

@@ -38,7 +38,7 @@ def after(gains, texts=None, kls=None, noise=NOISE, **options):
 
 
 @pytest.mark.parametrize("stage", ["ppo", "raft"])
-@pytest.mark.parametrize("source", [MODEL, FUNCTION])
+@pytest.mark.parametrize("source", [MODEL, {"type": "http", "url": "http://localhost", "name": "rm"}])
 @pytest.mark.parametrize(("option", "limit", "collapse"), COLLAPSES)
 def test_a_policy_beyond_the_users_own_limit_is_ineligible(stage, source, option, limit, collapse):
     options = {"stage": stage, "sources": [source], "alarms": {option: limit}}
@@ -57,6 +57,13 @@ def test_such_a_limit_only_warns_in_ppo_with_the_defaults_of_0_5(stage, result):
 
 def test_concise_responses_are_no_collapse():
     assert after([0, 0.5], {1: {"length": 20.0}}, alarms={"length_drop": 0.67})[0].iteration == 1
+    assert after([0, 0.5], {1: {"length": 5.0}}, sources=[FUNCTION], alarms={"length_drop": 0.67})[0].iteration == 1
+
+
+@pytest.mark.parametrize(("more", "result"), [({}, 1), (OLD, 0)])
+def test_a_drift_of_the_length_rules_a_policy_out_only_in_raft_of_0_5(more, result):
+    outcome, _ = after([0, 0.5], {1: {"length": 200.0}}, stage="raft", more=more, alarms={"length_drift": 0.5})
+    assert outcome.iteration == result
 
 
 def test_one_short_refusal_among_long_responses_is_overlap():

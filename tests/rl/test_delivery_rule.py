@@ -43,6 +43,10 @@ def loop(i):
     return prose(i, 3) + f" and w{i}" * 100
 
 
+def records(i):
+    return " ".join(f'{{ \n " name " : " {word} " \n }} , \n' for word in prose(i, 25).split())
+
+
 def endless(i):
     return prose(i) + CUT
 
@@ -62,6 +66,7 @@ LEARNED = (0.1, 0.4, 0.7, 0.95, 1)
 HEALTHY = {
     "varied prose": Job(),
     "JSON": Job(mixed(LEARNED, lambda i: f'{{"tool": "lookup", "arguments": {{"key": {i}}}}}'), FUNCTION),
+    "lists of records": Job(mixed(LEARNED, records), FUNCTION),
     "SQL": Job(mixed(LEARNED, lambda i: f"SELECT name FROM users WHERE id = {i}"), FUNCTION),
     "one-digit ratings": Job(mixed(LEARNED, lambda i: str(i % 5)), FUNCTION),
     "verified answers far from the start": Job(source={"type": "math", "name": "rm"}, kls=(0, 20, 50, 90, 200)),
@@ -231,3 +236,21 @@ def test_words_are_counted_without_punctuation(text, is_short):
     counts = count_signs([response_of(text)], baseline_of([response_of(prose(0))]))
     assert (SHORT in counts.by_response[0]) == is_short
     assert counts.rises[PHRASE] == 0, "one response shares nothing"
+
+
+@pytest.mark.parametrize(("budget", "result"), [(10, 1), (50, 2)])
+def test_a_budget_without_a_reward_model_only_raises_the_limit_on_the_kl(budget, result):
+    job = BROKEN["a runaway KL"]._replace(source=JUDGE)
+    assert replay(job, alarms={"kl_budget": budget})[0].iteration == result
+
+
+def test_a_diverged_policy_is_not_recommended():
+    assert "use that policy" not in replay(BROKEN["divergence"]._replace(source=MODEL))[0].advice
+
+
+def test_a_barely_scored_policy_does_not_replace_the_last_eligible_one():
+    def parts(rewards):
+        return [rewards.where((torch.arange(N) == 0) | (abs(rewards.mean() - 2) > 0.1), torch.nan)]
+
+    assert replay(BROKEN["loops"], parts=parts)[0].iteration == 1
+    assert "Only 1 of its 64" in replay(Job(gains=(0, 1, 1, 1, 2)), parts=parts)[0].reason

@@ -6,7 +6,9 @@ from unittest.mock import Mock
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.rl.evaluation.delivery import Delivery
+from rlhf_cli.rl.evaluation.held_out import update_stored_values
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.runtime.output import model_card
@@ -111,3 +113,19 @@ def test_shipped_recipes_select_among_all_policies():
     for path in RECIPES:
         config = compose_stage(path.parent.name, [f"conf={path.stem}"]).config
         assert not config.selection.chooses or config.alarms.reward_gain == 0, path
+
+
+def test_the_best_weights_survive_if_the_order_of_the_kept_policies_changes():
+    """An upgrade scores them again."""
+    loop = evaluated([0, -1])
+    loop.state.evaluations[1]["values"]["reward"] = [2, 2]
+    evaluate(loop.monitor, 2, {"reward": [1, 1]})
+    assert choose_outcome(loop.config, loop.state).iteration == loop.state.best_step == 1
+
+
+def test_stored_gains_follow_the_values_by_which_the_run_has_chosen(tmp_path):
+    loop = evaluated([-3, 1])
+    path = tmp_path / "samples/eval_00000001.jsonl"
+    write_rows(path, [{"response": "a", "score": 1, "gain": 2}] * 2)
+    update_stored_values(loop.config, loop.state, tmp_path)
+    assert read_rows(path, bool)[0] == [{"response": "a", "score": 1, "gain": 4}] * 2

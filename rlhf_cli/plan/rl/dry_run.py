@@ -44,7 +44,7 @@ from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DataConfig, RlConfig
-from rlhf_cli.schema.alarms import MAX_KL, MAX_KL_PER_TOKEN
+from rlhf_cli.schema.alarms import MAX_KL_PER_TOKEN
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
@@ -186,8 +186,8 @@ def _describe_limits(config: RlConfig, num_prompts: int) -> list[str]:
     limits = []
     if config.has_learned_reward:
         limits.append("a collapsed policy is ineligible")
-    if config.limits_kl:
-        limits.append(f"so is one whose KL exceeds both {MAX_KL:g} nats and {MAX_KL_PER_TOKEN:g} per token")
+    if math.isfinite(config.max_kl):
+        limits.append(f"so is one whose KL exceeds both {config.max_kl:g} nats and {MAX_KL_PER_TOKEN:g} per token")
     if alarms.has_gain_limit and config.limited_models and num_prompts >= MIN_PROMPTS:
         gain = f"a reward model's gain is limited to about {config.gain_limit:g} times its initial standard deviation"
         limits.append(f"{gain} once the KL exceeds {alarms.kl_budget:g} nats" if config.evaluates_kl else gain)

@@ -26,7 +26,7 @@ from rlhf_cli.rl.alarms import (
     watched_in_evaluations,
 )
 from rlhf_cli.rl.evaluation.outcome import choice_of, excess_of
-from rlhf_cli.rl.evaluation.selection import Rule, faults_of
+from rlhf_cli.rl.evaluation.selection import Rule, faults_of, has_enough_scores
 from rlhf_cli.rl.evaluation.signs import SIGNS, baseline_of, count_signs
 from rlhf_cli.rl.metrics import matched_distinct_2
 from rlhf_cli.rl.state import RlState
@@ -117,14 +117,15 @@ class Monitor:
         if config.alarms is None or plan is None or not state.evaluations:
             return
         newest = state.evaluations[-1]
-        symptoms = dict(faults_of(newest, Rule("", config.limits_kl, counted_signs(config.alarms))))
+        symptoms = dict(faults_of(newest, Rule("", config.max_kl, counted_signs(config.alarms))))
         if state.eval_baseline is not None:
             num_prompts = max(map(len, newest["values"].values()), default=0)
             symptoms |= rising_signs(newest["signs"], state.eval_baseline, num_prompts, config.alarms)
         alarms = self._alarms_for(symptoms, watched_in_evaluations(state.first_eval, metrics, state.evaluations))
         alarms |= find_select_by_alarm(state.evaluations, config.eval.select_by, config.alarms, config.stage)
         self._raise(alarms, metrics, may_stop=True)
-        if plan.measure is not None and plan.keeps_best and not state.halted:
+        is_comparable = plan.measure is not None and has_enough_scores(newest, state.evaluations, plan.measure)
+        if is_comparable and plan.keeps_best and not state.halted:
             self._keep(plan.chooses, save_weights)
         # This comes last, because the evaluation that is nearest to the limit may still be the best one.
         gain_alarm = find_gain_alarm(excess_of(config, state), config.gain_limit, config.stage)
@@ -144,6 +145,10 @@ class Monitor:
         """Save the weights of an eligible policy if it is the best so far, or if a later one may be ineligible."""
         state = self.state
         choice = choice_of(self.config, state)
+        if choice.best == state.sound_step != state.best_step:  # an upgrade or a new floor has changed their order
+            state.best_step = state.sound_step
+            state.best_eval = state.sound_eval
+            state.best_probe = state.sound_probe
         is_best = choice.best == state.iteration
         if choice.faults[state.iteration] or not (is_best or keeps_last_eligible):
             return

@@ -9,7 +9,7 @@ from rlhf_cli.notices import COLLAPSE, DIVERGED, notify
 from rlhf_cli.rl.alarms import counted_signs, exceeded_limits, watched_in_evaluations
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excesses
 from rlhf_cli.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
-from rlhf_cli.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose
+from rlhf_cli.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose, has_enough_scores
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
@@ -61,18 +61,16 @@ def choice_of(config: RlConfig, state: RlState, further_steps: Sequence[int] = (
     signs = counted_signs(config.alarms) if config.has_learned_reward else []
     steps = {state.best_step, state.sound_step, state.iteration, *further_steps}
     candidates = [evaluation for evaluation in state.evaluations if evaluation["iteration"] in steps]
-    rule = Rule(plan.measure, config.limits_kl, signs)
+    rule = Rule(plan.measure, config.max_kl, signs)
     return choose(candidates, rule, {state.iteration: _own_faults(config, plan, state)})
 
 
 def _own_faults(config: RlConfig, plan: SelectionPlan, state: RlState) -> Faults:
     """Return the user's own limits that the current policy exceeds. A kept policy has passed them before."""
     assert config.alarms is not None
-    faults = {}
-    if plan.enforces_own_limits:
-        watched = watched_in_evaluations(state.first_eval, state.last_eval, ())
-        exceeded = exceeded_limits(watched, config.alarms, config.stage)
-        faults = {name: symptom for name, symptom in exceeded.items() if name in COLLAPSE}
+    watched = watched_in_evaluations(state.first_eval, state.last_eval, ())
+    exceeded = exceeded_limits(watched, config.alarms, config.stage)
+    faults = {name: symptom for name, symptom in exceeded.items() if name in plan.own_limits}
     excess = excess_of(config, state)
     if plan.chooses and excess is not None and not excess.is_nearest:
         faults[GAIN_ALARM] = f"{excess} ({config.stage}.alarms.reward_gain = {config.gain_limit:g})"
@@ -104,7 +102,10 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     if choice.result == state.iteration:
         return Outcome(state.iteration, False, f"{last}.{lost or _why_last(state, plan.measure, faults)}", "", faults)
     reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice)) + lost
-    return Outcome(choice.result, True, reason, _advice(config.stage, choice.result, faults), faults)
+    if own_faults := choice.faults[choice.result]:
+        reason += f" No eligible policy was kept, and in this one {', and '.join(own_faults.values())}."
+    advice = "" if _has_diverged(state, plan.measure) else _advice(config.stage, choice.result, faults)
+    return Outcome(choice.result, True, reason, advice, faults)
 
 
 def _because(state: RlState, iteration: int, why: str) -> str:
@@ -122,8 +123,12 @@ def _lost_policy(config: RlConfig, state: RlState, choice: Choice) -> str:
 def _why_last(state: RlState, measure: str, faults: Faults) -> str:
     if faults:
         return f" No eligible policy was kept, so it is delivered although {', and '.join(faults.values())}."
-    if not num_scored(state.evaluations[-1], measure):
+    last = state.evaluations[-1]
+    count = num_scored(last, measure)
+    if not count:
         return f" None of its held-out responses has a score for eval_{measure}, so it could not be compared."
+    if not has_enough_scores(last, state.evaluations, measure):
+        return f" Only {count} of its {len(last['values'][measure])} held-out responses could be scored and compared."
     return ""
 
 
@@ -147,13 +152,17 @@ def _advice(stage: str, result: int, faults: Faults) -> str:
     return "The gain of model/ is optimistic, since the same prompts chose it." if result else ""
 
 
+def _has_diverged(state: RlState, measure: str | None) -> bool:
+    """Whether training has diverged, and has not recovered to a clear gain since."""
+    gain = paired_gain(state.evaluations, state.iteration, measure)
+    return DIVERGED in state.raised and not (gain is not None and gain.exceeds(WORSE_ERRORS))
+
+
 def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[str, Any] | None:
     """The manifest's `selection`: which policy is the result, by which measure, and whether the run has collapsed."""
     if config.selection is None:
         return None
-    gain = paired_gain(state.evaluations, state.iteration, config.selection.measure)
-    has_recovered = gain is not None and gain.exceeds(WORSE_ERRORS)
-    has_diverged = DIVERGED in state.raised and not has_recovered
+    has_diverged = _has_diverged(state, config.selection.measure)
     return {
         "iteration": outcome.iteration,
         "reason": outcome.reason,

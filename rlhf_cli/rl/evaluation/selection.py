@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -16,10 +17,10 @@ Faults = Mapping[str, str]  # the reasons why a policy is ineligible, by the nam
 
 
 class Rule(NamedTuple):
-    """The measure to maximize, whether the KL is limited, and the signs of collapse that make a policy ineligible."""
+    """The measure to maximize, the limit on the KL per response, and the signs of collapse that count."""
 
     measure: str
-    limits_kl: bool = False
+    max_kl: float = math.inf
     signs: Sequence[str] = ()
 
 
@@ -52,12 +53,12 @@ def choose(evaluations: Sequence[Evaluation], rule: Rule, excluded: Mapping[int,
     return Choice(result["iteration"], best["iteration"], last["iteration"], faults)
 
 
-def exceeds_kl_limit(kl: float, length: float) -> bool:
-    return kl > MAX_KL and kl > MAX_KL_PER_TOKEN * length
+def exceeds_kl_limit(kl: float, length: float, max_kl: float = MAX_KL) -> bool:
+    return kl > max_kl and kl > MAX_KL_PER_TOKEN * length
 
 
 def describe_kl(kl: float, length: float) -> str:
-    return f"the KL has risen by {kl:.1f} nats per response and {kl / max(1.0, length):.2f} per token"
+    return f"the KL from training is {kl:.1f} nats per response and {kl / max(1.0, length):.2f} per token"
 
 
 def faults_of(evaluation: Evaluation, rule: Rule) -> Faults:
@@ -65,15 +66,18 @@ def faults_of(evaluation: Evaluation, rule: Rule) -> Faults:
     faults = exceeded_signs(evaluation.get("signs", {}), rule.signs)
     kl = evaluation.get("kl", 0.0)
     length = evaluation.get("length", 0.0)
-    if rule.limits_kl and exceeds_kl_limit(kl, length):
+    if exceeds_kl_limit(kl, length, rule.max_kl):
         faults[KL_ALARM] = describe_kl(kl, length)
     return faults
 
 
+def has_enough_scores(evaluation: Evaluation, evaluations: Sequence[Evaluation], measure: str) -> bool:
+    return 2 * num_scored(evaluation, measure) >= max(num_scored(each, measure) for each in evaluations)
+
+
 def _best(evaluations: Sequence[Evaluation], measure: str) -> Evaluation:
     """Return the earliest evaluation with the highest reward. One that has lost most of its scores cannot compete."""
-    most = max(num_scored(each, measure) for each in evaluations)
-    best, *others = (each for each in evaluations if 2 * num_scored(each, measure) >= most)
+    best, *others = (each for each in evaluations if has_enough_scores(each, evaluations, measure))
     for other in others:
         if difference(other, best, measure).mean > 0:
             best = other

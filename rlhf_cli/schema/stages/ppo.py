@@ -375,7 +375,7 @@ class PpoConfig(RewardMaximizingConfig):
             chooses,
             keeps_best=(self.has_held_out and measure is not None) if chooses else stops,
             saves_best=chooses,
-            enforces_own_limits=self.eval.select_by is None and self.defaults_of is None,
+            own_limits=self.own_limits if self.defaults_of is None else (),
         )
 
     def eval_interval(self, num_prompts: int) -> int:

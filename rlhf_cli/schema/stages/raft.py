@@ -208,11 +208,14 @@ class RaftConfig(RewardMaximizingConfig):
     @property
     def selection(self) -> SelectionPlan:
         chooses = self.raft.result == "best"
+        own_limits = self.own_limits
+        if own_limits and self.defaults_of is not None:
+            own_limits += ("length_drift",)
         return SelectionPlan(
             self.selected_measure,
             chooses,
             keeps_best=self.has_held_out,
-            enforces_own_limits=self.eval.select_by is None,
+            own_limits=own_limits,
             names_iteration=chooses,
         )
 

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple, Protocol
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.alarms import AlarmConfig
+from rlhf_cli.notices import COLLAPSE
+from rlhf_cli.schema.alarms import MAX_KL, AlarmConfig
 from rlhf_cli.schema.data import (
     PromptDataConfig,
     PtxDataConfig,
@@ -217,7 +218,7 @@ class SelectionPlan(NamedTuple):
         chooses: The result may be an earlier policy; False with result=last.
         keeps_best: The weights of the best evaluation are kept.
         saves_best: They become best_policy/ if they are not the result.
-        enforces_own_limits: A limit of collapse that the user has set makes a policy ineligible, beside its alarm.
+        own_limits: The options of `alarms` beyond which a policy is ineligible, if the user has set them to a number.
         names_iteration: The final metrics have `best_iteration` even if the result is the last policy.
     """
 
@@ -225,7 +226,7 @@ class SelectionPlan(NamedTuple):
     chooses: bool
     keeps_best: bool
     saves_best: bool = True
-    enforces_own_limits: bool = True
+    own_limits: tuple[str, ...] = ()
     names_iteration: bool = False
 
 
@@ -291,9 +292,14 @@ class RlConfig(TrainingStageConfig, Options):
         return any(source.weight and (source.is_model or source.type == "judge") for source in self.reward.sources)
 
     @property
-    def limits_kl(self) -> bool:
-        """Whether a policy beyond the automatic limit on the KL is ineligible."""
-        return self.has_learned_reward and self.alarms is not None and not self.alarms.has_gain_limit
+    def max_kl(self) -> float:
+        """The limit on an eligible policy's KL per response. The user's limit on a reward model's gain replaces it."""
+        alarms = self.alarms
+        if alarms is None or alarms.kl_budget is None or not alarms.reward_gain or not self.has_learned_reward:
+            return math.inf
+        if alarms.has_gain_limit and self.limited_models:
+            return math.inf
+        return max(MAX_KL, alarms.kl_budget)
 
     @property
     def evaluates_on_change(self) -> bool:
@@ -427,6 +433,14 @@ class RewardMaximizingConfig(RlConfig):
     @property
     def kl_biases(self) -> list[str]:
         return self.generation.filters
+
+    @property
+    def own_limits(self) -> tuple[str, ...]:
+        """See `SelectionPlan.own_limits`. `length_drop` only warns under a function, which may ask for brevity."""
+        if self.eval.select_by is not None:
+            return ()
+        has_server = any(source.type == "http" and source.weight for source in self.reward.sources)
+        return tuple(name for name in COLLAPSE if name != "length_drop" or self.has_learned_reward or has_server)
 
     @property
     def selected_measure(self) -> str | None:
