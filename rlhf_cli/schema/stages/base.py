@@ -60,7 +60,8 @@ class StageConfig:
     resume: Literal["auto", "never", "redo", "keep", "edited"] = opt(
         "auto",
         "auto: resume an unfinished run and leave a finished one as it is, unless options or inputs have changed;"
-        " never: fail if run_dir has a run; redo: set a changed run aside and run it again; keep: accept a finished"
+        " never: fail if run_dir has a run; redo: set a changed run aside and run it again, or restore a matching"
+        " one; keep: accept a finished"
         " run whose inputs have changed; edited: resume training although your reward, loss or tool code has changed",
     )
     defaults_of: Literal["0.5.0"] | None = opt(
