@@ -15,12 +15,13 @@ from contextlib import contextmanager
 VARIABLE = "RLHF_OPTION_STAGES"  # the environment reaches every rank and node
 
 SHELL_WORD = r"\w+\.[\w.]+=[\[{]"  # the start of an override that needs quotes in a shell
+BEFORE_QUOTE = r"(?<![\w\]}])"  # neither an apostrophe nor the end of such an override opens a quotation
 VERBATIM = (
     r"^[ \t]+(?![ \t]|- ).*",  # an indented sample or traceback, but not an item of a list
     r"\brlhf [a-z-]+ [^\s=]+=[^;)`\n]*",  # a complete command
     r"\b\w*(?:Error|Exception): .*?(?=[;.] |$)",  # the text of a foreign exception
-    rf"(?<!\w)'(?!{SHELL_WORD})(?:\\.|'(?=\w)|[^'\\\n])*'",
-    rf'(?<!\w)"(?!{SHELL_WORD})(?:\\.|[^"\\\n])*"',
+    rf"{BEFORE_QUOTE}'(?!{SHELL_WORD})(?:\\.|'(?=\w)|[^'\\\n])*'",
+    rf'{BEFORE_QUOTE}"(?!{SHELL_WORD})(?:\\.|[^"\\\n])*"',
     r"“[^”\n]*”",
 )
 # A word that is not part of a path, a URL, a value or a reference.

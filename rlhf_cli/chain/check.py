@@ -71,8 +71,7 @@ def check_chain(stages: Sequence[str], words: list[str], weights_needed: bool = 
         pending = [other for other in links[:number] if other.will_run]
         try:
             links[number] = _with_state(link, words, pending)
-            if links[number].will_run:  # the inputs of a finished run may be gone
-                _check(links[number], pending, weights_needed)
+            _check(links[number], pending, weights_needed)
         except ConfigError as error:
             report(link.stage, error)
     if problems:
@@ -125,6 +124,8 @@ def _with_state(link: Link, words: list[str], pending: Sequence[Link]) -> Link:
 def _check(link: Link, pending: Sequence[Link], weights_needed: bool) -> None:
     """Raise ConfigError unless a stage can start once the pending ones have run."""
     composed = link.composed
+    if not (link.will_run or composed.unmet):  # the inputs of a finished run may be gone
+        return
     if link.state == "changed":
         aside_path(link.run_dir, composed.values)  # raises if the run cannot be moved
     unwritten = [other.run_dir for other in pending]

@@ -11,6 +11,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+from huggingface_hub.utils.tqdm import disable_progress_bars
+
 from rlhf_cli import notices
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
@@ -88,6 +90,7 @@ def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
 
 if __name__ == "__main__":
     logging.disable(logging.WARNING)  # there is no log for the output of libraries
+    disable_progress_bars()
     try:
         sys.exit(main(sys.argv[1:]))
     except KeyboardInterrupt:

@@ -27,6 +27,7 @@ from rlhf_cli.runtime.distributed import TRAINING, TRIAL, Ranks, gather_objects
 from rlhf_cli.runtime.host_memory import total_host_bytes
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import AUTO
+from rlhf_cli.stage_prefix import with_stage
 
 HOST_FRACTION = 0.75  # of a node's CPU memory for offloading; the rest is for data and for loading and saving models
 ENGINE = "generation.engine"
@@ -119,7 +120,7 @@ def report(choice: Choice, say: Callable[[str], None]) -> None:
         target = "a CPU" if gpu_bytes is None else f"GPUs of {gpu_bytes / 2**30:.0f} GiB"
         if choice.failures.phases:
             target += f", after running out of memory in {' and '.join(dict.fromkeys(choice.failures.phases))}"
-        say(f"chosen for {target}: {choice.arguments}")
+        say(f"chosen for {target}: {with_stage(choice.arguments)}")
     if choice.has_failed_trial:
         advice = fit.less_memory(with_overrides(choice.search.config, choice.options), TRAINING)
         notify("memory", f"a pass of the longest sequences does not fit, so the run fails if one occurs; {advice}")
@@ -220,7 +221,7 @@ def finish_dry_run(choice: Choice, config: TrainingConfig, requested: TrainingCo
     elif choice.search.hardware.gpu_bytes is not None:
         for size in fit.PLANNED_GPUS:
             other = choose(choice.search.workload, config, requested, Hardware(size), None)
-            print(f"on GPUs of {size / 2**30:.0f} GiB, {_verdict(other, requested)}")
+            print(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}")
     run_dir = disk.planned_run_dir(config)
     is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0
     if is_for_this_node and not (run_dir / MODEL).is_dir():  # a finished run may have nothing left to write

@@ -36,7 +36,8 @@ def length_in_iterations(config: RlConfig) -> RunLength:
     wanted = max(ADVISED_STEPS, 2 * steps)
     length = RunLength(steps, f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}")
     if config.train.save_every or config.models.keeps_final_state:
-        return length._replace(where="in the same run_dir:")
+        extending = " resume=auto" if config.resume == "redo" else ""  # redo would train it again from the start
+        return length._replace(where=f"in the same run_dir:{extending}")
     option = STAGES[config.stage].branch_option
     return length._replace(where=f"{length.where} {option}={config.run_dir}") if option else length
 

@@ -46,6 +46,7 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.schema.alarms import MAX_KL_PER_TOKEN
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
+from rlhf_cli.stage_prefix import with_stage
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 
@@ -130,6 +131,7 @@ def show_plan(
     rows += [*found.describe_generation(), *found.describe_memory(), describe_disk(planned.disk_needs(config), config)]
     if config.iterations.is_generated:
         rows.append(describe_limit(config.logging.max_rollouts_mb))
+    rows = [(name, with_stage(text)) for name, text in rows]
     command = command_name(config)
     Display(sys.stdout, "none", command).table(f"rlhf {command} --dry-run: nothing was started", rows)
     few_steps(length_in_iterations(config))

@@ -14,3 +14,4 @@ stages:
     run_dir: ${vars.runs}/evaluation_brief
     evaluate:
       policies: ["${stages.sft.run_dir}", "${vars.runs}/ppo", "${stages.ppo.run_dir}"]
+    reward: {run: "${stages.ppo.run_dir}"} # both sources, weighed as in training
