@@ -53,8 +53,8 @@ TASK_OPTIONS = re.compile(
 )
 
 LIKELY_REASON: dict[int, str] = {
-    signal.SIGKILL: "probably out of memory: see `dmesg -T | grep -i oom`; smaller batches (train.micro_batch_size,"
-    " reward.batch_size), shorter sequences or another deepspeed group need less",
+    signal.SIGKILL: "probably out of memory: see `dmesg -T | grep -i oom`; on GPUs, less offloading or LoRA needs"
+    " less CPU memory, and on a CPU so do smaller batches (train.micro_batch_size, reward.batch_size)",
     signal.SIGSEGV: "a crash in native code",
     signal.SIGBUS: "probably shared memory is full: see `df -h /dev/shm`",
     signal.SIGABRT: "native code aborted; see the log",
