@@ -1,0 +1,162 @@
+"""Set-aside runs are restored, extensions keep the finished result, and adapters keep their bases."""
+
+import errno
+import os
+import shutil
+import threading
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from rlhf_cli import cli
+from rlhf_cli.errors import ConfigError, ModelError
+from rlhf_cli.launch import job
+from rlhf_cli.store.lock import lock
+from tests.support.stand_in_project import FAILURES, KILLS, load, stand_in_project
+
+LORA = "lora.enabled=true"
+
+
+@pytest.fixture
+def project(tmp_path):
+    """A project with the finished run runs/a, of two steps."""
+    with stand_in_project(tmp_path / "project") as opened:
+        opened.train("runs/a")
+        yield opened
+
+
+def test_undoing_a_change_restores_the_whole_chain(project):
+    def chain(seed):
+        project.train("runs/a", seed=seed)
+        project.train("runs/b", model="runs/a")
+        project.train("runs/c", LORA, model="runs/b")
+        return [load(f"runs/{name}") for name in "abc"]
+
+    first = chain(1)
+    second = chain(2)
+    assert not {*first} & {*second}
+    assert [chain(1), chain(2), chain(1)] == [first, second, first]
+    assert project.num_steps == 12
+
+
+@pytest.mark.parametrize("fault", ["fail at the start", "kill after a step"])
+def test_a_run_is_restored_in_place_of_an_unfinished_one(project, fault):
+    project.train("runs/a", seed=2, fault=fault)
+    assert project.train("runs/a")
+    assert load("runs/a").seed == 1
+    assert project.train("runs/a", seed=2)
+    assert project.num_steps == 4, "no step is trained twice"
+
+
+@pytest.mark.parametrize("obstacle", ["cleaned", "other data", "corrupt"])
+def test_a_run_that_no_longer_matches_is_trained_again(project, obstacle):
+    project.train("runs/a", seed=2)
+    if obstacle == "cleaned":
+        project.clean("runs")
+    else:
+        Path("prompts.jsonl" if obstacle == "other data" else "runs/.replaced/a.1/config.yaml").write_text("{}\n")
+    project.train("runs/a")
+    assert (project.num_steps, load("runs/a").seed) == (6, 1)
+
+
+def test_an_omitted_option_does_not_match_a_run_that_set_it(project):
+    project.train("runs/b", "optim.lr=0.5")
+    project.train("runs/b", "optim.lr=0.25")
+    project.train("runs/b")
+    assert project.num_steps == 8
+
+
+@pytest.mark.parametrize("used", ["runs/a", "runs/.replaced/a.1"])
+def test_a_run_in_use_is_not_moved(project, used):
+    project.train("runs/a", seed=2)
+    with lock(Path(used)), pytest.raises(ConfigError, match="in use"):
+        project.train("runs/a")
+    assert (load("runs/a").seed, load("runs/.replaced/a.1").seed) == (2, 1)
+
+
+def test_other_nodes_wait_until_the_first_has_restored_the_run(project, monkeypatch):
+    project.train("runs/a", seed=2)
+    is_waiting = threading.Event()
+    monkeypatch.setattr(job.time, "sleep", lambda seconds: is_waiting.set())
+    results = []
+
+    def node(number):
+        words = ["launch.nodes=2", "launch.num_processes=1", f"launch.node_rank={number}"]
+        results.append(project.train("runs/a", *words))
+
+    follower = threading.Thread(target=node, args=(1,))
+    follower.start()
+    assert is_waiting.wait(60)
+    node(0)
+    follower.join()
+    assert (results, project.num_steps, load("runs/a").seed) == ([True, True], 4, 1)
+
+
+def test_the_first_command_keeps_and_restores_an_extended_run(project, capsys):
+    project.extend("runs/a", 3)
+    project.extend("runs/a", 5)
+    project.train("runs/a")
+    assert "from 2 to 5" in capsys.readouterr().err
+    project.train("runs/a", seed=2)
+    assert load("runs/a").steps == 2
+    project.train("runs/a")
+    assert (load("runs/a").steps, project.num_steps) == (5, 7)
+
+
+def test_renaming_an_extended_run_brings_back_the_shorter_one(project):
+    project.extend("runs/a", 4)
+    Path("runs/a").rename("runs/long")
+    project.train("runs/a")
+    assert (load("runs/a").steps, load("runs/long").steps, project.num_steps) == (2, 4, 4)
+
+
+@pytest.mark.parametrize("fault", FAILURES + KILLS[:-1])
+def test_the_finished_result_survives_an_extension(project, fault):
+    project.extend("runs/a", 4, fault)
+    project.clean("runs")
+    with pytest.raises(ModelError, match=r"\.replaced/a\.1"):
+        load("runs/a")
+    assert load("runs/.replaced/a.1").steps == 2
+    project.train("runs/a")
+    assert load("runs/a").steps == (2 if fault in FAILURES else 4)
+
+
+@pytest.mark.parametrize(("number", "kept"), [(errno.EPERM, ["a.1"]), (errno.EXDEV, [])])
+def test_an_extension_works_without_hard_links(project, monkeypatch, capsys, number, kept):
+    monkeypatch.setattr(os, "link", mock.Mock(side_effect=OSError(number, os.strerror(number))))
+    assert project.extend("runs/a", 4)
+    assert os.listdir("runs/.replaced") == kept
+    assert ("no copy of runs/a" in capsys.readouterr().err) == (not kept)
+
+
+@pytest.mark.parametrize("base", ["runs/a", "runs/a/model", "runs/a/checkpoints/step_00000001"])
+def test_a_distant_adapter_keeps_its_base(project, base):
+    project.train("far/lora", LORA, model=base)
+    weights = load("far/lora")
+    Path("far").rename("moved")
+    project.extend("runs/a", 5)
+    project.train("runs/a", seed=2)
+    project.clean("runs")
+    assert load("moved/lora") == weights
+
+
+def test_a_base_survives_when_its_step_is_saved_again(project):
+    project.train("runs/b", save_every=0)
+    project.train("far/lora", LORA, model="runs/b/checkpoints/step_00000002")
+    weights = load("far/lora")
+    shutil.rmtree("runs/b/model")
+    project.train("runs/b", save_every=0)
+    project.extend("runs/b", 3)
+    assert load("far/lora") == weights
+
+
+def test_a_replaced_base_is_cleaned_with_its_replaced_adapter(project, capsys):
+    project.train("runs/lora", LORA, model="runs/a", fault="kill after a step")
+    project.train("runs/lora", LORA, model="runs/a", save_every=2)
+    project.train("runs/a", seed=2)
+    project.train("runs/lora", LORA, model="runs/a")
+    cli.main(["clean", "runs"])
+    assert "kept" not in capsys.readouterr().out
+    project.clean("runs")
+    assert {str(path.parent) for path in Path("runs").rglob("*.safetensors")} == {"runs/a/model", "runs/lora/model"}
