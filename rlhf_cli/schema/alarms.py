@@ -71,6 +71,7 @@ class AlarmConfig(Options):
         UnsetFloat(0.5),
         "auto = count the unfinished responses; a number: alarm if the rate of responses that end before the length"
         " limit falls by this fraction; 0 = off",
+        before=AUTO,
         ge=0,
         le=1,
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import cast
 
 import numpy as np
 from torch import Tensor
@@ -14,6 +15,8 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.movement import check_movement, policy_movement
+from rlhf_cli.run.session import Run
+from rlhf_cli.schema import RlConfig
 
 # Directories of further policies, beside model/.
 LAST = "last_policy"
@@ -103,7 +106,7 @@ class Delivery:
 
     def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
         """Print the closing lines. Only rank 0 calls it."""
-        run = self.models.run
+        run = cast(Run[RlConfig], self.models.run)
         outcome = self.outcome
         reason = outcome.reason or f"the policy from iteration {self.state.iteration}."
         result = [*describe_gain(self.config, self.state, outcome, self.metrics), f"{run.run_dir / MODEL} is {reason}"]

@@ -114,7 +114,7 @@ def record_evaluation(
     evaluation = evaluation_of(iteration, scores, selected_by == "score")
     if kl is not None:
         evaluation["values"]["kl"] = kl
-    if iteration:
+    if iteration and config.selection is not None:
         evaluation["kl"], evaluation["length"] = _drift(config, state, iteration, responses, kl)
     state.eval_baseline = state.eval_baseline or baseline_of(responses)
     evaluation["signs"] = count_signs(responses, state.eval_baseline).rises
