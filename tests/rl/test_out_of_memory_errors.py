@@ -80,6 +80,9 @@ def test_no_collective_follows_the_error(place, words, run_on_ranks, tmp_path):
         (torch.distributed.DistBackendError("NCCL error\nLast error:\nCuda failure 1 'invalid argument'"), False),
         (RuntimeError("CUDA error: CUBLAS_STATUS_EXECUTION_FAILED"), False),
         (RuntimeError("the graded program ran out of memory"), False),
+        (RuntimeError("CUDA error: out of memory"), True),
+        (RuntimeError("the server replied 500: CUDA out of memory"), False),
+        (RuntimeError("the server replied 500: CUDA error: out of memory"), False),
         (RunFailed("the reward server answered: CUDA out of memory"), False),
     ],
 )

@@ -18,6 +18,8 @@ FAILED_ALLOCATION = re.compile(
     r"|is less than desired GPU memory utilization",  # vLLM's check when it starts
     re.IGNORECASE,
 )
+# In this process, such an error begins with its library. Other errors may quote one from a reward's server.
+LOCAL_ERROR = re.compile(r"CUDA error|Triton Error|NCCL error|cuBLAS", re.IGNORECASE)
 # Here vLLM needs a larger part of the GPU, whereas after a failed allocation it needs a smaller one.
 NO_ROOM_FOR_KV_CACHE = re.compile(r"No available memory for the cache blocks|larger than the available KV cache memory")
 
@@ -29,4 +31,5 @@ def is_memory_error(error: BaseException) -> bool:
     is_cuda_error = isinstance(error, getattr(torch, "AcceleratorError", ()))
     if is_cuda_error and getattr(error, "error_code", None) == CUDA_ERROR_MEMORY_ALLOCATION:
         return True
-    return isinstance(error, RuntimeError) and FAILED_ALLOCATION.search(str(error)) is not None
+    is_local = isinstance(error, torch.distributed.DistError) or LOCAL_ERROR.match(str(error)) is not None
+    return isinstance(error, RuntimeError) and is_local and FAILED_ALLOCATION.search(str(error)) is not None
