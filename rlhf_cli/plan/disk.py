@@ -1,7 +1,7 @@
 """Estimate the disk space of a training run, and compare it with the free space before the run starts.
 
 The estimate follows the rules of run/saving/. It counts weights and optimizer state, but not logs, tokenizers, stored
-responses or the caches, so a run is only rejected for space that it is certain to need.
+responses or the caches, so it is a lower bound.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ class DiskNeeds(NamedTuple):
         kept_weights: The weights of the best step; 0 if they are not kept.
         num_kept: The most steps whose weights are kept at a time.
         requires_kept: The run fails if it cannot write them.
+        may_be_untrained: model/ may be the initial policy, so that the run must also write the last one.
         keeps_final_state: A further checkpoint follows the results.
     """
 
@@ -50,12 +51,14 @@ class DiskNeeds(NamedTuple):
     kept_weights: int = 0
     num_kept: int = 1
     requires_kept: bool = False
+    may_be_untrained: bool = False
     keeps_final_state: bool = False
 
     @property
     def required(self) -> int:
-        """The space without which the run cannot deliver model/."""
-        return self.model + (self.kept_weights if self.requires_kept else 0)
+        """The space without which the run may not be able to save its training."""
+        num_models = 2 if self.may_be_untrained else 1
+        return num_models * self.model + (self.kept_weights if self.requires_kept else 0)
 
 
 class Peak(NamedTuple):
@@ -95,7 +98,7 @@ def check_disk(needs: DiskNeeds, config: TrainingConfig, run_dir: Path) -> None:
     """Warn if the run's checkpoints may not fit on the disk.
 
     Raises:
-        ConfigError: Its result cannot fit.
+        ConfigError: Its result, or a checkpoint that the user has requested, cannot fit.
     """
     free = free_bytes(run_dir)
     is_automatic = not has_fixed_interval(config.train.save_every)
@@ -105,6 +108,10 @@ def check_disk(needs: DiskNeeds, config: TrainingConfig, run_dir: Path) -> None:
     if needs.required > available + deletable:
         problem = f"not enough disk space in {run_dir}: the result needs {gib(needs.required)}, {gib(free)} are free"
         raise ConfigError(Problem("run_dir", f"{problem}; free some (see `rlhf clean`), or use another disk"))
+    must_save = not is_automatic and config.train.save_every < needs.num_steps
+    if must_save and not checkpoints and needs.checkpoint > available:
+        problem = f"a checkpoint needs {gib(needs.checkpoint)}, but {run_dir} has {gib(free)} of free disk space"
+        raise ConfigError(Problem("train.save_every", f"{problem}; free some, or leave this option at auto"))
     available += checkpoints + _stored_bytes(run_dir, ITERATION_MODELS)
     missing = estimate_peak(needs, config).low + HEADROOM_BYTES - available
     if missing <= 0:

@@ -74,6 +74,7 @@ def test_runs_write_what_was_planned(runs, run_on_ranks, tmp_path, command):
     arguments = {"stage": stage, "run_dir": str(tmp_path / "run"), "words": runs.words(stage, *options)}
     ((needs, peak, measured),) = run_on_ranks(1, f"{__name__}:measure_run", **arguments)
     assert needs.model == tensor_bytes(tmp_path / "run/model")
+    assert stage == "rm" or needs.required == needs.model * (1 + (HELD_OUT in command))
     assert peak.low <= measured <= peak.high
     assert (peak.low < peak.high) == ("eval_every" in command), "without a best step to keep, the estimate is exact"
     assert "disk_space" not in [notice["name"] for notice in read_manifest(tmp_path / "run")["alarms"]]
@@ -122,6 +123,8 @@ def test_a_run_starts_exactly_if_its_result_fits(runs, run_on_ranks, tmp_path, s
         ("checkpoints/step_00000001/policy", "1", 1200, "silent"),
         ("checkpoints/.tmp-step_00000001", "1", 0, "warning"),
         (".model.tmp", "1", 0, "warning"),
+        ("logs", "2", 599, "rejected"),  # it would fail at its first checkpoint
+        ("logs", "10", 599, "warning"),
         ("model", "auto", 99, "rejected"),  # an extended run keeps it until the new one is complete
     ],
 )
