@@ -70,6 +70,7 @@ KINDS = {
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
     "initial_policy": Kind(RESULT, CHECK, "An RL run has delivered its initial policy.", True),
     "untrained_input": Kind(RESULT, CHECK, "An input is the result of an RL run that delivered its initial policy."),
+    "model_not_saved": Kind(RESULT, CHECK, "A model beside the result, such as the last policy, could not be saved."),
     "stopped_ending": Kind(RESULT, CHECK, "Half of the samples no longer end.", True),
     "worse_than_start": Kind(RESULT, CHECK, "The result scores below the initial policy.", True),
     "last_policy_worse_than_start": Kind(RESULT, CHECK, "The last policy scores below the initial one.", True),

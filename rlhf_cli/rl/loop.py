@@ -432,9 +432,10 @@ class IterationLoop(Generic[StateT]):
             describe,
             outdated=(LAST, BEST, SOUND, AVERAGED),
             keeps_final_state=self.config.models.keeps_final_state and not state.halted,
+            required=delivery.required,
         )
         if run.ranks.is_main:
-            delivery.show([name for name in policies if name in written], findings)
+            delivery.show(written, findings)
         return metrics
 
 

@@ -86,14 +86,16 @@ class StandInRun:
         self.checkpointer.after_training()
         return self
 
-    def finalize(self, keeps_final_state=False):
+    def finalize(self, keeps_final_state=False, **options):
         last = Output(self.gather, write_model)
         outputs = {"model": last}
         if self.state.best_step is not None:
             best = Output(lambda: self.checkpointer.load_weights(self.state.best_step), write_model)
             outputs = {"last_policy": last, "model": best}
         entries = {"output": {"kind": "policy", "path": "model"}}
-        return self.checkpointer.finalize(outputs, lambda written: entries, ["last_policy"], keeps_final_state)
+        return self.checkpointer.finalize(
+            outputs, lambda written: entries, ["last_policy"], keeps_final_state, **options
+        )
 
 
 def write_model(directory, weights):

@@ -11,7 +11,7 @@ from torch import Tensor
 from rlhf_cli.notices import notify
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome, final_metrics, selection_entry
 from rlhf_cli.rl.evaluation.summary import describe_gain, describe_last_policy
-from rlhf_cli.rl.models import Models
+from rlhf_cli.rl.models import CRITIC, Models
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.movement import check_movement, policy_movement
@@ -50,8 +50,17 @@ class Delivery:
             return None
         return max(1, self.outcome.iteration)  # the responses of iteration 1 are the initial policy's
 
+    @property
+    def is_untrained(self) -> bool:
+        return self.outcome.iteration == 0 < self.state.iteration
+
+    @property
+    def required(self) -> list[str]:
+        """The directories that the run must write, in this order. At least one of them has trained weights."""
+        return [LAST, MODEL] if self.is_untrained else [MODEL]
+
     def policies(self, load_weights: Callable[[int], Weights]) -> dict[str, Weights | None]:
-        """Return the weights to save, by directory; see `Models.save`. All ranks call it."""
+        """Return the weights to save, by directory; see `Models.outputs`. All ranks call it."""
         state = self.state
         outcome = self.outcome
         plan = self.config.selection
@@ -83,7 +92,7 @@ class Delivery:
         state = self.state
         iteration = self.outcome.iteration
         check_worse_than_start(self.config.selection, state, self.outcome, self.config.stage)
-        if iteration == 0 < state.iteration:
+        if self.is_untrained:
             message = f"model/ is the initial policy, without any of this run's training; {LAST}/ is the trained one"
             notify("initial_policy", message, defer=True)
         if not state.probe:
@@ -123,10 +132,10 @@ class Delivery:
         lines = []
         if self.models.average is not None and not self.outcome.is_kept:
             lines.append(f"ppo.ema: model/ has the averaged weights; the policy that was evaluated is in {LAST}/")
-        if others := [f"{name}/" for name in directories if name != MODEL]:
+        if others := [f"{name}/" for name in directories if name not in (MODEL, CRITIC)]:
             lines.append(f"Also saved: {', '.join(others)}")
         if SOUND in directories:
             lines.append(f"{SOUND}/ is from iteration {self.state.sound_step}, the last eligible one.")
-        if self.models.critic is not None and self.outcome.iteration != self.state.iteration:
+        if CRITIC in directories and self.outcome.iteration != self.state.iteration:
             lines.append(f"critic/ belongs to {LAST}/.")
         return lines

@@ -5,12 +5,14 @@ from __future__ import annotations
 import logging
 import shutil
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
+
+import torch
 
 from rlhf_cli import notices
 from rlhf_cli.errors import CheckpointError, RlhfError, RunFailed
@@ -240,20 +242,22 @@ class Checkpointer:
         describe: Callable[[list[str]], dict[str, Any]],
         outdated: Collection[str] = (),
         keeps_final_state: bool = False,
+        required: Sequence[str] = (MODEL,),
     ) -> list[str]:
         """Complete the run. The order of the steps lets the same command finish it after a failure or a kill in any.
 
-        1. Write model/.
+        1. Write the required models.
         2. Write the other models. One that cannot be written is skipped with a warning.
         3. Set the status to `complete`. Nothing that happens later fails the run.
         4. Save the final state.
-        5. Delete the checkpoints and weights that only served to get here.
+        5. Delete the checkpoints and weights that only served to get here, unless a model was skipped.
 
         Args:
             outputs: The models by directory, including `MODEL`.
             describe: Called on rank 0 with the written directories. Returns the manifest's final entries.
             outdated: Directories that the run may have written before it was extended.
             keeps_final_state: Keep a checkpoint of the last step, although `train.save_every` keeps none.
+            required: The directories without which the run is not complete, with the most valuable one first.
 
         Returns:
             The directories that were written.
@@ -262,9 +266,13 @@ class Checkpointer:
             RunFailed: The model or the status could not be written. A checkpoint preserves the training if it fits.
         """
         self._run.announce("saving the model")
-        self._write_model(outputs[MODEL])
-        written = self._write_other_models(outputs, outdated)
+        torch.cuda.empty_cache()  # NCCL cannot take torch's cached memory for the gathers
+        for name in required:
+            self._write_model(name, outputs[name])
+        written = self._write_other_models(outputs, required, outdated)
         self._mark_complete(partial(describe, written))
+        if len(written) < len(outputs):
+            return written  # the checkpoints may be the only copy of the skipped weights
         if keeps_final_state:
             self._save_final_state()
         self._delete_unneeded(keeps_final_state)
@@ -282,19 +290,22 @@ class Checkpointer:
         if failures:
             self._save_and_fail(failures[0])
 
-    def _write_model(self, output: Output) -> None:
-        if failure := self._write_output(MODEL, output):
+    def _write_model(self, name: str, output: Output) -> None:
+        if failure := self._write_output(name, output):
             self._save_and_fail(failure)
 
-    def _write_other_models(self, outputs: Mapping[str, Output], outdated: Collection[str]) -> list[str]:
-        names = [name for name in outputs if name != MODEL]
+    def _write_other_models(
+        self, outputs: Mapping[str, Output], required: Sequence[str], outdated: Collection[str]
+    ) -> list[str]:
+        names = [name for name in outputs if name not in required]
         if self._run.ranks.is_main:
-            for name in {*names, *outdated}:
+            for name in {*names, *outdated} - {*required}:
                 shutil.rmtree(self._run.run_dir / name, ignore_errors=True)
-        written = [MODEL]
+        written = list(required)
         for name in names:
             if failure := self._write_output(name, outputs[name]):
-                notify("write_failed", f"{MODEL}/ is saved, but {name}/ is not: {failure}", subject=name)
+                problem = f"{MODEL}/ is saved, but {name}/ is not, so any checkpoints are kept: {failure}"
+                notify("model_not_saved", problem, subject=name)
             else:
                 written.append(name)
         return written

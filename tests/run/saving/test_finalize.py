@@ -60,6 +60,8 @@ def finish_again(run_dir, step, may_lack_last=False):
     assert steps_in(run_dir / "model") == 1
     if (run_dir / "last_policy").exists() or not may_lack_last:
         assert steps_in(run_dir / "last_policy") == 3
+    else:
+        assert checkpoint.newest_first(run_dir), "it has the only copy of the later weights"
 
 
 @pytest.mark.parametrize("keeps_final_state", [True, False])
@@ -117,5 +119,6 @@ def test_an_error_at_any_point(tmp_path, fault, keeps_final_state):
 
 
 def test_the_last_step_is_saved_if_the_model_cannot_be_written(tmp_path):
+    """The error is in a file operation. After one in a gather, the ranks can no longer save together."""
     assert finalize_with_fault(tmp_path, "memory", 1, keeps_final_state=False) == "_write_model"
     assert StandInRun(tmp_path).state.number == 3
