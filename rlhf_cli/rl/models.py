@@ -92,7 +92,7 @@ class Models:
         ModelError: A model is missing, is of the wrong kind, or does not fit the others.
     """
 
-    def __init__(self, config: RlConfig, bundle: TokenizerBundle, run: Run, checkpoint: Path | None = None):
+    def __init__(self, config: RlConfig, bundle: TokenizerBundle, run: Run[RlConfig], checkpoint: Path | None = None):
         self.config = config
         self.bundle = bundle
         self.format = response_format(bundle.tokenizer, bundle.template)
