@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import cast
 
 import numpy as np
 from torch import Tensor
@@ -15,8 +14,6 @@ from rlhf_cli.rl.models import CRITIC, Models
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.movement import check_movement, policy_movement
-from rlhf_cli.run.session import Run
-from rlhf_cli.schema import RlConfig
 
 # Directories of further policies, beside model/.
 LAST = "last_policy"
@@ -115,7 +112,7 @@ class Delivery:
 
     def show(self, directories: Collection[str], findings: Sequence[str]) -> None:
         """Print the closing lines. Only rank 0 calls it."""
-        run = cast(Run[RlConfig], self.models.run)
+        run = self.models.run
         outcome = self.outcome
         reason = outcome.reason or f"the policy from iteration {self.state.iteration}."
         result = [*describe_gain(self.config, self.state, outcome, self.metrics), f"{run.run_dir / MODEL} is {reason}"]
