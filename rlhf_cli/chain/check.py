@@ -111,14 +111,25 @@ def _with_state(link: Link, words: list[str], pending: Sequence[Link]) -> Link:
     status = run_status(link.run_dir, composed.values, composed.config.resume, composed.spelling.shown)
     awaited = _awaited(composed.values, pending)
     link = Link(link.stage, composed, link.run_dir, status.state, status.notes, [other.stage for other in awaited])
+    is_current = link.state in ("finished", "unfinished")
+    if is_current and composed.config.resume == "auto" and STAGES[link.stage].trains:
+        _require_same_inputs(link, awaited)
     if composed.config.resume != "redo":
         return link
-    is_current = link.state in ("finished", "unfinished")
     if awaited and is_current:
         link = link._replace(state="changed", notes=[f"its input {other.run_dir} will change" for other in awaited])
     elif not (awaited or is_current) and (request := restoring(composed, link.run_dir)):
         return link._replace(composed=request, state="set aside", notes=[f"it is restored from {request.restores}"])
     return link._replace(composed=composed.fresh()) if link.state == "changed" else link
+
+
+def _require_same_inputs(link: Link, awaited: Sequence[Link]) -> None:
+    """Raise ConfigError if a run is to be kept or resumed, although an earlier stage will replace its input."""
+    for other in awaited:
+        if other.state == "changed":
+            problem = f"{link.run_dir} was made from {other.run_dir}, which this command replaces"
+            key = f"stages.{link.stage}.resume"
+            raise ConfigError(Problem(key, f"{problem}; set {key}=redo to train it again"))
 
 
 def _check(link: Link, pending: Sequence[Link], weights_needed: bool) -> None:

@@ -87,6 +87,13 @@ def test_a_finished_stage_rejects_an_unused_option_before_another_stage_runs(tra
     assert not Path("runs/tiny/.replaced").exists()
 
 
+@pytest.mark.slow
+def test_a_run_cannot_be_extended_while_its_input_is_replaced(trained_project, run_sh, capsys):
+    words = ["stages.rm.train.max_steps=3", "stages.ppo.resume=auto", "stages.ppo.ppo.num_iterations=2"]
+    assert run_sh(*words, "--dry-run", plans=False) == 2
+    assert "stages.ppo.resume=redo" in capsys.readouterr().err
+
+
 def plan_rows(output, stage):
     """Return the rows of a stage's table, without the verdict that only training gives and the free disk space."""
     table = output.partition(f"rlhf {stage} --dry-run")[2].partition("└")[0]

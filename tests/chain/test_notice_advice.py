@@ -156,7 +156,7 @@ def test_every_override_in_the_source_of_a_notice(grouping, fault):
     def faults(stage, overrides):
         """Try overrides together. If that fails, try each half, since they may exclude each other."""
         context = [word for override in overrides for word in CONTEXT.get(override, [])]
-        found = fault(stage, as_printed(stage, [*context, *overrides]))
+        found = fault(stage, as_printed(stage, [*context, *overrides]), plans=grouping == "alone")
         if found and len(overrides) > 1:
             yield from faults(stage, overrides[::2])
             yield from faults(stage, overrides[1::2])
