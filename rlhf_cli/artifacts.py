@@ -33,7 +33,7 @@ from rlhf_cli.store.manifest import (
     read_manifest,
 )
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.versions import in_other_versions, set_aside_versions
+from rlhf_cli.store.versions import in_other_versions, in_renamed_runs, set_aside_versions
 from rlhf_cli.stored_heads import (
     GENERATES,
     VALUE_HEAD,
@@ -268,13 +268,14 @@ def _as_adapter(found: Artifact) -> Artifact:
 
 
 def _find_base(adapter: Artifact, run_dir: Path, manifest: Mapping[str, Any], recorded: str) -> Path:
-    """Find an adapter's local base, also if the base's run has been set aside, extended or restored since."""
+    """Find an adapter's local base, also if the base's run has been set aside, extended, restored or renamed."""
+    started = list((manifest.get("input_runs") or {}).values())
 
     def is_base(folder: Path) -> bool:
         return folder.is_dir() and adapter.has_base(folder)
 
     def right_version(folder: Path) -> Path:
-        others = in_other_versions(folder) if adapter.base_digest else []
+        others = [*in_other_versions(folder), *in_renamed_runs(folder, started)] if adapter.base_digest else []
         return next(filter(is_base, [folder, *others]), folder) if others else folder
 
     place = find_input(

@@ -12,11 +12,11 @@ from rlhf_cli.config.compose import Composed
 from rlhf_cli.config.run_dir import compare_run, run_status
 from rlhf_cli.errors import ConfigError, Problem, RlhfError
 from rlhf_cli.runtime.inputs import named_inputs
-from rlhf_cli.store.decision import Fact
+from rlhf_cli.store.decision import Action, Fact, decide
 from rlhf_cli.store.layout import has_checkpoint, has_iterations, has_parts
 from rlhf_cli.store.lock import lock
-from rlhf_cli.store.manifest import has_result
-from rlhf_cli.store.versions import next_aside_path, set_aside_versions
+from rlhf_cli.store.manifest import has_result, update_manifest, utc_now
+from rlhf_cli.store.versions import next_aside_path, other_lengths, set_aside_versions
 
 
 def restoring(composed: Composed, run_dir: Path) -> Composed | None:
@@ -30,6 +30,18 @@ def restoring(composed: Composed, run_dir: Path) -> Composed | None:
             request = composed.fresh(stored_run=None if started_before(version, "0.5.0") else version)
             if not (request.problems or request.unmet) and _matches(version, request.values):
                 return request._replace(restores=version)
+    return None
+
+
+def restoring_extension(composed: Composed, run_dir: Path) -> Composed | None:
+    """Return the request as it restores the same extension of a run, if that was set aside with the checkpoints."""
+    if composed.config.resume == "never":
+        return None
+    for version in filter(has_checkpoint, other_lengths(run_dir)):
+        with suppress(RlhfError, OSError):
+            action = decide(compare_run(run_dir, composed.values, composed.config.resume).facts)
+            if action is Action.REJECT_EXTENSION and _matches(version, composed.values):
+                return composed._replace(restores=version)
     return None
 
 
@@ -78,6 +90,7 @@ def restore_version(run_dir: Path, version: Path, values: dict[str, Any]) -> Pat
         with lock(version):
             if not _matches(version, values):
                 raise ConfigError(Problem("run_dir", f"{version} has just changed; run the command again"))
+            update_manifest(version, restored=utc_now())
             if not any(place.glob("*")):
                 version.rename(place)
                 return None

@@ -22,6 +22,7 @@ from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_p
 from rlhf_cli.schema import STAGES, StageInfo, flatten, public, written
 from rlhf_cli.schema.stages.info import applying
 from rlhf_cli.schema.stages.ppo import LAG_CAP
+from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.decision import Action, Fact, decide
 from rlhf_cli.store.layout import (
     MANIFEST,
@@ -36,7 +37,7 @@ from rlhf_cli.store.layout import (
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import MANIFEST_VERSION, has_result, read_manifest, update_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.versions import keep_result
+from rlhf_cli.store.versions import keep_result, other_lengths
 
 # Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
 # its StageInfo.
@@ -191,9 +192,17 @@ def _explain(
             lost = f"{run_dir} is finished, but {missing}, and no checkpoint was kept to recreate it"
             raise _refused(f"{lost}; restore it, or use another run_dir")
         case Action.REJECT_EXTENSION:
-            tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
-            finished = f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`)"
-            raise ConfigError(Problem(", ".join(found.changes), f"cannot be increased: {finished}; {tip}"))
+            reason = _why_not_extendable(run_dir, stage, spelled)
+            raise ConfigError(Problem(", ".join(found.changes), f"cannot be increased: {reason}"))
+
+
+def _why_not_extendable(run_dir: Path, stage: StageInfo, spelled: Callable[[str], str]) -> str:
+    tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
+    if version := next(filter(has_checkpoint, other_lengths(run_dir)), None):
+        raised = read_manifest(version).get("extended_from", {})
+        lengths = " ".join(f"{spelled(key)}={value}" for key, value in flatten(read_stored(version)) if key in raised)
+        return f"its checkpoints were set aside with an extension, in {version}; resume that with {lengths}, or {tip}"
+    return f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`); {tip}"
 
 
 def has_progress(run_dir: Path) -> bool:
@@ -331,6 +340,7 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
         if damage:
             (run_dir / MANIFEST).rename(run_dir / f"{MANIFEST}.damaged")
         if state == "new":  # what a start that never reached a step has left would be in the way
+            unmark_base(manifest)
             for name in ("tokenizer", "checkpoints", "tensorboard"):
                 shutil.rmtree(run_dir / name, ignore_errors=True)
             for name in (MANIFEST, OUT_OF_MEMORY):

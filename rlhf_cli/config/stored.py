@@ -26,7 +26,8 @@ from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.schema.options import AUTO, Unread, collect, filled, is_unset, item_class, known_length
-from rlhf_cli.store.manifest import read_manifest, with_derived_values
+from rlhf_cli.store.manifest import has_result, read_manifest, with_derived_values
+from rlhf_cli.store.versions import other_lengths
 
 # These describe one start of a run (where, on which nodes, what it uploads), and are never taken from an earlier one.
 PER_START = (
@@ -222,7 +223,9 @@ def _keep_extension(
         if requested in earlier and requested != current:
             values[section][name] = current
             kept = f"keeps its extension from {requested} to {current} ({spelled(key)})"
-            notes.append(f"{run_dir}: {kept}; to return to the shorter run, rename this one")
+            if any(map(has_result, other_lengths(run_dir))):
+                kept += "; to return to the shorter run, rename this one"
+            notes.append(f"{run_dir}: {kept}")
     return notes
 
 

@@ -16,7 +16,7 @@ from rlhf_cli import notices
 from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.compose import Composed, compose_stage
-from rlhf_cli.config.redo import aside_path, restore_version, restoring, set_aside
+from rlhf_cli.config.redo import aside_path, restore_version, restoring, restoring_extension, set_aside
 from rlhf_cli.config.run_dir import OutdatedRun, RunStatus, acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
@@ -80,12 +80,13 @@ def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
 
 def _to_run(composed: Composed, run_dir: Path | None) -> Composed:
     """Return the request without the values of a run that it replaces, and with those of one that it restores."""
+    where = run_dir or _named_run_dir(composed.config, composed.recipe)
     if composed.config.resume != "redo":
-        return composed
+        return restoring_extension(composed, where) or composed
     state = state_of(composed, run_dir)
     if state not in ("new", "changed"):
         return composed
-    if request := restoring(composed, run_dir or _named_run_dir(composed.config, composed.recipe)):
+    if request := restoring(composed, where):
         return request
     return composed.fresh() if state == "changed" else composed
 

@@ -10,7 +10,7 @@ from pathlib import Path
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
 from rlhf_cli.report.runs import find_runs
 from rlhf_cli.report.status import format_size
-from rlhf_cli.store.cleaning import Cleaner, Verdict, adapters_first, shown
+from rlhf_cli.store.cleaning import Cleaner, Verdict, shown
 from rlhf_cli.store.layout import CHECKPOINTS, REPLACED
 from rlhf_cli.store.versions import current_place
 
@@ -38,7 +38,7 @@ def main(words: list[str]) -> int:
     cleaner = Cleaner({*nearby, *replaced}, arguments.delete)
     sizes: Counter[str] = Counter()
     exit_code = EXIT_DONE
-    for run in adapters_first(dict.fromkeys([*found, *replaced])):
+    for run in dict.fromkeys([*found, *replaced]):
         if run != run.resolve() or not any(map(run.is_relative_to, roots)) or (run / ".lock").is_symlink():
             continue
         try:

@@ -178,13 +178,23 @@ def _compare_old(run_dir: Path, manifest: Mapping[str, Any], written: str, named
 
 
 def _is_being_replaced(manifest: Mapping[str, Any], named: Input) -> bool:
-    """Whether the input is gone because a later run has taken the place of the one that made it."""
+    """Whether the input is gone because another run has taken the place of the one that made it."""
     owners = [folder.parent for folder in named.place.parents[:2] if folder.name == "checkpoints"]
     for owner in [*owners, named.run_dir or named.place]:
         parent = read_manifest(owner)
         if not parent and (owner / "config.yaml").is_file():  # it ended before it wrote its manifest
             return True
-        is_later = str(parent.get("started") or "") > str(manifest.get("started"))
-        if is_later and (owner in owners or parent.get("status") != "complete"):
+        if (
+            parent
+            and _is_other_version(manifest, named, parent)
+            and (owner in owners or parent.get("status") != "complete")
+        ):
             return True
     return False
+
+
+def _is_other_version(manifest: Mapping[str, Any], named: Input, parent: Mapping[str, Any]) -> bool:
+    """Return whether `parent` is not the run that made an input. Up to release 0.6.0, only the times can tell."""
+    if started := (manifest.get("input_runs") or {}).get(named.option):
+        return bool(parent.get("started") != started)
+    return str(parent.get("restored") or parent.get("started") or "") > str(manifest.get("started"))

@@ -75,6 +75,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "parents": found,
         "inputs": inputs(config, found),
         "made_from": as_entry(run_dir, _as_first_read(earlier, records), names),
+        "input_runs": old.get("input_runs", {}) if goes_on else _input_runs(records),
         "reward": None,
         "data": old.get("data", []),
         "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
@@ -96,8 +97,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
     }
-    if old.get("extended_from"):
-        manifest["extended_from"] = old["extended_from"]
+    manifest |= _history(old)
     if goes_on and "fitted_head" in old:  # a reward model's verdict reads it
         manifest["fitted_head"] = old["fitted_head"]
     if goes_on:
@@ -106,8 +106,24 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         _check_same_inputs(run_dir, old, manifest | {"inputs": unedited})
     write_json(run_dir / MANIFEST, manifest)
     if base := _local_lora_base(config):
-        mark_base(base, run_dir, manifest, old)
+        mark_base(base, run_dir, manifest)
     return manifest
+
+
+def _history(old: Manifest) -> Manifest:
+    """Return the entries that commands have added between the starts of a run."""
+    history: Manifest = {}
+    if old.get("extended_from"):
+        history["extended_from"] = old["extended_from"]
+    if "restored" in old:
+        history["restored"] = old["restored"]
+    return history
+
+
+def _input_runs(records: dict[str, RecordedInput]) -> dict[str, str]:
+    """Return when the run of each input was started, which tells it from other versions once its files are gone."""
+    runs = {option: record.input.run_dir for option, record in records.items()}
+    return {option: read_manifest(run).get("started", "") for option, run in runs.items() if run}
 
 
 def notice_handler(run_dir: Path, show: Callable[[str], None]) -> Handler:

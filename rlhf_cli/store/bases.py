@@ -1,7 +1,7 @@
 """Mark the weights that an adapter was trained on, so that nothing deletes them, wherever the adapter is.
 
-A mark is a file in .adapters/ of the base's run or checkpoint. Its name identifies the adapter's run even after a move,
-and it holds the path that this run had.
+A mark is a file in .adapters/ of the base's run or checkpoint. It holds the path that the adapter's run had, and stays
+when that run is gone, since it may have been moved or copied.
 """
 
 from __future__ import annotations
@@ -25,12 +25,8 @@ def mark_name(manifest: Manifest) -> str:
     return sha256(json.dumps(identity, sort_keys=True).encode()).hexdigest()[:16]
 
 
-def mark_base(base: Path, run_dir: Path, manifest: Manifest, earlier: Manifest) -> None:
-    """Record that a run trains an adapter on the model in `base`, if a run has made that model.
-
-    Args:
-        earlier: The manifest of the run's previous start. Its mark is removed unless that start left a result.
-    """
+def mark_base(base: Path, run_dir: Path, manifest: Manifest) -> None:
+    """Record that a run trains an adapter on the model in `base`, if a run has made that model."""
     above = base.resolve().parents[:MAX_MODEL_DEPTH]
     owners = [folder for folder in above if all(os.path.isfile(folder / name) for name in (MANIFEST, RUN_CONFIG))]
     if not owners:
@@ -38,19 +34,25 @@ def mark_base(base: Path, run_dir: Path, manifest: Manifest, earlier: Manifest) 
     marks = owners[0] / ADAPTER_MARKS
     with suppress(OSError):  # the base may be read-only
         write_text(marks / mark_name(manifest), str(run_dir.resolve()))
-        if not earlier.get("output") and mark_name(earlier) != mark_name(manifest):
-            (marks / mark_name(earlier)).unlink(missing_ok=True)
 
 
-def adapter_marks(owner: Path) -> dict[str, Path]:
-    """Return the runs of the adapters that were trained on a run or checkpoint, by the names of their marks."""
-    marks = sorted((owner / ADAPTER_MARKS).glob("[!.]*"))
-    return {mark.name: Path(os.fsdecode(mark.read_bytes())) for mark in marks}
+def unmark_base(manifest: Manifest) -> None:
+    """Remove the mark of a start that has left no weights."""
+    with suppress(OSError, LookupError, TypeError):
+        for entry in manifest["made_from"]["inputs"]:
+            path = Path(entry["path"]).resolve()
+            for folder in filter(Path.is_dir, (path, *path.parents[:MAX_MODEL_DEPTH])):
+                (folder / ADAPTER_MARKS / mark_name(manifest)).unlink(missing_ok=True)
+
+
+def adapters_of(owner: Path) -> list[Path]:
+    """Return where adapters were trained on a run or checkpoint."""
+    return sorted(Path(os.fsdecode(mark.read_bytes())) for mark in (owner / ADAPTER_MARKS).glob("[!.]*"))
 
 
 def is_base(checkpoint: Path) -> bool:
     """Return whether an adapter was trained on a checkpoint."""
-    return bool(adapter_marks(checkpoint))
+    return bool(adapters_of(checkpoint))
 
 
 def carry_base(checkpoint: Path, successor: Path) -> None:

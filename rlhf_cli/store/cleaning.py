@@ -8,9 +8,8 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.errors import ModelError
-from rlhf_cli.store.bases import adapter_marks, mark_name
-from rlhf_cli.store.layout import ADAPTER, CHECKPOINTS, MANIFEST, MODELS, RUN_CONFIG, has_model
+from rlhf_cli.store.bases import adapters_of
+from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, MODELS, RUN_CONFIG, has_model
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest
 from rlhf_cli.store.versions import current_place, is_set_aside
@@ -30,7 +29,7 @@ class Verdict(NamedTuple):
 
 
 class Cleaner:
-    """Cleans runs one after another, in the order of `adapters_first`.
+    """Cleans runs one after another.
 
     Args:
         known_runs: All runs that may have read the weights, including set-aside ones.
@@ -39,13 +38,8 @@ class Cleaner:
 
     def __init__(self, known_runs: Iterable[Path], deletes: bool):
         self._deletes = deletes
-        self._records = {run: _records(run) for run in sorted(known_runs)}
-        self._mark_names: dict[Path, str] = {}
-        for run in self._records:
-            with suppress(ModelError):
-                self._mark_names[run] = mark_name(read_manifest(run))
-        # Set-aside runs without weights need nothing any more.
-        self._emptied = {run for run in self._records if is_set_aside(run) and not _weight_files(run)}
+        readers = (run for run in sorted(known_runs) if not is_set_aside(run) or _has_adapter(run))
+        self._records = {run: _records(run) for run in readers}
 
     def clean(self, run: Path) -> Iterator[Verdict]:
         """Yield a verdict for each folder of weights. Raises RlhfError if the run is in use or corrupt."""
@@ -58,16 +52,12 @@ class Cleaner:
                 return
             # The models stay or go together, so that a restored run is never partly cleaned.
             reasons = self._checkpoint_reasons(run) | dict.fromkeys(models, self._why_keep_models(run, models))
-            remaining = _weight_files(run)
             for folder, reason in reasons.items():
                 files = [] if reason else _own_files(folder)
                 num_bytes = sum(file.stat().st_size for file in files)
                 if files and self._deletes:
                     _delete(folder, files)
-                remaining -= {*files}
                 yield Verdict(folder, num_bytes, reason)
-            if is_set_aside(run) and not remaining:
-                self._emptied.add(run)
 
     def _checkpoint_reasons(self, run: Path) -> dict[Path, str | None]:
         """Return why each folder in checkpoints/ is kept, or None if it is not."""
@@ -82,7 +72,7 @@ class Cleaner:
     def _why_keep_checkpoint(self, run: Path, folder: Path) -> str | None:
         files = set(_own_files(folder))
         if has_model(folder):
-            return self._why_base(folder) or "it has been used as a model, so a run elsewhere may need it"
+            return _why_base(folder) or "it has been used as a model, so a run elsewhere may need it"
         if any(path.resolve() in files for name in MODELS for path in (run / name).glob("*")):
             return "the run's result links to it"
         if foreign := _foreign_files(folder):
@@ -92,31 +82,20 @@ class Cleaner:
     def _why_keep_models(self, run: Path, models: list[Path]) -> str | None:
         if not is_superseded(run):
             return f"{shown(current_place(run))}, which replaces it, has no finished result"
-        return self._why_base(run) or next(filter(None, (self._why_read(run, folder) for folder in models)), None)
-
-    def _why_base(self, owner: Path) -> str | None:
-        """Name an adapter that needs a run or checkpoint. One that cannot be found may have moved, and counts."""
-        for name, recorded in adapter_marks(owner).items():
-            runs = [run for run, own_name in self._mark_names.items() if own_name == name]
-            if not runs:
-                return f"it is the base of an adapter that was trained in {shown(recorded)}"
-            if needing := [run for run in runs if run not in self._emptied]:
-                return f"it is the base of the adapter {shown(needing[0])}"
-        return None
+        return _why_base(run) or next(filter(None, (self._why_read(run, folder) for folder in models)), None)
 
     def _why_read(self, run: Path, folder: Path) -> str | None:
         """Name another known run that has read these weights. Of the set-aside runs, only adapters count."""
         pattern = _mentions(run, folder)
         for other, records in self._records.items():
-            counts = not is_set_aside(other) or (_is_adapter(other) and other not in self._emptied)
-            if counts and other != run and pattern.search(records):
+            if other != run and pattern.search(records):
                 return f"{shown(other)} has read it"
         return None
 
 
-def adapters_first(runs: Iterable[Path]) -> list[Path]:
-    """Order runs for cleaning, so that the base of a deleted adapter can go too."""
-    return sorted(runs, key=lambda run: not _is_adapter(run))
+def _why_base(owner: Path) -> str | None:
+    adapters = adapters_of(owner)
+    return f"it is the base of an adapter that was trained in {shown(adapters[0])}" if adapters else None
 
 
 def is_superseded(run: Path) -> bool:
@@ -128,12 +107,8 @@ def shown(path: Path) -> Path:
     return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
 
 
-def _is_adapter(run: Path) -> bool:
-    return (run / "model" / ADAPTER).is_file()
-
-
-def _weight_files(run: Path) -> set[Path]:
-    return {file for name in (CHECKPOINTS, *MODELS) for file in (run / name).rglob("*.safetensors")}
+def _has_adapter(run: Path) -> bool:
+    return (run / "model" / "adapter_model.safetensors").is_file()
 
 
 def _own_files(folder: Path) -> list[Path]:

@@ -31,9 +31,10 @@ MANIFEST_TYPES = {
     "last_model": dict,
     "code_changes": list,
     "extended_from": dict,
+    "input_runs": dict,
 }
 # Entries that are empty if an earlier release did not store them.
-MAPPINGS = ("commits", "lengths", "derived", "extended_from", "metrics")
+MAPPINGS = ("commits", "lengths", "derived", "extended_from", "input_runs", "metrics")
 LISTS = ("parents", "data", "data_changes", "code_changes", "alarms")
 _manifest_lock = threading.Lock()  # any thread may store a notice
 RERUN = "; run that stage again in a new run_dir"
@@ -128,6 +129,9 @@ def has_result(run_dir: Path) -> bool:
         manifest = read_manifest(run_dir)
     except ModelError:
         return False
+    output = manifest.get("output") or {}
+    if output.get("format") in ("hf", "peft") and not any((run_dir / output.get("path", "")).glob("*.safetensors")):
+        return False  # early releases did not list their weights
     return manifest.get("status") == "complete" and not is_result_missing(run_dir, manifest)
 
 

@@ -18,6 +18,7 @@ class Manifest(TypedDict, total=False):
     status: Status
     started: str
     finished: str | None
+    restored: str  # when it was last moved back from .replaced/
     started_by: str | None  # a release; resuming does not change it
     extended_from: dict[str, list[Any]]  # the earlier values of each option that was raised in place
     command: str | None
@@ -34,6 +35,7 @@ class Manifest(TypedDict, total=False):
     parents: list[dict[str, Any]]
     inputs: dict[str, str]  # digests by path
     made_from: dict[str, Any]  # see runtime/inputs.py; absent up to release 0.4.0
+    input_runs: dict[str, str]  # by option: `started` of the run that made the input
     records_imports: bool
     commits: dict[str, Any]
     data: list[dict[str, Any]]

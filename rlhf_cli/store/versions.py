@@ -8,11 +8,13 @@ from __future__ import annotations
 import errno
 import os
 import shutil
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
 from rlhf_cli.files import sync
-from rlhf_cli.store.layout import ADAPTER_MARKS, CHECKPOINTS, REPLACED
+from rlhf_cli.store.layout import ADAPTER_MARKS, CHECKPOINTS, MANIFEST, REPLACED
+from rlhf_cli.stored_heads import read_object
 
 MAX_MODEL_DEPTH = 3  # below its run, as in checkpoints/step_N/model
 
@@ -33,6 +35,27 @@ def set_aside_versions(run_dir: Path) -> list[Path]:
     with suppress(OSError):
         found = [path for path in (place.parent / REPLACED).iterdir() if path.stem == place.name and _number(path)]
     return sorted(found, key=_number, reverse=True)
+
+
+def other_lengths(run_dir: Path) -> list[Path]:
+    """Return the set-aside versions that are this very run before or after an extension, the newest first."""
+    started = read_object(run_dir / MANIFEST).get("started")
+    versions = [path for path in set_aside_versions(current_place(run_dir)) if path != run_dir]
+    return [path for path in versions if read_object(path / MANIFEST).get("started") == started]
+
+
+def in_renamed_runs(folder: Path, started: Collection[str]) -> list[Path]:
+    """Return the counterparts of a model's folder in the runs beside its own that were started at these times."""
+    if not started:
+        return []
+    run_dir = folder.parents[2] if folder.parent.parent.name == CHECKPOINTS else folder.parent
+    home = current_place(run_dir).parent
+    found = []
+    with suppress(OSError):
+        runs = [*home.glob("[!.]*"), *home.glob(f"{REPLACED}/[!.]*")]
+        same = [run for run in sorted(runs) if read_object(run / MANIFEST).get("started") in started]
+        found = [run / folder.relative_to(run_dir) for run in same]
+    return [path for path in found if path != folder and os.path.isdir(path)]
 
 
 def in_other_versions(folder: Path) -> list[Path]:

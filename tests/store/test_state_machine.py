@@ -6,7 +6,7 @@ RLHF_TEST_SEED=1 tries other sequences.
 import json
 import os
 import tempfile
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, nullcontext, suppress
 from pathlib import Path
 
 import pytest
@@ -100,7 +100,8 @@ class Runs(RuleBasedStateMachine):
         if not Path(name, "config.yaml").is_file():
             return
         steps = read_yaml(Path(name, "config.yaml"))["ppo"]["num_iterations"] + 2
-        with suppress(ConfigError, CheckpointError):  # it has no checkpoint, or is outdated
+        must_start = name in FULL_RUNS and any(Path(name).glob("checkpoints/step_*"))
+        with nullcontext() if must_start else suppress(ConfigError, CheckpointError):  # another may be outdated
             if self.project.extend(name, steps, fault):
                 assert load(name).steps == steps
         self.note_result(name)
@@ -125,9 +126,9 @@ class Runs(RuleBasedStateMachine):
             self.start(name, "lora.enabled=true", model=base, seed=1)
             assert load(name).origin == load(base).checksum
 
-    @rule(name=st.sampled_from([None, *ADAPTERS, BRANCH]))
+    @rule(name=st.sampled_from([None, *FULL_RUNS, *ADAPTERS, BRANCH]))
     def move(self, name):
-        """Rename a finished run that is not a base, or else the whole project."""
+        """Rename a finished run, or else the whole project."""
         self.num_moves += 1
         if name and is_complete(name):
             moved = f"{name}_{self.num_moves}"

@@ -9,11 +9,12 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli import cli
+from rlhf_cli.config.run_dir import OutdatedRun
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
 from rlhf_cli.store.lock import lock
-from tests.support.stand_in_project import FAILURES, KILLS, load, stand_in_project
+from rlhf_cli.store.manifest import update_manifest
+from tests.support.stand_in_project import FAILURES, KILLS, Failed, load, stand_in_project
 
 LORA = "lora.enabled=true"
 
@@ -151,12 +152,74 @@ def test_a_base_survives_when_its_step_is_saved_again(project):
     assert load("far/lora") == weights
 
 
-def test_a_replaced_base_is_cleaned_with_its_replaced_adapter(project, capsys):
-    project.train("runs/lora", LORA, model="runs/a", fault="kill after a step")
-    project.train("runs/lora", LORA, model="runs/a", save_every=2)
+def test_a_copy_of_a_replaced_adapter_keeps_its_base(project):
+    project.train("runs/lora", LORA, model="runs/a")
+    weights = load(shutil.copytree("runs/lora", "keep/lora"))
     project.train("runs/a", seed=2)
     project.train("runs/lora", LORA, model="runs/a")
-    cli.main(["clean", "runs"])
-    assert "kept" not in capsys.readouterr().out
     project.clean("runs")
-    assert {str(path.parent) for path in Path("runs").rglob("*.safetensors")} == {"runs/a/model", "runs/lora/model"}
+    assert load("keep/lora") == weights
+
+
+def test_an_adapter_that_never_trained_does_not_pin_its_base(project):
+    with mock.patch("tests.support.stand_in_project.Checkpointer", side_effect=Failed):
+        project.train("far/lora", LORA, model="runs/a")
+    project.train("far/lora", LORA)
+    project.train("runs/a", seed=2)
+    project.clean("runs")
+    assert not list(Path("runs/.replaced").rglob("*.safetensors"))
+
+
+@pytest.mark.parametrize("base", ["runs/a", "runs/a/checkpoints/step_00000002"])
+def test_a_renamed_base_is_found_although_its_name_is_taken(project, base):
+    project.train("far/lora", LORA, model=base)
+    weights = load("far/lora")
+    Path("runs/a").rename("runs/other")
+    project.train("runs/a", seed=2)
+    assert load("far/lora") == weights
+
+
+def test_a_cleaned_shorter_run_is_not_advised(project, capsys):
+    project.extend("runs/a", 4)
+    project.train("runs/a")
+    assert "rename" in capsys.readouterr().err
+    project.clean("runs")
+    project.train("runs/a")
+    assert "rename" not in capsys.readouterr().err
+
+
+def test_a_failed_extension_resumes_after_the_shorter_run_was_restored(project):
+    project.extend("runs/a", 6, "fail after a step")
+    project.train("runs/a")
+    with pytest.raises(ConfigError, match=r"a\.2.*ppo.num_iterations=6"):
+        project.extend("runs/a", 8)
+    assert project.extend("runs/a", 6)
+    assert load("runs/a").steps == project.num_steps == 6
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+def test_restoring_a_run_outdates_the_readers_of_its_replacement(project, is_old):
+    project.clean("runs")
+    project.train("runs/a", seed=2)
+    project.train("runs/c", model="runs/a/checkpoints/step_00000001")
+    if is_old:
+        update_manifest(Path("runs/c"), input_runs={})
+    project.train("runs/a")
+    with pytest.raises(OutdatedRun):
+        project.command("run_dir=runs/c")
+
+
+def test_restoring_a_run_does_not_outdate_the_reader_of_its_deleted_checkpoint(project):
+    project.train("runs/c", model="runs/a/checkpoints/step_00000001")
+    shutil.rmtree("runs/a/checkpoints")
+    project.train("runs/a", seed=2)
+    project.train("runs/a")
+    assert project.command("run_dir=runs/c")
+
+
+def test_a_cleaned_run_without_recorded_files_is_not_restored(project):
+    update_manifest(Path("runs/a"), output_files={})
+    project.train("runs/a", seed=2)
+    Path("runs/.replaced/a.1/model/model.safetensors").unlink()
+    project.train("runs/a")
+    assert load("runs/a").seed == 1

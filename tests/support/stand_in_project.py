@@ -8,6 +8,8 @@ import os
 import shutil
 import zlib
 from contextlib import ExitStack, contextmanager, suppress
+from datetime import datetime, timedelta, timezone
+from itertools import count
 from pathlib import Path
 from typing import NamedTuple
 from unittest import mock
@@ -193,10 +195,12 @@ def stand_in_project(folder):
     previous = Path.cwd()
     folder.mkdir()
     os.chdir(folder)
+    times = (datetime.now(timezone.utc) + timedelta(seconds=number) for number in count())  # no two are equal
     try:
         project = Project()
         with (
             only_rank(),
+            mock.patch("rlhf_cli.store.manifest.datetime", **{"now.side_effect": times}),
             mock.patch.object(job, "run_job", project.run_job),
             mock.patch.object(checkpoints, "convert", convert),
             mock.patch.multiple(manifest, git_commit=str, project_commit=dict, PACKAGES=()),
