@@ -103,7 +103,7 @@ def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
     if others:
         verdicts.append(f"Not ranked, for lack of a gain: {', '.join(setting.label for setting in others)}.")
     caption = "Held-out gain of model/ ± standard error, and of the last policy; KL in nats"
-    head = ["setting", "seeds", "gain", "truncated", "last", "KL", "max KL", "delivered", "notices"]
+    head = ["setting", "seeds", "gain", "truncated", "last", "KL", "max KL", "model/", "notices"]
     table = Table(caption, head, [*rows, *(_row("", setting) for setting in others)])
     return Ranking([*ordered, *others], table, verdicts, winners)
 
