@@ -71,9 +71,11 @@ class Runs(RuleBasedStateMachine):
     def draw_name(self, data):
         return data.draw(st.sampled_from(sorted(self.commands)))
 
-    @initialize(save_every=st.sampled_from([1, 0]))
-    def first_run(self, save_every):
+    @initialize(data=st.data(), save_every=st.sampled_from([1, 0]))
+    def first_runs(self, data, save_every):
+        """Start with something to lose, since Hypothesis enables only some of the rules in each sequence."""
         self.start(FULL_RUNS[0], seed=1, save_every=save_every)
+        self.use_a_checkpoint_as_a_base(data, ADAPTERS[0])
 
     @rule(name=st.sampled_from(FULL_RUNS), seed=SEEDS, save_every=st.sampled_from([1, 0]))
     def train(self, name, seed, save_every):
