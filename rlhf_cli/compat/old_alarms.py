@@ -11,6 +11,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.errors import DataError
+from rlhf_cli.files import read_yaml
 from rlhf_cli.schema import AlarmConfig
 from rlhf_cli.schema.stages.rl import RewardMaximizingConfig
 
@@ -26,12 +28,10 @@ DEFAULTS_0_5 = {
 
 
 def without_old_limits(config: RewardMaximizingConfig, run_dir: Path) -> RewardMaximizingConfig:
-    """Return the config with `auto` for each earlier default that no command of this run or its parent has set."""
-    given = _given_options(run_dir)
-    if given is None:  # releases up to 0.4.0 did not record them
+    """Return the config with `auto` for each earlier default that the user has not set."""
+    given = _given_options(run_dir, config.models.continued_run)
+    if given is None:
         return config
-    if parent := config.models.continued_run:
-        given += _given_options(Path(parent).expanduser()) or []
     defaults = DEFAULTS_0_5 if config.defaults_of == "0.5.0" else DEFAULTS_0_6
     unset = {
         name: getattr(AlarmConfig(), name)
@@ -42,8 +42,13 @@ def without_old_limits(config: RewardMaximizingConfig, run_dir: Path) -> RewardM
     return replace(config, **section)
 
 
-def _given_options(run_dir: Path) -> list[str] | None:
+def _given_options(run_dir: Path, parent: str | None) -> set[str] | None:
+    """Return the options that were set for a run or its ancestors; None if a record is missing, as up to 0.4.0."""
+    runs = [run_dir]
     try:
-        return list(json.loads((run_dir / "choices.json").read_bytes())["given"])
-    except (OSError, ValueError, KeyError, TypeError):
+        while parent and Path(parent).expanduser() not in runs:
+            runs.append(Path(parent).expanduser())
+            parent = read_yaml(runs[-1] / "config.yaml")["ppo"].get("continue_from")
+        return {option for run in runs for option in json.loads((run / "choices.json").read_bytes())["given"]}
+    except (DataError, OSError, ValueError, KeyError, TypeError):
         return None

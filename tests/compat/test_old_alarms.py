@@ -19,9 +19,11 @@ def test_only_a_limit_that_the_command_has_set_replaces_its_sign(command, tmp_pa
 
 
 @pytest.mark.parametrize(("words", "has_limit"), [([], False), (["ppo.alarms.kl_budget=25"], True)])
-def test_a_branch_keeps_a_limit_that_its_parents_command_has_set(words, has_limit, tmp_path):
+def test_a_branch_keeps_a_limit_that_an_ancestors_command_has_set(words, has_limit, tmp_path):
     parent = tmp_path / "parent"
-    record_choices(parent, compose_stage("ppo", words).origin, is_new=True)
+    for run_dir, given, origin in (tmp_path / "first", words, "null"), (parent, [], tmp_path / "first"):
+        record_choices(run_dir, compose_stage("ppo", given).origin, is_new=True)
+        (run_dir / "config.yaml").write_text(f"ppo: {{continue_from: {origin}}}")
     record_choices(tmp_path, compose_stage("ppo", []).origin, is_new=True)
     options = {"alarms": {"kl_budget": 25, "reward_gain": 2}, "continue_from": str(parent)}
     stored = monitor_of(more={"defaults_of": "0.5.0"}, **options).config
