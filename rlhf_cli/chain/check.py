@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.compose import Composed, compose_stage
-from rlhf_cli.config.redo import aside_path, restoring
+from rlhf_cli.config.redo import aside_path, restoring, restoring_extension
 from rlhf_cli.config.request import merge_with_defaults, owners_in, read_request
 from rlhf_cli.config.run_dir import has_progress, run_status
 from rlhf_cli.errors import ConfigError, Problem
@@ -17,6 +17,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.store.manifest import has_result
 
 
 class Link(NamedTuple):
@@ -108,8 +109,11 @@ def _with_state(link: Link, words: list[str], pending: Sequence[Link]) -> Link:
         state = "changed" if has_progress(link.run_dir) else "new"
         return link._replace(state=state, notes=[f"it takes the reward of {link.reward_from}, which has yet to run"])
     composed = compose_stage(link.stage, words) if link.reward_from else link.composed
-    status = run_status(link.run_dir, composed.values, composed.config.resume, composed.spelling.shown)
     awaited = _awaited(composed.values, pending)
+    if composed.config.resume != "redo" and (request := restoring_extension(composed, link.run_dir)):
+        _require_same_inputs(link, awaited)
+        return _as_restored(link, request)
+    status = run_status(link.run_dir, composed.values, composed.config.resume, composed.spelling.shown)
     link = Link(link.stage, composed, link.run_dir, status.state, status.notes, [other.stage for other in awaited])
     is_current = link.state in ("finished", "unfinished")
     if is_current and composed.config.resume == "auto" and STAGES[link.stage].trains:
@@ -119,14 +123,19 @@ def _with_state(link: Link, words: list[str], pending: Sequence[Link]) -> Link:
     if awaited and is_current:
         link = link._replace(state="changed", notes=[f"its input {other.run_dir} will change" for other in awaited])
     elif not (awaited or is_current) and (request := restoring(composed, link.run_dir)):
-        return link._replace(composed=request, state="set aside", notes=[f"it is restored from {request.restores}"])
+        return _as_restored(link, request)
     return link._replace(composed=composed.fresh()) if link.state == "changed" else link
+
+
+def _as_restored(link: Link, request: Composed) -> Link:
+    return link._replace(composed=request, state="set aside", notes=[f"it is restored from {request.restores}"])
 
 
 def _require_same_inputs(link: Link, awaited: Sequence[Link]) -> None:
     """Raise ConfigError if a run is to be kept or resumed, although an earlier stage will replace its input."""
     for other in awaited:
-        if other.state == "changed":
+        is_extended = other.state == "unfinished" and STAGES[other.stage].trains and has_result(other.run_dir)
+        if other.state == "changed" or is_extended:
             problem = f"{link.run_dir} was made from {other.run_dir}, which this command replaces"
             key = f"stages.{link.stage}.resume"
             raise ConfigError(Problem(key, f"{problem}; set {key}=redo to train it again"))

@@ -92,6 +92,9 @@ def test_a_run_cannot_be_extended_while_its_input_is_replaced(trained_project, r
     words = ["stages.rm.train.max_steps=3", "stages.ppo.resume=auto", "stages.ppo.ppo.num_iterations=2"]
     assert run_sh(*words, "--dry-run", plans=False) == 2
     assert "stages.ppo.resume=redo" in capsys.readouterr().err
+    on_ppo = "stages.raft.model.path=runs/tiny/ppo"
+    assert run_sh(on_ppo) == 0
+    assert run_sh(on_ppo, *words[1:], "stages.raft.resume=auto", "--dry-run", plans=False) == 2
 
 
 def plan_rows(output, stage):
