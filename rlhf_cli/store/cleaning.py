@@ -8,6 +8,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.notices import stored_notices
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, MODELS, RUN_CONFIG, has_model
 from rlhf_cli.store.lock import lock
@@ -71,6 +72,9 @@ class Cleaner:
 
     def _why_keep_checkpoint(self, run: Path, folder: Path) -> str | None:
         files = set(_own_files(folder))
+        lacks_model = any(notice.name == "model_not_saved" for notice in stored_notices(read_manifest(run)))
+        if lacks_model and not is_superseded(run):
+            return "the run could not save all of its models, so it may be their only copy"
         if has_model(folder):
             return _why_base(folder) or "it has been used as a model, so a run elsewhere may need it"
         if any(path.resolve() in files for name in MODELS for path in (run / name).glob("*")):

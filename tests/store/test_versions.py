@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from rlhf_cli.chain.check import check_chain
 from rlhf_cli.config.run_dir import OutdatedRun
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
@@ -188,11 +189,18 @@ def test_a_cleaned_shorter_run_is_not_advised(project, capsys):
     assert "rename" not in capsys.readouterr().err
 
 
+def test_cleaning_keeps_the_checkpoints_of_a_run_that_could_not_save_a_model(project):
+    update_manifest(Path("runs/a"), alarms=[{"name": "model_not_saved", "subject": "last_policy"}])
+    project.clean("runs")
+    assert list(Path("runs/a/checkpoints").rglob("*.safetensors"))
+
+
 def test_a_failed_extension_resumes_after_the_shorter_run_was_restored(project):
     project.extend("runs/a", 6, "fail after a step")
     project.train("runs/a")
     with pytest.raises(ConfigError, match=r"a\.2.*ppo.num_iterations=6"):
         project.extend("runs/a", 8)
+    assert check_chain(["grpo"], ["run_dir=runs/a", "ppo.num_iterations=6"])[0].state == "set aside"
     assert project.extend("runs/a", 6)
     assert load("runs/a").steps == project.num_steps == 6
 
