@@ -9,12 +9,10 @@ from __future__ import annotations
 import json
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import read_yaml
-from rlhf_cli.schema import AlarmConfig
-from rlhf_cli.schema.stages.rl import RewardMaximizingConfig
+from rlhf_cli.schema import AlarmConfig, RlConfig
 
 DEFAULTS_0_6 = {"blank_rise": 0.2, "ended_drop": 0.5}
 DEFAULTS_0_5 = {
@@ -27,10 +25,10 @@ DEFAULTS_0_5 = {
 }
 
 
-def without_old_limits(config: RewardMaximizingConfig, run_dir: Path) -> RewardMaximizingConfig:
+def without_old_limits(config: RlConfig, run_dir: Path) -> RlConfig:
     """Return the config with `auto` for each earlier default that the user has not set."""
     given = _given_options(run_dir, config.models.continued_run)
-    if given is None:
+    if given is None or config.alarms is None:
         return config
     defaults = DEFAULTS_0_5 if config.defaults_of == "0.5.0" else DEFAULTS_0_6
     unset = {
@@ -38,12 +36,12 @@ def without_old_limits(config: RewardMaximizingConfig, run_dir: Path) -> RewardM
         for name, default in defaults.items()
         if getattr(config.alarms, name) == default and f"{config.stage}.alarms.{name}" not in given
     }
-    section: dict[str, Any] = {config.stage: replace(config.algorithm, alarms=replace(config.alarms, **unset))}
-    return replace(config, **section)
+    section = replace(getattr(config, config.stage), alarms=replace(config.alarms, **unset))
+    return replace(config, **{config.stage: section})
 
 
 def _given_options(run_dir: Path, parent: str | None) -> set[str] | None:
-    """Return the options that were set for a run or its ancestors; None if a record is missing, as up to 0.4.0."""
+    """Return the options that were set for a run or its ancestors; None if a record is missing."""
     runs = [run_dir]
     try:
         while parent and Path(parent).expanduser() not in runs:

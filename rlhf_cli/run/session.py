@@ -46,7 +46,6 @@ from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, rank_log
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
-from rlhf_cli.schema.stages.rl import RewardMaximizingConfig
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.user_code.pinned import pin
@@ -252,6 +251,5 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
         run.config = with_environment_reward(run.config)
     if isinstance(config, RlConfig):
         run.config = resolve_moments(run.config, run.say, run_dir if ranks.is_main else None)
-    if isinstance(config, RewardMaximizingConfig):
         run.config = without_old_limits(run.config, run_dir)
     return run

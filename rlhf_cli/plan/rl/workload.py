@@ -19,7 +19,7 @@ from rlhf_cli.plan.supervised import planned_dtype, why_unsplittable
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import changes_base, find_start
 from rlhf_cli.runtime.distributed import GENERATION, SCORING
-from rlhf_cli.schema import RaftConfig, RlConfig
+from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import AUTO
 
 MONITORED = 1 / 16  # about this fraction of the responses is read by a reference that only monitors the KL
@@ -73,7 +73,7 @@ class RlWorkload:
         num_iterations = config.iterations.num_iterations
         if config.models.ema_decay is not None:
             others.append(policy)
-        if isinstance(config, RaftConfig) and config.raft.keep_models:
+        if config.models.saves_every_policy:
             others.append(num_iterations * policy)
         keeps_best = config.selection is not None and config.selection.keeps_best
         return DiskNeeds(

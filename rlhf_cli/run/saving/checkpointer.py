@@ -328,7 +328,7 @@ class Checkpointer:
             except WRITE_FAILURES as error:
                 return attempt() if self._free_space(num_bytes) else str(error) or repr(error)
             except Exception as error:  # no collective is under way, so the ranks can still save after any error
-                log.exception("could not write a result")
+                log.info("could not write a result", exc_info=True)
                 return f"{type(error).__name__}: {error}"
             return None
 

@@ -199,7 +199,11 @@ class RaftConfig(RewardMaximizingConfig):
     @property
     def models(self) -> ModelPlan:
         raft = self.raft
-        return super().models._replace(only_monitors_kl=raft.kl_coef == 0, resets_optimizer=raft.optimizer == "fresh")
+        return super().models._replace(
+            only_monitors_kl=raft.kl_coef == 0,
+            resets_optimizer=raft.optimizer == "fresh",
+            saves_every_policy=raft.keep_models,
+        )
 
     @property
     def scoring(self) -> ScorePlan:

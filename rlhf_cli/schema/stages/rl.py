@@ -189,6 +189,7 @@ class ModelPlan(NamedTuple):
         continued_run: A finished run whose policy and critic replace the initial ones, but not the reference.
         keeps_final_state: The last iteration gets a checkpoint, although train.save_every asks for none.
         resets_optimizer: Each iteration starts with a new optimizer state.
+        saves_every_policy: The policy of each iteration is saved as a model.
     """
 
     reference: str | None
@@ -203,6 +204,7 @@ class ModelPlan(NamedTuple):
     continued_run: str | None = None
     keeps_final_state: bool = False
     resets_optimizer: bool = False
+    saves_every_policy: bool = False
 
     @property
     def reference_role(self) -> str:
