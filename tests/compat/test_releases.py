@@ -108,9 +108,9 @@ def losses(run_dir: Path) -> list[float]:
 
 
 def assert_same_metrics(found: list[dict], expected: list[dict]) -> None:
-    """All stored metrics but those that depend on the clock. Later releases may add metrics."""
+    """All stored metrics but those that depend on the clock, and alarms. Later releases may add metrics."""
     for found_line, stored_line in zip(found, expected, strict=True):
-        stored_line = timeless(stored_line)
+        stored_line = {name: value for name, value in timeless(stored_line).items() if not name.startswith("alarm/")}
         assert {name: found_line[name] for name in stored_line} == as_stored(stored_line)
 
 
@@ -311,7 +311,7 @@ def test_rl_runs_resume_with_their_held_out_evaluations(rlhf, name):
     assert f"resumed from {checkpoint.name}" in rlhf(name, f"run_dir={half}")
 
     assert read_manifest(half)["data_changes"] == []
-    expected = [{key: line[key] for key in line if not key.startswith("alarm/")} for line in read_metrics(whole)]
+    expected = read_metrics(whole)
     assert_same_metrics(read_metrics(half)[:6], expected[:6])  # later iterations amplify another CPU's rounding
     kept = saved_state(max(half.glob("checkpoints/step_*")))["evaluations"]
     assert [evaluation["iteration"] for evaluation in kept[:10]] == list(range(10))
@@ -341,7 +341,7 @@ def test_stored_evaluations_are_scored_again_with_todays_rules(rlhf):
     expected = (sum(rewards) + min(rewards) - 0.1) / (len(rewards) + 1)
     assert api.metrics(run_dir)["eval_reward_before"] == as_stored(expected)
     state = saved_state(max(run_dir.glob("checkpoints/step_*")))
-    assert (state["version"], state["evaluations"][0]["tiers"]["reward"][0]) == (2, Tier.DISCARDED)
+    assert (state["version"], state["evaluations"][0]["tiers"]["reward"][0]) == (3, Tier.DISCARDED)
 
 
 @pytest.mark.parametrize(

@@ -122,7 +122,7 @@ def test_a_resumed_run_on_two_ranks_keeps_what_it_measured(tmp_path, run_on_rank
     assert said(run_dir).count("32 of 32 responses end") == 1
     assert said(run_dir).count(f"{LIMIT}=256 raft.missing_eos=last") == 2
     scored = compose_stage("evaluate", ["evaluate.policies=[a]", "data.path=a.jsonl", f"reward.run={run_dir}"]).config
-    assert (scored.generation.max_new_tokens, scored.reward.missing_eos) == (256, "last")
+    assert (scored.generation.max_new_tokens, scored.reward.missing_eos) == (256, "none"), "it acts only in training"
 
 
 @pytest.mark.distributed

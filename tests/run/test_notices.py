@@ -57,7 +57,7 @@ def test_events_from_many_threads_neither_flood_nor_undo_other_entries(shown, tm
             update_manifest(tmp_path, **{f"entry_{number}": number})
         list(calls)
     assert MAX_EVENTS <= len(shown) == len(stored(tmp_path)) < MAX_EVENTS + 8
-    assert len(read_manifest(tmp_path)) == 21
+    assert sum(key.startswith("entry_") for key in read_manifest(tmp_path)) == 20
 
 
 def test_outside_text_is_escaped_and_redacted_before_it_is_stored(shown, tmp_path):

@@ -328,7 +328,7 @@ def test_a_runs_own_reward_gives_the_score_that_the_run_selects_by(run_on_ranks:
     matches = np.array(["a" in row["response"] for row in scored])
     assert 0 < matches.mean() < 1
     expected = np.where(matches, np.minimum(own, min(-1, own[~matches].min() - 0.1)), own)
-    assert [row["score"] for row in scored] == pytest.approx(expected.tolist())
+    assert [row["score"] for row in scored] == pytest.approx((raw.mean() + raw.std() * expected).tolist())
     (metrics,) = json.loads((tmp_path / "evaluate/evaluation.json").read_text())["policies"].values()
     assert (metrics["reward/function"], metrics["pass@1"]) == pytest.approx((raw.mean(), 1))
     for wrong, key in (("reward.clip=1", "reward.clip"), (f"reward.run={tmp_path}", "reward.run")):

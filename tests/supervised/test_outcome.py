@@ -213,10 +213,14 @@ def test_a_policy_that_rl_hardly_moved(stage, run_on_ranks, tmp_path):
 
 def test_raft_warns_if_its_best_policy_is_the_initial_one(run_on_ranks, tmp_path):
     runs = Runs("raft", tmp_path, run_on_ranks)
-    constant = function(tmp_path / "constant.py", "0.5")
-    runs.run(tmp_path / "run", f"reward.sources=[{constant}]", "raft.num_iterations=1", "optim.lr=0.01")
+    code = (
+        "def score(completions, trainer_state, **_):\n    return [5 - trainer_state.global_step] * len(completions)\n"
+    )
+    (tmp_path / "falling.py").write_text(code)
+    falling = f"{{type: function, path: {tmp_path}/falling.py, function: score}}"
+    runs.run(tmp_path / "run", f"reward.sources=[{falling}]", "raft.num_iterations=1", "optim.lr=0.01")
     assert movement(tmp_path / "run") == 0
-    assert "raft.result=last" in alarms(tmp_path / "run")["hardly_moved"]
+    assert "last_policy/" in alarms(tmp_path / "run")["initial_policy"]
 
 
 def test_grpo_says_its_name_and_stores_its_alarms_across_a_resume(run_on_ranks, tmp_path):

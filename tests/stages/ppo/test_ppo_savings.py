@@ -126,7 +126,7 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
     updater = Updater(models.policy, None, config, PolicyLoss(config.ppo), PAD, batching=forward.batching)
     measure_for_update(forward, batch, updater, iteration)
     metrics, _ = updater.update(batch, iteration)
-    scored = SimpleNamespace(total=torch.zeros(16), by_source={}, hits={})
+    scored = SimpleNamespace(total=torch.zeros(16), plain_reward=torch.zeros(16), by_source={}, hits={})
     metrics |= objective_metrics(batch, scored, 0.0, torch.zeros_like(batch.logprobs)) | engine_gap(batch)
     moments = {name: moment.numpy().ravel().copy() for name, moment in first_moments(models.policy).items()}
     models.policy.destroy()

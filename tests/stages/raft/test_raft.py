@@ -57,7 +57,7 @@ def test_cut_in_any_phase_it_ends_with_the_same_weights_and_does_nothing_twice(
             steps = [path.name for path in (cut / "checkpoints").glob("step*")]
             assert steps == ["step_00000004"], "nothing is begun between a request to stop and the stop"
     raft.run(cut, *words)
-    assert_same_run(whole, cut, "model", "last_policy")
+    assert_same_run(whole, cut, "model", *(path.name for path in whole.glob("*_policy")))
     for iteration in (1, 2, 3):
         assert responses(whole, iteration) == responses(cut, iteration)
     for kind in ("generated", "scored"):
@@ -166,15 +166,15 @@ def test_the_metrics_are_those_of_the_responses(learnt: Path) -> None:
     assert metrics["raft/reward_selected"] == found[-1]["raft/reward_selected"]
 
 
-def test_models_beside_and_what_was_said(learnt: Path) -> None:
+def test_models_beside_and_what_was_said(raft: Runs, learnt: Path) -> None:
     assert equal(weights(learnt), weights(learnt, "models/iteration_05"))
     assert not equal(weights(learnt), weights(learnt, "models/iteration_02"))
-    assert equal(weights(learnt, "best_policy"), weights(learnt, "models/iteration_01"))
+    assert equal(weights(learnt, "best_policy"), weights(raft.policy)), "all others exceed length_drift"
     AutoModelForCausalLM.from_pretrained(learnt / "model")
     AutoTokenizer.from_pretrained(learnt / "model")
     assert (learnt / "plots" / "raft.png").stat().st_size > 10_000
     words = said(learnt)
-    assert words.count("alarm length_drift: mean length went from") == 1
+    assert words.count("alarm length_drift: the mean length") == 1
     assert len(re.findall(r"│ +[1-4] +│", words)) >= 3, "responses have their rank beside them"
     checkpoints = sorted(path.name for path in (learnt / "checkpoints").glob("step_*"))
     assert checkpoints == [f"step_{lines(learnt)[i]['optimizer_steps']:08d}" for i in (1, 3, 4)]
