@@ -41,6 +41,8 @@ CONTEXT = {
     "eval.select_by=gold": [f"reward.sources=[{{path: runs/tiny/rm_merged}}, {GOLD}]"],
     "ppo.sharing=hydra": ["lora=r16", "reward.sources=[{path: runs/tiny/rm}]"],
 }
+# The project has neither labeled rows nor a tool, so only the options and files of these can be checked.
+UNPLANNED = {"data.columns.label=prompt", "environment.timeout=0.5"}
 
 
 @cache
@@ -156,7 +158,8 @@ def test_every_override_in_the_source_of_a_notice(grouping, fault):
     def faults(stage, overrides):
         """Try overrides together. If that fails, try each half, since they may exclude each other."""
         context = [word for override in overrides for word in CONTEXT.get(override, [])]
-        found = fault(stage, as_printed(stage, [*context, *overrides]), plans=grouping == "alone")
+        plans = grouping == "alone" and UNPLANNED.isdisjoint(overrides)
+        found = fault(stage, as_printed(stage, [*context, *overrides]), plans)
         if found and len(overrides) > 1:
             yield from faults(stage, overrides[::2])
             yield from faults(stage, overrides[1::2])
