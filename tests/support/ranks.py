@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from rlhf_cli import notices
+from rlhf_cli import notices, stage_prefix
 from rlhf_cli.errors import tell
 from rlhf_cli.files import memory_file
 from rlhf_cli.launch.launcher import JobResult, JobStart, job_result
@@ -72,6 +72,7 @@ def fork_context() -> Any:
     variables = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": path}
     variables["THP_MEM_ALLOC_ENABLE"] = "1"  # huge pages for large tensors, of which simulated offloading has gigabytes
     with mock.patch.dict(os.environ, variables):  # as what is imported finds them
+        os.environ.pop(stage_prefix.VARIABLE, None)  # the server outlives the command that happens to start it
         forkserver.ensure_running()
     return context
 
