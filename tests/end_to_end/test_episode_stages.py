@@ -218,13 +218,14 @@ def agent_words(root, function):
 
 
 def test_vllm_samples_what_the_trainer_reads_in_an_agents_sequences(ppo, root, python, tmp_path):
+    """The samples depend on the order of the requests, so only a large batch is sure to have a rewritten history."""
     engine = ["generation.engine=vllm", f"generation.vllm.python={python}"]
-    options = ["reward.sources=[]", "ppo.num_iterations=2", "ppo.lag=1", "ppo.rollout_batch_size=8"]
+    options = ["reward.sources=[]", "ppo.num_iterations=2", "ppo.lag=1", "ppo.rollout_batch_size=40"]
     ppo.run(tmp_path / "run", *agent_words(root, "reward"), *engine, *options)
     first, second = lines(tmp_path / "run")
     assert first["agent/sequences"] > 1
     assert first["rollout/logprob_gap"] < 1e-4
-    assert second["episode"] == 16
+    assert second["episode"] == 80
 
 
 def test_ppo_continues_past_the_rows_whose_first_request_is_oversized(ppo, root, tmp_path):
