@@ -31,7 +31,7 @@ def is_checkpoint(place: Path) -> bool:
 
 
 def has_iterations(run_dir: Path) -> bool:
-    """Whether responses of a RAFT iteration are there, from which the run goes on even without a checkpoint."""
+    """Return whether a RAFT iteration has stored responses, from which the run resumes even without a checkpoint."""
     return any(path.stat().st_size for path in (run_dir / "samples").glob("*iteration_*/*.jsonl"))
 
 
