@@ -7,12 +7,16 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import FilterConfig
 
+if TYPE_CHECKING:
+    from rlhf_cli.data.arrays import Tokens
+
+INPUT_IDS = "input_ids"  # the column of a row that is already tokenized
 DOCUMENT = "document"  # Row.kind of a whole .txt file
 # CodeParrot's reading of "likely auto-generated": one of these words in the first 5 lines
 # (github.com/huggingface/transformers, examples/research_projects/codeparrot/scripts/preprocessing.py);
@@ -183,6 +187,19 @@ class TextRow(_Located):
     source: str = ""
     columns: Mapping[str, Any] = field(default_factory=dict)
     document: bool = False
+
+
+@dataclass(frozen=True)
+class TokenizedRow(TextRow):
+    """A text that is given as tokens. `text` is empty unless they have been decoded.
+
+    Attributes:
+        sequences: One for each document of the row.
+        has_mask: The row says which tokens are trained.
+    """
+
+    sequences: tuple[Tokens, ...] = ()
+    has_mask: bool = False
 
 
 @dataclass(frozen=True)
@@ -380,7 +397,9 @@ def _template_inputs(row: TrainingRow) -> list[str]:
 
 def row_digest(row: TrainingRow) -> int:
     """64 bits of the row's canonical text: equal for equal text or dialogue, whatever file or format it came from."""
-    if isinstance(row, TextRow):
+    if isinstance(row, TokenizedRow):
+        parts = ["tokens", *(array.tobytes().hex() for tokens in row.sequences for array in tokens)]
+    elif isinstance(row, TextRow):
         parts = ["text", row.text]
     else:
         parts = [part for message in row.messages for part in (message.role, message.text)]
@@ -399,6 +418,8 @@ def is_trained(message: Message) -> bool:
 
 def is_blank(row: TrainingRow) -> bool:
     """Whether there is nothing to learn or to judge: no text, or a dialogue in which the assistant says nothing."""
+    if isinstance(row, TokenizedRow):
+        return not row.sequences
     if isinstance(row, TextRow):
         return not row.text.strip()
     return not any(m.text.strip() for m in row.messages[row.num_context :] if m.role == "assistant")
@@ -414,7 +435,7 @@ def drop_reason(row: TrainingRow, filters: FilterConfig) -> str | None:
     if filters == NO_FILTERS:
         return None
     text = "\n".join(contents(row))
-    lines = text.splitlines()
+    lines = text.splitlines() or [""]
     if filters.max_mean_line_length is not None and sum(map(len, lines)) / len(lines) > filters.max_mean_line_length:
         return "mean line too long"
     if filters.max_line_length is not None and max(map(len, lines)) > filters.max_line_length:

@@ -185,13 +185,16 @@ class TrainingSourceConfig(TokenSourceConfig, LearningSourceConfig):
 class TextDataConfig(TokenSourceConfig):
     """Plain text and conversations for a language modeling loss."""
 
+    format: Literal[DataFormat, "tokenized"] = opt(  # type: ignore[assignment]  # one more
+        "auto", "format of the rows; auto = detect it from the column names"
+    )
     row_format: str | None = opt(None, "build plain text from a row's columns, e.g. '{prompt}{label}'")
     loss_on: Literal["auto", "completion", "all"] = opt(
-        "auto", "loss mask; auto = the responses of a conversation, and all of a plain text"
+        "auto", "loss mask; auto = the responses of a conversation, all of a plain text, and a tokenized row's own mask"
     )
     packing: bool = opt(False, "pack several short rows into one sequence, without attention between them")
     overlong: Literal["auto", "drop", "truncate", "split"] = opt(
-        "auto", "what to do with a row over max_length; auto = split plain text into windows, truncate conversations"
+        "auto", "what to do with a row over max_length; auto = split plain text into windows, truncate other rows"
     )
     filters: FilterConfig = section(FilterConfig, "filters for code and web text")
 

@@ -59,6 +59,11 @@ def detect_format(row: rows.Row, usable: Collection[str] = SHAPES) -> str:
     if found:
         choices = " or ".join(reversed(found))
         raise DataError(f"{row.source}: the columns {columns} fit {' and '.join(found)}; choose data.format={choices}")
+    if any(name.startswith(rows.INPUT_IDS) or name.endswith(rows.INPUT_IDS) for name in row.values):
+        raise DataError(
+            f"{row.source}: the row is tokenized (its columns are {columns}). Only `rlhf sft` reads token ids, from a"
+            f" list in input_ids. Give the row's text, or name its columns with data.columns:\n{describe_formats()}"
+        )
     if row.kind and not declared:
         columns += f' (declared "type": "{row.kind}", which is none of {", ".join(DECLARED)})'
     if is_message(row.values) and is_conversation([row.values]):

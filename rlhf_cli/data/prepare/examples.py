@@ -21,7 +21,9 @@ from rlhf_cli.data.parse.fields import Fields
 from rlhf_cli.data.parse.formats import detect_format, other_columns, parse_row
 from rlhf_cli.data.parse.images import IGNORE, FileImages, RowImages
 from rlhf_cli.data.parse.layouts import standard_row, usable_formats
+from rlhf_cli.data.parse.tokenized import parse_tokenized
 from rlhf_cli.data.prepare.missing_prompts import SCORED_AS_TEXT, MissingPrompts
+from rlhf_cli.data.prepare.tokenized import trains_on_ids
 from rlhf_cli.data.read.image_files import ImageFiles
 from rlhf_cli.data.read.sources import Source, SourceStats, read_files
 from rlhf_cli.data.read.streams import Rows
@@ -75,7 +77,7 @@ class Example:
 
 
 def parsed_rows(
-    data: SourceConfig, sources: Sequence[Source], row_format: str | None = None
+    data: SourceConfig, sources: Sequence[Source], row_format: str | None = None, tokenizer: Any | None = None
 ) -> Iterator[tuple[Source, rows.ParsedRow]]:
     """Yield the first `data.limit` rows of all sources together, parsed. The sources' statistics are reset.
 
@@ -83,17 +85,21 @@ def parsed_rows(
 
     Args:
         row_format: Builds a plain text from the columns (`data.row_format`).
+        tokenizer: Decides between the text and the token ids of a file that has both.
     """
     with closing(ImageFiles(data)) as image_files:
-        yield from _parsed_rows(data, sources, row_format, image_files if data.images == "auto" else None)
+        yield from _parsed_rows(data, sources, row_format, image_files if data.images == "auto" else None, tokenizer)
 
 
 def _parsed_rows(
-    data: SourceConfig, sources: Sequence[Source], row_format: str | None, image_files: ImageFiles | None
+    data: SourceConfig,
+    sources: Sequence[Source],
+    row_format: str | None,
+    image_files: ImageFiles | None,
+    tokenizer: Any | None,
 ) -> Iterator[tuple[Source, rows.ParsedRow]]:
     for source in sources:
         source.stats = SourceStats()
-    usable = usable_formats(data)
     missing_prompts = None
     if isinstance(data, TokenSourceConfig) and not data.allow_missing_prompt:
         missing_prompts = MissingPrompts(data)
@@ -115,8 +121,7 @@ def _parsed_rows(
             continue
         is_first = key not in formats
         if is_first:
-            chosen = "text_only" if row_format else data.format
-            formats[key] = detect_format(row, usable) if chosen == "auto" else chosen
+            formats[key] = "text_only" if row_format else _file_format(data, source, row, tokenizer)
             _add_new(source.stats.formats, [formats[key]])
         try:
             parsed, values, image_columns = _parse(source, row, formats[key], row_format, file_images)
@@ -143,6 +148,14 @@ def _parsed_rows(
         yield source, parsed
 
 
+def _file_format(data: SourceConfig, source: Source, first: rows.Row, tokenizer: Any | None) -> str:
+    if data.format != "auto":
+        return data.format
+    if trains_on_ids(source, first, tokenizer):
+        return "tokenized"
+    return detect_format(first, usable_formats(data))
+
+
 def _with_cell_types(source: Source, file_number: int, row: rows.ParsedRow) -> rows.ParsedRow:
     """A table's row as rewards and environments get it."""
     mode = source.data.cell_types
@@ -163,12 +176,16 @@ def _parse(
     source: Source, row: rows.Row, format: str, row_format: str | None, file: FileImages | None
 ) -> tuple[rows.ParsedRow, dict[str, Any], list[str]]:
     """Return a row with its images, its raw values, and the names of its image columns. Raises RowError."""
+
+    def parse(raw: rows.Row) -> rows.ParsedRow:
+        return parse_tokenized(Fields(*raw)) if format == "tokenized" else parse_row(raw, format, row_format)
+
     if file is None:
-        return parse_row(row, format, row_format), row.values, []
+        return parse(row), row.values, []
     images = RowImages(file, row)
     row = row._replace(read_image=images.of_part, note_messages=images.note_messages)
     try:
-        parsed, values = images.attach(parse_row(row, format, row_format))
+        parsed, values = images.attach(parse(row))
     except RowError as error:
         if images.has_media and source.on_media:
             source.on_media(source, (), error.reason)

@@ -44,7 +44,7 @@ class Record(NamedTuple):
     @property
     def has_comparable_digest(self) -> bool:
         """Whether the same inputs have the same digest today, even if they are now parsed differently."""
-        return self.parser is not None and self.parser.endswith(f"/{cache.COMPARABLE_READING}")
+        return self.parser is not None and self.parser.rpartition("/")[2] in cache.COMPARABLE_READINGS
 
     def differs_only_in_date(self, other: Record) -> bool:
         """Whether two cache entries have the same inputs but for the date (see `cache.entry_path`)."""

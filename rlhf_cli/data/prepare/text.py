@@ -35,6 +35,7 @@ from rlhf_cli.data.prepare.examples import (
 from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
+from rlhf_cli.data.prepare.tokenized import TokenCheck
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render import tokenize
 from rlhf_cli.data.render.images import truncated
@@ -86,10 +87,9 @@ def prepare_text(
     """
 
     def write(folder: Path, sources: list[Source], eval_sources: list[Source], has_images: bool) -> dict[str, Any]:
-        examples = both_sides(
-            split_mixture(data, partial(text_examples, data, sources)), text_examples(data, eval_sources)
-        )
         encoder = tokenize.make_encoder(tokenizer, processor, has_images)
+        read = partial(text_examples, data, sources, encoder)
+        examples = both_sides(split_mixture(data, read), text_examples(data, eval_sources, encoder))
         tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, "sft", data.loss_on)
         chunks = tokenization.chunks(examples, partial(_fit, data))
         train_rows = write_tokens(folder, chunks, partial(_columns, has_images), data.validation_split_percentage)
@@ -110,7 +110,7 @@ def _fit(data: DataConfig, example: Example) -> list[Tokens] | str:
     limit = sequence_limit(data)
     overlong = data.overlong
     if overlong == "auto":
-        overlong = "split" if isinstance(text, rows.TextRow) else "truncate"
+        overlong = "truncate" if isinstance(text, rows.DialogueRow | rows.TokenizedRow) else "split"
     if isinstance(limit, AutoLength) and overlong == "split" and isinstance(text, rows.TextRow) and text.document:
         limit = min(limit, DEFAULT_WINDOW)  # a whole file has no length of its own to follow
     is_long = exceeds(example, limit)
@@ -141,10 +141,25 @@ def train_texts(data: DataConfig, template: Template) -> Iterator[str]:
     return shown(partial(split_mixture, data, read), data.validation_split_percentage, template)
 
 
-def text_examples(data: DataConfig, sources: Sequence[Source]) -> Iterator[Example]:
-    """What supervised fine-tuning learns from, without filtered rows."""
+def text_examples(
+    data: DataConfig, sources: Sequence[Source], encoder: tokenize.Encoder | None = None
+) -> Iterator[Example]:
+    """Yield the examples of SFT, without filtered rows. `encoder` is None while the tokenizer is being trained."""
+    tokenizer = None if encoder is None else encoder.tokenizer
+    token_check = None if encoder is None else TokenCheck(data, encoder)
+
+    def from_tokens(source: Source, row: rows.TokenizedRow) -> Example | str:
+        if token_check is None:
+            raise DataError(
+                f"{row.source}: input_ids need the tokenizer that made them; name it with model.tokenizer.path and set"
+                " model.tokenizer.train=none"
+            )
+        row = token_check.for_training(source, row)
+        return rows.drop_reason(row, data.filters) or Example(source, (row,), sequences=list(row.sequences))
 
     def to_example(source: Source, row: rows.ParsedRow) -> Example | str:
+        if isinstance(row, rows.TokenizedRow):
+            return from_tokens(source, row)
         if data.format == "auto" and data.row_format is None:
             refuse_misreadings(row)
             # Not an error: a corpus may keep the prompts that its documents were generated from.
@@ -155,7 +170,7 @@ def text_examples(data: DataConfig, sources: Sequence[Source]) -> Iterator[Examp
         text = to_training(row)
         return rows.drop_reason(text, data.filters) or Example(source, (text,))
 
-    examples = read_examples(data, parsed_rows(data, sources, data.row_format), to_example)
+    examples = read_examples(data, parsed_rows(data, sources, data.row_format, tokenizer), to_example)
     for _, own in groupby(examples, lambda example: example.source.number if data.splits_each_path else 0):
         yield from cut_lone_document(own, data.validation_split_percentage, data.splits_each_path)
 

@@ -198,7 +198,10 @@ def describe_template(bundle: TokenizerBundle, data: Dataset) -> str:
     template = bundle.template
     line = f"template: {describe(template)}"
     if isinstance(data, PreparedText):
-        has_dialogues = any(set(info["formats"]) - {"text_only"} for info in data.info)
+        formats = {name for info in data.info for name in info["formats"]}
+        has_dialogues = bool(formats - {"text_only", "tokenized"})
+        if "tokenized" in formats:
+            line += "; it is saved with the model, but not applied to tokenized rows"
     else:
         has_dialogues = data.templated
     if template.name == "none" and has_dialogues:

@@ -1,0 +1,134 @@
+"""Decide whether SFT trains on the `input_ids` of a file, and check them against the model's tokenizer."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+from rlhf_cli.data.arrays import Tokens
+from rlhf_cli.data.parse.fields import Fields
+from rlhf_cli.data.parse.formats import fitting_formats
+from rlhf_cli.data.parse.layouts import CONTENT_COLUMNS
+from rlhf_cli.data.parse.tokenized import has_loss_mask, parse_tokenized
+from rlhf_cli.data.read.sources import Source
+from rlhf_cli.data.render.tokenize import Encoder
+from rlhf_cli.data.rows import INPUT_IDS, NO_FILTERS, Row, RowError, TokenizedRow, half_character
+from rlhf_cli.errors import DataError
+from rlhf_cli.schema.data import TextDataConfig
+
+MATCHED_CHARS = 16  # too many for the ids of another tokenizer to spell by chance
+
+
+def trains_on_ids(source: Source, first: Row, tokenizer: Any | None) -> bool:
+    """Return whether a file is read as tokenized, given its first row.
+
+    Ids take precedence over text, unless they do not decode to that text.
+
+    Args:
+        tokenizer: None if there is none yet, so that only a loss mask gives the ids precedence.
+
+    Raises:
+        DataError: The ids have a loss mask, but are those of another tokenizer.
+    """
+    if not isinstance(source.data, TextDataConfig) or INPUT_IDS not in Fields(*first):
+        return False
+    formats = [name for name in fitting_formats(first.values) if name != "prompts"]
+    if not formats:
+        return True
+    is_masked = has_loss_mask(first.values)
+    if not is_masked and ("labels" in first.values or "labelled" in formats):  # a dataset for classification
+        return False
+    if tokenizer is None:
+        return is_masked or len(formats) > 1
+    as_text = f"data.format={formats[-1]}"
+    if _decodes_to_own_text(first, tokenizer):
+        if not is_masked and formats != ["text_only"] and source.data.loss_on == "auto":
+            problem = "input_ids have no labels, so the prompts are trained too"
+            source.warn(f"{source.path}: {problem}; {as_text} reads the text and trains on the responses only")
+        return True
+    problem = f"{first.source}: input_ids do not decode to the row's text, so they may come from another tokenizer"
+    if is_masked:
+        raise DataError(
+            f"{problem}. Tokenize the data with this model's tokenizer, train on the text without the row's labels or"
+            f" masks ({as_text}), or on the ids as they are (data.format=tokenized)"
+        )
+    source.warn(f"{problem}. The text is read instead; data.format=tokenized reads the ids")
+    return False
+
+
+def _decodes_to_own_text(row: Row, tokenizer: Any) -> bool:
+    """Return whether the ids share a passage with the text. They may be truncated, and may include a template."""
+    try:
+        parsed = parse_tokenized(Fields(*row))
+    except RowError:  # it is reported when the row is read
+        return True
+    ids = [token for tokens in parsed.sequences for token in tokens.input_ids.tolist()]
+    if not set(ids) <= set(tokenizer.get_vocab().values()):
+        return False
+
+    def spelled(token_ids: list[int]) -> str:
+        return "".join(tokenizer.decode(token_ids, skip_special_tokens=True).split())
+
+    contents = _strings([value for name, value in row.values.items() if name in CONTENT_COLUMNS])
+    texts = [spelled(tokenizer.encode(text, add_special_tokens=False, verbose=False)) for text in contents]
+    decoded = spelled(ids)
+    size = min(MATCHED_CHARS, len(decoded), max(map(len, texts), default=0))
+    passages = {decoded[start : start + size] for start in range(len(decoded) - size + 1)}
+    return not size or any(text[start : start + size] in passages for text in texts for start in range(len(text)))
+
+
+def _strings(value: Any) -> Iterator[str]:
+    """Yield the texts within a value, without the roles of messages."""
+    if isinstance(value, dict):
+        value = [item for key, item in value.items() if key not in ("role", "from", "type")]
+    if isinstance(value, list):
+        for item in value:
+            yield from _strings(item)
+    elif isinstance(value, str) and half_character(value) is None:
+        yield value
+
+
+class TokenCheck:
+    """Checks tokenized rows against a tokenizer, and applies the data options that concern them."""
+
+    def __init__(self, data: TextDataConfig, encoder: Encoder):
+        self._data = data
+        self._tokenizer = encoder.tokenizer
+        self._processor = encoder.processor
+
+    @cached_property
+    def _last_id(self) -> int:
+        return int(max(self._tokenizer.get_vocab().values()))
+
+    def for_training(self, source: Source, row: TokenizedRow) -> TokenizedRow:
+        """Return the row with int32 ids, the mask of `data.loss_on`, and a text for any filters. Raises DataError."""
+        loss_on = self._data.loss_on
+        if loss_on == "completion" and not row.has_mask:
+            raise DataError(f"{row.source}: data.loss_on=completion needs labels or a completion_mask beside input_ids")
+        sequences = []
+        for ids, mask in row.sequences:
+            self._check_ids(ids, row.source)
+            trained = mask | (loss_on == "all")
+            if self._trains_padding(ids, trained):
+                source.warn(f"{row.source}: the loss covers padding; add an attention_mask to the rows", "padding")
+            sequences.append(Tokens(ids.astype(np.int32), trained))
+        if self._data.filters != NO_FILTERS:
+            texts = (self._tokenizer.decode(ids.tolist(), skip_special_tokens=True) for ids, _ in sequences)
+            row = replace(row, text="\n".join(texts))
+        return replace(row, sequences=tuple(sequences))
+
+    def _check_ids(self, ids: np.ndarray, place: str) -> None:
+        if len(unknown := ids[(ids < 0) | (ids > self._last_id)]):
+            detail = f"got {unknown[0]}, but the model's tokenizer has the ids 0 to {self._last_id}"
+            raise RowError(place, "field 'input_ids' has an id outside the vocabulary", detail)
+        if self._processor is not None and np.isin(ids, list(self._processor.reserved_ids())).any():
+            raise RowError(place, "field 'input_ids' has image tokens", "give the messages and image files instead")
+
+    def _trains_padding(self, ids: np.ndarray, trained: np.ndarray) -> bool:
+        """Return whether either end has three trained pad tokens. Up to two may be the marks that end a text."""
+        is_trained_pad = trained & (ids == self._tokenizer.pad_token_id)
+        return 3 in (is_trained_pad[:3].sum(), is_trained_pad[-3:].sum())
