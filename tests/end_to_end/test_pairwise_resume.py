@@ -114,7 +114,7 @@ FACTORS = {
         "grpo": Choice((*PPO, "ppo.samples_per_prompt=4")),
         "ppo": Choice(PPO),
         "raft": Choice((*RAFT, "train.global_batch_size=4")),
-        "sft": Choice((*STEPS, "generation.num_prompts=0")),
+        "sft": Choice((*STEPS, "generation.num_prompts=0", "data.path=[$data,$root/tokenized.jsonl]")),
         "rm": Choice(STEPS),
         "dpo": Choice((*STEPS, "generation.num_prompts=2", "generation.max_new_tokens=4")),
         "kto": Choice((*STEPS, "generation.num_prompts=0")),

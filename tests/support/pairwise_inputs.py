@@ -125,6 +125,7 @@ def write_policy(
 def write_shared_inputs(root: Path) -> None:
     (root / "code.py").write_text(CODE)
     write_agents(root)
+    write_tokenized(root / "tokenized.jsonl")
     write_rows(root / "tax.jsonl", [{"text": "The king sees the rose. " * count} for count in (1, 2, 3)])
     write_decoder(root / "reward_model/model", jinja=CHATML)
     write_run(root / "reward_model", template="chatml_tools")
@@ -160,6 +161,13 @@ def write_data(path: Path, stage: str, has_calls: bool, has_images: bool = False
         if has_images:
             rows[-1]["images"] = [write_image(path.parent, number + 30 * i).path for i in range(number % 3)]
     return write_rows(path, rows)
+
+
+def write_tokenized(path: Path) -> Path:
+    """Write rows of token ids with a loss mask, which every policy here can read."""
+    draw = random.Random(0)
+    sequences = [draw.choices(range(40, 200), k=draw.randint(6, 30)) for _ in range(8)]
+    return write_rows(path, ({"input_ids": ids, "labels": [-100] * 3 + ids[3:], "ratio": 1} for ids in sequences))
 
 
 def grade(request: dict) -> dict:

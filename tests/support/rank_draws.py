@@ -103,6 +103,9 @@ class Draw:
                 rows.append(row | {"chosen": self._text(), "rejected": self._text()})
             elif self.stage == "kto":
                 rows.append(row | {"completion": self._text(), "label": number % 2 == 0})
+            elif self.stage == "sft" and self.num_ranks != 2:
+                ids = [3 + ord(letter) % 16 for letter in row.pop("prompt")]
+                rows.append(row | {"input_ids": ids, "labels": [-100, -100, *ids[2:]]})
             else:
                 group_size = self.pick(1, 3, 5) if self.stage == "score" else 1
                 rows += [row | {"response": self._text()} for _ in range(group_size)]
