@@ -10,6 +10,8 @@ from rlhf_cli.stats.means import Mean, t_quantile
 EXPLAINED = "val/explained_variance"
 MISLEADING = -0.1  # not 0: a critic that has learned nothing yet is a little below it by chance
 CRITIC_ITERATIONS = 10  # for which it may mislead, as the critics of healthy runs do at first
+# In nats per response. The test is repeated in every iteration, so a KL near zero would fail it by chance.
+NEGATIVE_KL = -0.1
 LARGEST_GAP = 0.5  # nats a token; rounding in bf16 makes 0.05 to 0.1
 
 
@@ -23,7 +25,7 @@ def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]], gap: float
     """
     alarms = {}
     deficit = kl._replace(mean=-kl.mean)
-    if kl.num_values >= MIN_RESPONSES and deficit.exceeds(t_quantile(3, kl.num_values)):
+    if kl.mean < NEGATIVE_KL and kl.num_values >= MIN_RESPONSES and deficit.exceeds(t_quantile(3, kl.num_values)):
         alarms["negative_kl"] = (
             f"KL to the reference is estimated as {kl.mean:.3f} ± {kl.stderr:.3f} nats per response, but a"
             " KL cannot be negative: the responses were not sampled from softmax(logits / temperature). Turn off"

@@ -285,6 +285,7 @@ def test_what_ppo_alone_looks_at() -> None:
     same.logprobs -= torch.tensor([[1.0], [3.0]] * 4)
     assert "-2.000 ± 0.378 nats per response" in alarms_of(same, [], 0.0)["negative_kl"]
     assert not alarms_of(batch_of(same.logprobs[:4]), [], 0.0), "four responses are too few"
+    assert not alarms_of(batch_of(same.logprobs / 250), [], 0.0), "−0.008 is significant, but too small to matter"
     sampled = batch_of(torch.cat([same.logprobs, torch.full((8, 1), 99.0)]))
     sampled.has_reference = torch.arange(16) < 8
     assert "negative_kl" in alarms_of(sampled, [], 0.0), "5.3 standard errors; Student's t asks for 4.5"
