@@ -30,6 +30,7 @@ from rlhf_cli.models.load import (
 )
 from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
 from rlhf_cli.models.router import enable_router_loss
+from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.plan.rl.sources import (
@@ -274,6 +275,7 @@ class Models:
             base, config, start, lambda line: self.run.say(f"{CRITIC}: {line}"), skips_unmatched_patterns=True
         )
         prepare_expert_adapters(model, self.run)
+        accept_sampled_ids(model, self.processor)
         if origin.scale is None:
             reward_head.zero_score_head(model)
         else:
@@ -322,6 +324,7 @@ class Models:
         def load(device: torch.device) -> nn.Module:
             model = load_reference(start, settings, self.dtype, device, len(self.bundle.tokenizer))
             enable_loss(model)
+            accept_sampled_ids(model, self.processor)
             enable_images(model, self.processor, is_sampled=True)
             self.num_read += multiplied_parameters(model).total
             return model

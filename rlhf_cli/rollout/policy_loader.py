@@ -12,6 +12,7 @@ from torch import nn
 
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
+from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
@@ -72,6 +73,7 @@ class PolicyLoader:
         def load(device: torch.device) -> nn.Module:
             model = self._load(device) if self.is_sharded else self.on_device()
             enable_loss(model)
+            accept_sampled_ids(model, self.processor)
             return model
 
         if self._reader is None:
