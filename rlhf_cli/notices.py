@@ -67,6 +67,7 @@ KINDS = {
     "judge_ties": Kind(RESULT, EVENT, "Most of a judge's verdicts depend on the order of the responses."),
     "agent_failed": Kind(RESULT, EVENT, "Episodes of the agent failed."),
     "shifted_scores": Kind(RESULT, CHECK, "Merging has shifted a reward model's scores.", True),
+    "rounded_adapter": Kind(RESULT, CHECK, "Merging has rounded away over a tenth of an adapter."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),
     "initial_policy": Kind(RESULT, CHECK, "An RL run has delivered its initial policy.", True),
     "untrained_input": Kind(RESULT, CHECK, "An input is the result of an RL run that delivered its initial policy."),

@@ -31,6 +31,7 @@ from rlhf_cli.models.layout.sequence_shard import Columns
 from rlhf_cli.models.load import DTYPES, is_dequantizable, load_policy, read_config
 from rlhf_cli.models.lora import adapted_names, load_adapter
 from rlhf_cli.models.lora.merge import adapted_layers, merge_adapter
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION, KeptChange
 from rlhf_cli.models.lora.stored import PREFIX, adapter_settings, adapter_shapes, is_adapter_tensor, without_duplicates
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.save.mapped import conversions_on_disk, on_disk
@@ -54,11 +55,11 @@ LARGEST_SHARE_OF_OTHER_TOKENS = 0.05
 
 
 class MergeResult(NamedTuple):
-    """Metrics of a merge and of its verification. precision: the coarser dtype of the base and the merged model."""
+    """Metrics of a merge and of its verification. `dtype` is that of the merged model."""
 
     metrics: dict[str, float]
     verification: dict[str, Any]
-    precision: torch.dtype
+    dtype: torch.dtype
     is_reward_model: bool
 
 
@@ -128,7 +129,7 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
             processor=Processor(find(str(inputs.adapter)), None, ReadModelConfig()),
         )
     metrics["shards"] = float(sum(path.name != VALUE_HEAD_FILE for path in (run_dir / "model").glob("*.safetensors")))
-    return MergeResult(metrics, verification, precision, is_reward_model)
+    return MergeResult(metrics, verification, merged.dtype, is_reward_model)
 
 
 def warn_of_moved_scores(difference: float, reward: Mapping[str, Any]) -> None:
@@ -318,13 +319,18 @@ def merge_layers(
         return on_disk(weight, DTYPES.get(config.output_dtype, dtype), scratch)
 
     display.start(0, num_layers, "layer")
-    merged = merge_adapter(model, store)
+    kept = KeptChange()
+    merged = merge_adapter(model, store, kept)
     display.stop()
     for parameter in merged.parameters():
         dtype = DTYPES.get(config.output_dtype, parameter.dtype)
         if dtype != parameter.dtype:
             parameter.data = on_disk(parameter.data, dtype, scratch)
-    return merged, {"layers_merged": float(num_layers), "perf/peak_memory_gb": max(memory)}
+    return merged, {
+        "layers_merged": float(num_layers),
+        KEPT_FRACTION: kept.fraction,
+        "perf/peak_memory_gb": max(memory),
+    }
 
 
 def in_fp32(model: nn.Module, scratch: Path) -> nn.Module:

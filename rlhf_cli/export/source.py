@@ -23,6 +23,7 @@ from rlhf_cli.export.probes import CONVERSATIONS
 from rlhf_cli.files import CARD, check_space
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.load import is_dequantizable, load_config, load_policy
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION
 from rlhf_cli.models.save import base
 from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.tokenizer import tokenizer_of
@@ -162,16 +163,16 @@ def _merge_inputs(merge: MergeConfig, download: bool) -> MergeInputs:
         raise ModelError(f"the adapter cannot be merged: {error}. {advice}") from error
 
 
-def write_full_model(source: Source, work: Path, display: Display, link_weights: bool) -> Path:
-    """Put the files of the full model into WORK/model, and return that directory.
+def write_full_model(source: Source, work: Path, display: Display, link_weights: bool) -> tuple[Path, dict[str, float]]:
+    """Put the files of the full model into WORK/model, and return that directory and the metrics of a merge.
 
     Args:
         link_weights: Link to existing weights instead of copying them.
     """
     target = work / "model"
     if source.inputs is not None and source.merge is not None:
-        write_merged_model(source.inputs, source.merge, work, display)
-        return target
+        merged = write_merged_model(source.inputs, source.merge, work, display)
+        return target, {KEPT_FRACTION: merged.metrics[KEPT_FRACTION]}
     trusts = source.settings.trust_remote_code
     wanted = [*MODEL_FILES, *(Path(name).name for name in source.tokenizer.vocab_files_names.values())]
     patterns = [*wanted, *(base.CODE_FILES if trusts else ())]
@@ -199,7 +200,7 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
             copy.symlink_to(path.resolve())
         else:
             shutil.copyfile(path, copy)
-    return target
+    return target, {}
 
 
 def _indexed_weights(folder: Path) -> set[Path]:

@@ -29,6 +29,7 @@ from rlhf_cli.export.projector import projector_name, write_projector
 from rlhf_cli.export.source import Source, open_source, write_full_model
 from rlhf_cli.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.files import digest_file, digest_tree, directory_aside, write_json
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.model_card import write_model_card
@@ -41,6 +42,11 @@ WORK = ".work"
 OUTPUTS = {
     "gguf": {"kind": "gguf", "path": "gguf", "format": "gguf"},
     "hf": {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"},
+}
+KEEPS_ADAPTER = {
+    "hf": "Serve the adapter itself, or export the result of `rlhf merge-lora merge.output_dtype=fp16` (or fp32) and"
+    " serve it in that dtype",
+    "gguf": "Set export.quantization=f16, or export the result of `rlhf merge-lora merge.output_dtype=fp32`",
 }
 
 
@@ -83,6 +89,9 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     rows = [*_check_rows(record["checks"]), ("output", str(output))]
     projector = {"projector": record["projector"]} if record.get("projector") else {}
     rows += projector.items()
+    if (kept := record["metrics"].get(KEPT_FRACTION)) is not None:
+        rows.append(("merging kept", f"{kept:.1%} of the adapter's change to the weights"))
+        warn_of_lost_change(kept, source.found.named, KEEPS_ADAPTER[settings.format])
     if settings.push_to_hub:
         display.say(f"uploading to {settings.push_to_hub}")
         present = _files_in(output)
@@ -138,7 +147,7 @@ def _export(source: Source, settings: ExportTargetConfig, run_dir: Path, output:
     work = run_dir / WORK
     shutil.rmtree(work, ignore_errors=True)
     try:
-        model = write_full_model(source, work, display, link_weights=is_gguf)
+        model, metrics = write_full_model(source, work, display, link_weights=is_gguf)
         if source.inputs is not None:
             merged = {"stage": "merge-lora", "output": OUTPUTS["hf"] | {"path": f"{WORK}/model"}}
             write_model_card(run_dir, read_manifest(run_dir) | merged)
@@ -146,8 +155,9 @@ def _export(source: Source, settings: ExportTargetConfig, run_dir: Path, output:
             if not is_gguf:
                 warnings = prepare_for_transformers(source, model)
                 model.replace(aside)
-                return {"checks": [], "metrics": {}, "warnings": warnings}
-            return _export_gguf(source, settings, chat, model, aside, run_dir / "logs", display)
+                return {"checks": [], "metrics": metrics, "warnings": warnings}
+            record = _export_gguf(source, settings, chat, model, aside, run_dir / "logs", display)
+            return record | {"metrics": record["metrics"] | metrics}
     finally:
         shutil.rmtree(work, ignore_errors=True)
 

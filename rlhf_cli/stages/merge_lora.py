@@ -17,6 +17,7 @@ from rlhf_cli.export.merge import (
     write_merged_model,
 )
 from rlhf_cli.files import digest_tree
+from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.run.commands import next_commands
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.closing import show_closing
@@ -38,16 +39,16 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     notices.install(manifest.notice_handler(run_dir, display.say))
     display.announce("loading the adapter and its base")
     inputs = find_inputs(settings)
-    metrics, verification, precision, is_reward_model = write_merged_model(inputs, settings, run_dir, display)
+    metrics, verification, dtype, is_reward_model = write_merged_model(inputs, settings, run_dir, display)
     metrics["seconds"] = round(time.monotonic() - started, 3)
-    same = "was not compared with base + adapter (merge.verify=never)"
+    compared = "It was not compared with base + adapter (merge.verify=never)"
     if settings.verify != "never":
         fraction = metrics["max_abs_difference"] / (metrics["max_logit"] or 1)
-        name = str(precision).removeprefix("torch.")
-        same = f"is the same as base + adapter: outputs differ by at most {100 * fraction:.2g}% of the largest"
-        same += f", within {name} rounding"
-        if precision != torch.float32 and settings.output_dtype != "fp32":
-            same += "; merge.output_dtype=fp32 does not round the merged weights"
+        compared = f"Its outputs differ from base + adapter by at most {100 * fraction:.2g}% of the largest"
+    kept = metrics[KEPT_FRACTION]
+    finer = "fp32" if dtype == torch.float16 else "fp16"
+    advice = f"Use the adapter itself, or merge with merge.output_dtype={finer} and serve the result in {finer}"
+    warn_of_lost_change(kept, str(settings.adapter), advice)
     rows = [(name, f"{value:,.4g}") for name, value in metrics.items()]
     display.table("rlhf merge-lora", rows, is_detail=True)
     kind, task = ("reward", "sequence_classification") if is_reward_model else ("policy", "causal_lm")
@@ -71,7 +72,7 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     finished = read_manifest(run_dir)
     write_model_card(run_dir, finished)
     display.stop()
-    result = [f"{run_dir / 'model'} {same}"]
+    result = [f"{run_dir / 'model'} keeps {kept:.1%} of the adapter's change to the weights. {compared}."]
     show_closing(display, result, [], next_commands(config, run_dir, finished), rank_log(run_dir, 0))
 
 

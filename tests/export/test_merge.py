@@ -388,7 +388,7 @@ def test_a_chain_of_two_adapters_with_all_that_later_stages_read(
     assert manifest["verification"].keys() == {"max_abs_difference", "max_logit", "inputs", "seconds"}
     assert manifest["verification"]["max_abs_difference"] == manifest["metrics"]["max_abs_difference"]
     assert "LlamaForCausalLM, 6 layers change" in said
-    assert "is the same as base + adapter: outputs differ by" in said
+    assert "keeps 100.0% of the adapter" in said
     assert_same(policy / "model", wrapped)
 
     rm_lora, rm = tmp_path / "rm_lora", tmp_path / "rm"

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel
 
 from rlhf_cli.models.architecture import has_tied_head, head, text_config
+from rlhf_cli.models.lora.rounding import KeptChange
 from rlhf_cli.models.token_rows import layers_with_rows, remove_rows, replaced_ids
 
 
@@ -21,7 +22,9 @@ def adapted_layers(model: nn.Module) -> list[Any]:
     return [module for module in model.modules() if isinstance(module, BaseTunerLayer)]
 
 
-def merge_adapter(model: PeftModel, store: Callable[[Tensor, torch.dtype], Tensor] = Tensor.to) -> PreTrainedModel:
+def merge_adapter(
+    model: PeftModel, store: Callable[[Tensor, torch.dtype], Tensor] = Tensor.to, kept: KeptChange | None = None
+) -> PreTrainedModel:
     """The plain model that computes what `model` does. The base's weights must be neither sharded nor quantized.
 
     Each weight is merged in an fp32 copy and rounded once. The copy also keeps a change of the head away from tied
@@ -30,6 +33,7 @@ def merge_adapter(model: PeftModel, store: Callable[[Tensor, torch.dtype], Tenso
     Args:
         model: Base and adapter. It is unusable afterwards.
         store: Called with each merged weight and its dtype in the base; returns the tensor to keep.
+        kept: Counts what is left of each weight's change after `store`.
     """
     was_tied = has_tied_head(model)
     for layer in adapted_layers(model):
@@ -42,7 +46,10 @@ def merge_adapter(model: PeftModel, store: Callable[[Tensor, torch.dtype], Tenso
         setattr(base, name, nn.Parameter(exact, requires_grad=False))
         layer.merge()
         merged_weight = getattr(base, name)
-        merged_weight.data = store(merged_weight.data, weight.dtype)
+        stored = store(merged_weight.data, weight.dtype)
+        if kept is not None:
+            kept.add(weight, merged_weight, stored)
+        merged_weight.data = stored
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # that layers are merged already, that embeddings were tied
         merged: PreTrainedModel = model.merge_and_unload()

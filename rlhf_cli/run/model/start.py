@@ -25,6 +25,7 @@ from rlhf_cli.models.heads.reward_head import load_reward_model
 from rlhf_cli.models.load import grow_embeddings, load_config, load_policy, meta_model
 from rlhf_cli.models.lora.merge import merge_adapter
 from rlhf_cli.models.lora.plan import describe_targets, plan_lora
+from rlhf_cli.models.lora.rounding import KeptChange, warn_of_lost_change
 from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, holds_base_tensors
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
 from rlhf_cli.runtime.engine import sharded_loading
@@ -204,6 +205,9 @@ def load_reference(
 
 
 def _merged(base: PreTrainedModel, adapter: str, num_tokens: int | None) -> PreTrainedModel:
-    merged = merge_adapter(lora.load_adapter(base, adapter, full_precision=True, is_start=True))
+    kept = KeptChange()
+    merged = merge_adapter(lora.load_adapter(base, adapter, full_precision=True, is_start=True), kept=kept)
+    advice = "model.dtype=fp32 keeps it, and so does lora.enabled=true for the adapter in model.path"
+    warn_of_lost_change(kept.fraction, adapter, advice)
     grow_embeddings(merged, num_tokens or 0)  # the adapter may have brought embeddings without this run's new tokens
     return merged
