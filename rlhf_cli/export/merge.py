@@ -18,8 +18,8 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import at_key, check_base, find, find_adapter, find_model
-from rlhf_cli.data.render.templates import Template, resolve_template, scored_templates
+from rlhf_cli.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model
+from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.files import check_space, digest_tree
 from rlhf_cli.models.architecture import plain_model
@@ -27,6 +27,7 @@ from rlhf_cli.models.classes import auto_class, is_classifier
 from rlhf_cli.models.heads.foreign_head import adapter_head_settings, head_tensors, model_head, set_head_settings
 from rlhf_cli.models.heads.pooled_head import is_pooled, pooled_features
 from rlhf_cli.models.heads.reward_head import label_names, load_reward_model, read_reward_config
+from rlhf_cli.models.heads.score_token import find_score_token
 from rlhf_cli.models.layout.sequence_shard import Columns
 from rlhf_cli.models.load import DTYPES, is_dequantizable, load_policy, read_config
 from rlhf_cli.models.lora import adapted_names, load_adapter
@@ -113,8 +114,8 @@ def write_merged_model(inputs: MergeInputs, settings: MergeConfig, run_dir: Path
 
     is_reward_model = is_classifier(merged.config)
     template = find_template(inputs)
-    if is_reward_model and inputs.manifest and template is not None:
-        use_scoring_template(inputs.tokenizer, template)
+    if is_reward_model:
+        keep_score_token(inputs, merged.config, template)
     with conversions_on_disk(run_dir):
         save_model(
             merged.config,
@@ -280,13 +281,15 @@ def find_template(inputs: MergeInputs) -> Template | None:
         return None
 
 
-def use_scoring_template(tokenizer: PreTrainedTokenizerBase, template: Template) -> None:
-    """Give a reward model's tokenizer the chat template that `rlhf rm` saves, which ends with the scored EOS token.
-
-    Adapters of release 0.1.0 were saved with the plain template.
-    """
-    if template.name != "none" or tokenizer.chat_template:
-        tokenizer.chat_template = scored_templates(template, tokenizer.special_tokens_map)
+def keep_score_token(inputs: MergeInputs, config: PretrainedConfig, template: Template | None) -> None:
+    """Change the merged reward model's config and tokenizer so that it is read at the adapter's token."""
+    tokenizer = inputs.tokenizer
+    token = find_score_token(Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest), config, tokenizer)
+    vars(config).update(token.settings)
+    # Adapters of release 0.1.0 were saved with the plain template.
+    if inputs.manifest and template is not None and (template.name != "none" or tokenizer.chat_template):
+        scored = token.saved_templates(template, tokenizer.special_tokens_map)
+        tokenizer.chat_template = scored or tokenizer.chat_template
 
 
 def describe(model: PeftModel, config: MergeConfig) -> str:

@@ -234,7 +234,7 @@ class Models:
         weights = self._saved_weights(CRITIC).gather()
         if self.writers[CRITIC].base is None:
             return weights
-        # An adapter has no config to hold the scale of its values, so the head itself is scaled.
+        # PEFT reads no scale, so the head itself is scaled. The writer stores the shift beside it.
         factor = self.value_scale.factor
         return {n: t * factor if reward_head.HEAD in n.split(".") else t for n, t in weights.items()}
 

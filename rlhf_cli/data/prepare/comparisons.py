@@ -39,6 +39,11 @@ from rlhf_cli.data.prepare.parallel import Tokenization, cuts_images, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left
 from rlhf_cli.data.prepare.text import load_tokens, sequence_limit, write_tokens
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
+from rlhf_cli.data.render.score_token import (
+    OWN_TOKEN,
+    TOKEN,
+    ScoreToken,
+)
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Purpose, make_encoder
 from rlhf_cli.data.rows import LabelledRow, PairRow, ParsedRow, RankedRow, RowError, TextRow, is_blank
@@ -106,6 +111,7 @@ def prepare_comparisons(
     report: Report,
     entry: Path | None = None,
     processor: ImageTokens | None = None,
+    score_token: ScoreToken = OWN_TOKEN,
 ) -> PreparedComparisons:
     """Read, tokenize and cache the data, or open it from the cache. For `entry`, see `text.load_tokens`.
 
@@ -124,7 +130,9 @@ def prepare_comparisons(
             comparison_examples(data, eval_sources, first, spellings),
         )
         encoder = make_encoder(tokenizer, processor, has_images)
-        tokenization = Tokenization(data, [*sources, *eval_sources], encoder, template, report, purpose)
+        tokenization = Tokenization(
+            data, [*sources, *eval_sources], encoder, template, report, purpose, score_token=score_token
+        )
         chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
         return {
@@ -136,6 +144,8 @@ def prepare_comparisons(
         }
 
     identity = {"comparisons": CACHE_VERSION, "tokenizer": tokenizer_digest, "purpose": purpose}
+    if score_token != OWN_TOKEN:  # the digests of stored runs lack it
+        identity[TOKEN] = score_token
     found = load_tokens(data, identity, template, write, partial(comparison_rows, data), report, entry, processor)
     train, evaluation, info, entry = found
     if evaluation is not None and eval_paths(data):

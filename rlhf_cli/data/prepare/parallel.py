@@ -18,6 +18,11 @@ from rlhf_cli.data.prepare.examples import Example
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.prepare.workers import map_chunks
 from rlhf_cli.data.read.sources import Source, estimated_rows, raise_unless_skipped
+from rlhf_cli.data.render.score_token import (
+    OWN_TOKEN,
+    ScoreToken,
+    tokenize_for_training,
+)
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import EncodedRow, Encoder, Purpose, tokenize_rows
 from rlhf_cli.data.rows import RowError
@@ -39,6 +44,7 @@ class Tokenization:
     Args:
         sources: All that the examples come from, to estimate the remaining time.
         purpose, loss_on: See `tokenize_rows`.
+        score_token: Where the sequences of the purpose "reward" end.
     """
 
     def __init__(
@@ -50,9 +56,12 @@ class Tokenization:
         report: Report,
         purpose: Purpose,
         loss_on: str = "auto",
+        score_token: ScoreToken = OWN_TOKEN,
     ):
         self._on_bad_row = data.on_bad_row
         self._encode = partial(tokenize_rows, encoder, template, purpose=purpose, loss_on=loss_on)
+        if purpose == "reward":
+            self._encode = partial(tokenize_for_training, encoder, template, score_token)
         self._progress = RowProgress("tokenizing", sources, data.limit, report)
 
     def chunks(self, examples: Iterable[Example], fit: Fit) -> Iterator[list[Example]]:

@@ -19,8 +19,12 @@ from torch import Tensor
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import check_head_readable
+from rlhf_cli.data.render.score_token import (
+    TOKEN,
+)
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import local_folder
+from rlhf_cli.store.manifest import read_json_object
 from rlhf_cli.stored_heads import (
     ADAPTER_PREFIX,
     SCORE,
@@ -36,7 +40,7 @@ from rlhf_cli.stored_heads import (
 )
 
 SCALE = "score_scale"
-TOKEN = "score_token"
+HEAD_CONFIG = "head_config.json"  # beside an adapter, which has no config.json for SCALE and TOKEN
 # Where each tool reads the score. eos: at an EOS token that ends the text; last: at the last token, whichever it is;
 # before_pad: at the last token that is not the pad token; as_given: as last, and not even raw text gets an EOS.
 SCORE_TOKENS = {"OpenRLHF": "eos", "LLaMA-Factory": "last", "DeepSpeed-Chat": "before_pad", "unknown": "as_given"}
@@ -143,11 +147,12 @@ def set_head_settings(config: PretrainedConfig, settings: dict[str, Any]) -> Non
 
 
 def adapter_head_settings(adapter: Path, base: PretrainedConfig) -> dict[str, Any]:
-    """`head_settings` of an adapter; {} for PEFT's sequence classifiers. base: from `read_reward_config`."""
+    """`head_settings` of an adapter, or those that a run saved with it. base: from `read_reward_config`."""
     head = find_head(adapter, is_adapter=True)
     if head is None:
         check_single_head(adapter, None, is_adapter=True)
-        return {}
+        stored = read_json_object(adapter / HEAD_CONFIG) if (adapter / HEAD_CONFIG).is_file() else {}
+        return {name: stored[name] for name in (SCALE, TOKEN) if name in stored}
     check_head_readable(head)
     inherited = {SCALE: getattr(base, SCALE)} if head.file is None and hasattr(base, SCALE) else {}
     return inherited | head_settings(head, adapter)

@@ -115,7 +115,7 @@ def describe_stored_head(path: str, revision: str | None = None) -> str | None:
     if head is not None and head.is_policy:
         return f"a new head is trained; the policy's stored head ({head.name} in {head.file}) is not used"
     if head is not None and head.layout in foreign_head.SCORE_TOKENS:
-        return f"the stored head {head.name} is trained further; its own tool may have read it at another token"
+        return f"the stored head {head.name} is trained further"
     return None
 
 

@@ -43,6 +43,7 @@ from rlhf_cli.models.architecture import (
     tower_parameters,
 )
 from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG
 from rlhf_cli.models.heads.pooled_head import has_pooled_weight, is_pooled, widen_head
 from rlhf_cli.models.heads.unused_tensors import check_all_used
 from rlhf_cli.models.lora import stored
@@ -371,11 +372,13 @@ def save_adapter(
     tokenizer: PreTrainedTokenizerBase,
     base_path: str,
     processor: StoredProcessor | None = None,
+    head_settings: dict[str, Any] | None = None,
 ) -> None:
     """Write the adapter in PEFT's layout, complete or not at all.
 
     state_dict: at least the trained parameters on CPU, by the names they have in `model` (whose own weights are not
     read, they may be sharded). base_path: the model that the adapter belongs to. processor: to save with it.
+    head_settings: what a full model's config would say about its score head.
     """
     trained = [name for name, parameter in model.named_parameters() if parameter.requires_grad]
     missing = [name for name in trained if name not in state_dict or not state_dict[name].numel()]
@@ -390,6 +393,8 @@ def save_adapter(
         write_json(aside / ADAPTER, json.loads((aside / ADAPTER).read_text(encoding="utf-8")) | ordered)
         _complete_file(model, aside / WEIGHTS, row_tensors(model, state_dict))
         (aside / "README.md").unlink()  # PEFT's empty model card
+        if head_settings:
+            write_json(aside / HEAD_CONFIG, head_settings)
         base = None
         with warn_on_failure("the adapter's base cannot be read"):
             base = model_folder(plain_model(model).config)

@@ -10,6 +10,10 @@ from typing import Any
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedTokenizerBase
 
 from rlhf_cli.artifacts import Artifact
+from rlhf_cli.data.render.score_token import (
+    SKIPS_PAD,
+    TOKEN,
+)
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.save.base import GENERATION_CONFIG, copy_files, edited, read_settings, warn_on_failure
 from rlhf_cli.models.save.config import is_whole_base, load_like
@@ -43,13 +47,14 @@ class TokenIds:
         text = config.get_text_config()
         eos = self.tokenizer.eos_token_id
         parts = [(config, self.original), (text, self.original.get_text_config())]
+        pad = self._classifier_pad(config) if is_classifier(config) else None
         for part, original in parts[:1] if text is config else parts:
             values = self._updated({key: getattr(original, key, None) for key in KEYS})
             ends = _as_list(values["eos_token_id"])
             if eos not in ends and (ends or part is text):
                 values["eos_token_id"] = [*ends, eos] if len(ends) > 1 else eos
-            if is_classifier(config):  # transformers reads the score at the last token that is not this one
-                values["pad_token_id"] = self.tokenizer.pad_token_id
+            if is_classifier(config):
+                values["pad_token_id"] = pad
             for key, value in values.items():
                 if value != getattr(part, key, None):
                     setattr(part, key, value)
@@ -65,6 +70,21 @@ class TokenIds:
         settings.update(changes)
         if changes and settings.get("_from_model_config"):
             settings["_from_model_config"] = False  # else transformers 4 may rebuild the settings from config.json
+
+    def _classifier_pad(self, config: PretrainedConfig) -> int | None:
+        """The tokenizer's pad token, unless that moves a score that is read at the last token before the padding."""
+        tokenizer = self.tokenizer
+        stored: int | None = getattr(config.get_text_config(), "pad_token_id", None)
+
+        def may_end_text(token: int | None) -> bool:
+            if token is None or not 0 <= token < len(tokenizer):
+                return False
+            text = str(tokenizer.decode([token])).strip()
+            return token == tokenizer.eos_token_id or text in str(tokenizer.chat_template)
+
+        if getattr(config, TOKEN, None) in SKIPS_PAD and any(map(may_end_text, (stored, tokenizer.pad_token_id))):
+            return stored
+        return None if tokenizer.pad_token_id is None else int(tokenizer.pad_token_id)
 
     def _updated(self, values: dict[str, Any]) -> dict[str, Any]:
         tokenizer = self.tokenizer

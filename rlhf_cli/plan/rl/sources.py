@@ -12,6 +12,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.reward_head import ScoreScale
+from rlhf_cli.models.heads.score_token import read_scoring_config
 from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.template import resolve_model_template
@@ -175,10 +176,8 @@ def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -
 
 def _continued_critic(run_dir: Path, trust_remote_code: bool) -> CriticSource:
     found = find_readable(str(run_dir / "critic"))
-    if found.base is None:
-        scale = reward_head.score_scale(reward_head.read_reward_config(found.path, trust_remote_code=trust_remote_code))
-        return CriticSource(found.path, None, None, found.path, scale)
-    return CriticSource(*found.weights(None), found.path, found.path, ScoreScale())  # its head has the factor in it
+    scale = reward_head.score_scale(read_scoring_config(found, None, trust_remote_code))
+    return CriticSource(*found.weights(None), found.path if found.is_adapter else None, found.path, scale)
 
 
 def _why_unfit(

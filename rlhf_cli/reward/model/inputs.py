@@ -14,6 +14,11 @@ import numpy as np
 from rlhf_cli.data.arrays import response_start
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.render.images import ImageSpans
+from rlhf_cli.data.render.score_token import (
+    OWN_TOKEN,
+    ScoreToken,
+    tokenize_scored,
+)
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import (
     EncodedRow,
@@ -22,10 +27,9 @@ from rlhf_cli.data.render.tokenize import (
     rendered_text,
     renders_as_generated,
     response_end,
-    row_sequences,
     tokenize_rows,
 )
-from rlhf_cli.data.rows import DialogueRow, RowError, TextRow, TrainingRow, contents, images_in, plain_prompt
+from rlhf_cli.data.rows import DialogueRow, RowError, TextRow, TrainingRow, contents, plain_prompt
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.model.truncation import common_length, kept_positions
 from rlhf_cli.reward.source import ScoredText
@@ -49,9 +53,7 @@ def decoder_inputs(
     tokenizer_digest: str,
     texts: Sequence[ScoredText],
     max_length: int,
-    is_published: bool = False,
-    pad_id: int | None = None,
-    score_token: str | None = None,
+    score_token: ScoreToken = OWN_TOKEN,
     is_pooled: bool = False,
 ) -> Inputs:
     """The tokens that the reward model was trained on, whether or not the response has ended.
@@ -61,9 +63,7 @@ def decoder_inputs(
 
     Args:
         tokenizer_digest: Of the reward model's tokenizer.
-        is_published: The model was trained elsewhere, on the output of `apply_chat_template`, so no EOS is added.
-        pad_id: Of a published model. transformers reads its score at the last token that is not this one.
-        score_token: Where another tool reads the score; see `foreign_head.SCORE_TOKENS`.
+        score_token: A head that was made elsewhere always gets the tokens of the text, as in its own tool.
         is_pooled: The model has a pooled head. All texts are then tokenized again, which shows where a response starts.
 
     Raises:
@@ -71,10 +71,7 @@ def decoder_inputs(
         ImagesTooLong: Its images leave no room for text.
     """
     special = encoder.tokenizer.special_tokens_map
-    eos = special["eos_token"]
-    is_openrlhf = score_token == "eos"
-    if is_openrlhf:
-        encoder = encoder._replace(bos_id=None)  # it tokenizes without special tokens
+    num_tokens = len(encoder.tokenizer)
     reserved = set(() if encoder.processor is None else encoder.processor.reserved_ids())
     end = cache(partial(response_end, encoder, template, "reward"))
 
@@ -82,11 +79,13 @@ def decoder_inputs(
         if text.token_ids is None or text.format is None or text.format.tokenizer_digest != tokenizer_digest:
             return None
         ids = list(text.token_ids)
-        if is_openrlhf or (text.response_ids is not None and not reserved.isdisjoint(text.response_ids.tolist())):
+        if max(ids) >= num_tokens:  # a padding row of the policy, which has no text
+            return None
+        if text.response_ids is not None and not reserved.isdisjoint(text.response_ids.tolist()):
             return None
         if isinstance(text.prompt, str):  # raw text has no template
             return ids if ids[-1] == encoder.eos_id else [*ids, encoder.eos_id]
-        if is_published or not text.format.template.renders_like(template):
+        if not text.format.template.renders_like(template):
             return None
         generated = replace(text, response=text.response.removeprefix(text.opening))
         return [*ids, *end().tolist()] if renders_as_generated(template, special, generated.conversation) else None
@@ -112,16 +111,16 @@ def decoder_inputs(
         return response_start(trained)
 
     def untruncated(text: ScoredText) -> list[int]:
-        options = (is_published, pad_id, score_token)
-        return decoder_inputs(encoder, template, tokenizer_digest, [text], sys.maxsize, *options).token_ids[0]
+        return decoder_inputs(encoder, template, tokenizer_digest, [text], sys.maxsize, score_token).token_ids[0]
 
-    encode = partial(_encoded_rows, encoder, template)
+    def encode(rows: Sequence[TrainingRow], purpose: Purpose) -> Iterator[EncodedRow]:
+        return _checked(tokenize_rows(encoder, template, rows, purpose))
+
     prompts: dict[Any, EncodedRow] = {}
-    known = [None if is_pooled else known_tokens(text) for text in texts]
+    reuses_tokens = score_token == OWN_TOKEN and not is_pooled
+    known = [known_tokens(text) if reuses_tokens else None for text in texts]
     rows = [as_row(text) for text, ids in zip(texts, known, strict=True) if ids is None]
-    if is_openrlhf:
-        rows = [_with_openrlhf_ending(row, template, special) for row in rows]
-    encoded = encode(rows, "published_reward" if is_published else "reward")
+    encoded = _checked(tokenize_scored(encoder, template, score_token, rows))
     token_ids, truncated = [], 0
     response_lengths = []
     for text, ids in zip(texts, known, strict=True):
@@ -132,13 +131,6 @@ def decoder_inputs(
             spans = row.spans[0] if row.spans else ()
         elif text.images:
             ids, spans = with_own_prompt(text, ids)
-        is_as_rendered = is_published and not isinstance(text.prompt, str)
-        has_added_eos = not is_as_rendered and not text.response.rstrip().endswith(eos)
-        if score_token == "as_given" and has_added_eos and len(ids) > 1:
-            ids.pop()
-        skips_pad = is_as_rendered or score_token == "before_pad"
-        while skips_pad and len(ids) > 1 and ids[-1] == pad_id:
-            ids.pop()
         kept: Sequence[int] = range(len(ids))
         if len(ids) > max_length:
             truncated += 1
@@ -151,22 +143,8 @@ def decoder_inputs(
     return Inputs(token_ids, None, truncated, images, tuple(response_lengths))
 
 
-def _with_openrlhf_ending(row: TrainingRow, template: Template, special_tokens: Mapping[str, str]) -> TrainingRow:
-    """The text of OpenRLHF's reward dataset: no final line breaks, and a space before an EOS that it adds."""
-    if isinstance(row, DialogueRow) and images_in(row.messages):
-        return row
-    rendered = row_sequences(row, template, special_tokens, "published_reward")
-    for note in rendered.notes:
-        notify("reward_input", f"reward model: {note}")
-    text = "".join(segment.text for segment in rendered.sequences[0])
-    eos = special_tokens["eos_token"]
-    return TextRow(text if text.rstrip().endswith(eos) else text.rstrip("\n") + " " + eos, row.source)
-
-
-def _encoded_rows(
-    encoder: Encoder, template: Template, rows: Sequence[TrainingRow], purpose: Purpose
-) -> Iterator[EncodedRow]:
-    for row in tokenize_rows(encoder, template, rows, purpose):
+def _checked(rows: Sequence[EncodedRow | RowError]) -> Iterator[EncodedRow]:
+    for row in rows:
         if isinstance(row, RowError):
             raise row
         for note in row.notes:

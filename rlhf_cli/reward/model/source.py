@@ -24,7 +24,10 @@ from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.artifacts import OWN_CLASS, Artifact, at_key, choose_label, locate
 from rlhf_cli.data.render.renderer import renderer_for
-from rlhf_cli.data.render.templates import DIALOGUE, Template, reply_frame, resolve_template
+from rlhf_cli.data.render.score_token import (
+    ScoreToken,
+)
+from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import (
     Encoder,
     make_encoder,
@@ -33,21 +36,21 @@ from rlhf_cli.data.rows import half_character
 from rlhf_cli.errors import DataError, ModelError, RunFailed
 from rlhf_cli.models.architecture import has_varying_rope, plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, CLASSIFIER, is_classifier, remote_class
-from rlhf_cli.models.heads.foreign_head import TOKEN, adapter_head_settings, set_head_settings
+from rlhf_cli.models.heads.foreign_head import SCORE_TOKENS
 from rlhf_cli.models.heads.pooled_head import is_pooled
 from rlhf_cli.models.heads.reward_head import (
     enable_scores,
     label_names,
     load_classifier_weights,
     load_reward_model,
-    read_reward_config,
     reads_last_token,
     score_scale,
     set_score_scale,
 )
+from rlhf_cli.models.heads.score_token import find_score_token, read_scoring_config
 from rlhf_cli.models.layout.row_layout import enable_layouts, why_no_layout
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
-from rlhf_cli.models.load import num_positions, resolve_dtype
+from rlhf_cli.models.load import grow_embeddings, num_positions, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
@@ -103,10 +106,7 @@ def inspect_model(config: RewardSourceConfig, key: str, normalize: bool) -> Rewa
     """
     found = locate(str(config.path), f"{key}.path")
     with source_errors(key):
-        path, revision = found.weights(config.revision)
-        architecture = read_reward_config(path, revision, config.trust_remote_code, is_source=not found.is_adapter)
-        if found.is_adapter:
-            set_head_settings(architecture, adapter_head_settings(Path(found.path), architecture))
+        architecture = read_scoring_config(found, config.revision, config.trust_remote_code)
     kind = (architecture.architectures or [architecture.model_type])[0]
     if found.base is None and not is_classifier(architecture):
         if architecture.architectures and not kind.endswith(GENERATES):
@@ -189,11 +189,14 @@ def load_classifier(config: RewardSourceConfig, info: RewardModelInfo, device: t
     )
     if found.base is None:
         try:
-            return load_classifier_weights(info.architecture, settings, found.path, dtype, device)[0]
+            model, _ = load_classifier_weights(info.architecture, settings, found.path, dtype, device)
         except ModelError as error:
             if hasattr(transformers, info.architecture.architectures[0]) or out_of_memory(error):
                 raise
             raise ModelError(f"{error}. {OWN_CLASS}") from error
+        if getattr(model.config.get_text_config(), "vocab_size", sys.maxsize) < len(info.tokenizer):
+            grow_embeddings(model, len(info.tokenizer))  # a policy has a row for every token, and may sample it
+        return model
     base = load_reward_model(settings, found.base, dtype, info.labels or None, 0, device, len(info.tokenizer))
     try:
         return load_adapter(base, found.path)
@@ -241,19 +244,16 @@ class ModelSource:
             enable_scores(model)
             set_score_scale(plain.config, score_scale(info.architecture))  # an adapter's head may have a bias
             encoder = make_encoder(tokenizer)
-            token = getattr(info.architecture, TOKEN, None)
             self.encode = partial(
                 decoder_inputs,
                 encoder=encoder,
                 template=template,
                 tokenizer_digest=tokenizer_digest(tokenizer, with_pad=False),
-                is_published=_reads_template_as_rendered(config, info),
-                pad_id=None if token in ("last", "as_given") else settings.pad_token_id,
-                score_token=token,
+                score_token=self._score_token(),
                 is_pooled=is_pooled(plain.config),
             )
             self.pad_id = encoder.eos_id
-        elif hasattr(info.architecture, TOKEN):
+        elif self._score_token().rule in SCORE_TOKENS.values():
             raise ModelError(f"{config.path} is bidirectional; another tool's head is supported on causal models only")
         else:
             self.encode = partial(encoder_inputs, tokenizer, template)
@@ -277,8 +277,7 @@ class ModelSource:
             info = self.info
             enable_images(self.model, info.processor)
             template = _image_template(self.config, info)
-        is_published = _reads_template_as_rendered(self.config, info._replace(template=template))
-        self.encode = partial(self.encode, template=template, is_published=is_published)
+        self.encode = partial(self.encode, template=template, score_token=self._score_token())
         self.image_encoder = make_encoder(self.info.tokenizer, self.info.processor)
 
     @torch.no_grad()
@@ -312,6 +311,10 @@ class ModelSource:
         """Whether the model would not read all of this text, or the text has more than `limit` tokens."""
         inputs = self._inputs([text])
         return inputs.truncated > 0 or len(inputs.token_ids[0]) > limit
+
+    def _score_token(self) -> ScoreToken:
+        info = self.info
+        return find_score_token(info.found, info.architecture, info.tokenizer, self.config.template)
 
     def _shares(self, inputs: Inputs) -> bool:
         if not self.may_share or min(self.batch_size, len(inputs.token_ids)) < 2:
@@ -411,20 +414,6 @@ def plan_passes(inputs: Inputs, groups: list[list[int]], batch_size: int, row_to
         size = sum(count < rows_per_pass(batch_size, width, row_tokens) for count, width in enumerate(widths))
         yield [list(part) for _, part in groupby(order[:size], group_of.get)]
         del order[:size]
-
-
-def _reads_template_as_rendered(config: RewardSourceConfig, info: RewardModelInfo) -> bool:
-    """Whether a conversation reaches the model as its template renders it, rather than ending at an EOS token."""
-    tokenizer = info.tokenizer
-    template = info.template
-    token = getattr(info.architecture, TOKEN, None)
-    if token is not None:
-        # A built-in template without an end mark of its own leaves it to the tokenizer's EOS.
-        has_end_mark = bool(reply_frame(template, tokenizer.special_tokens_map).closing.strip())
-        return token != "eos" and (has_end_mark or not template.add_special_tokens)
-    named = tokenizer.chat_template if isinstance(tokenizer.chat_template, dict) else {}
-    is_from_rm = bool(info.found.manifest or info.found.info) or DIALOGUE in named
-    return config.template in ("auto", "tokenizer") and template.name != "none" and not is_from_rm
 
 
 def measured(logits: Tensor, label: int, measure: str, *, multi_label: bool = False) -> Tensor:

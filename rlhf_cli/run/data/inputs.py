@@ -4,19 +4,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 
 from rlhf_cli.artifacts import find
+from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
 from rlhf_cli.data.prepare.text import PreparedText, prepare_text, train_texts
+from rlhf_cli.data.render.score_token import (
+    OWN_TOKEN,
+    ScoreToken,
+)
 from rlhf_cli.data.render.templates import Template, TemplateChoice, describe, named_template, resolve_template
 from rlhf_cli.files import directory_aside
 from rlhf_cli.models.heads import reward_head
+from rlhf_cli.models.heads.score_token import starting_score_token
 from rlhf_cli.models.load import (
     load_config,
 )
@@ -56,7 +63,8 @@ Dataset = PreparedText | PreparedComparisons
 class TokenizerBundle(NamedTuple):
     """A tokenizer and the template of its dialogues. new_tokens: added to a pretrained tokenizer, and to be learnt.
     processor: of images; None for a model that is trained from scratch.
-    has_images, image_tokens: of the data, and the most in a row; see `training.images.for_data`."""
+    has_images, image_tokens: of the data, and the most in a row; see `training.images.for_data`.
+    score_token: where `rlhf rm` reads the score."""
 
     tokenizer: Any
     template: Template
@@ -64,6 +72,7 @@ class TokenizerBundle(NamedTuple):
     processor: Processor | None = None
     has_images: bool = False
     image_tokens: int = 0
+    score_token: ScoreToken = OWN_TOKEN
 
     @property
     def used_processor(self) -> Processor | None:
@@ -109,9 +118,11 @@ def pretrained_tokenizer_bundle(
     if not (settings.path or found.is_local):
         (reward_head.load_reward_config if scores else load_config)(found.path, revision, model.trust_remote_code)
     tokenizer = tokenizer_of(found, revision, model.trust_remote_code)
+    had_template = bool(tokenizer.chat_template)
+    token = _score_token(model, tokenizer, template, run) if scores else OWN_TOKEN
     if run is not None and broadcast_object(read_manifest(run.run_dir).get("schema_version")) == ADDED_PAD:
         add_pad(tokenizer)  # as it was when the run began
-    elif ensure_pad(tokenizer, apart=scores):
+    elif ensure_pad(tokenizer, apart=scores and token.pad_id != tokenizer.eos_token_id):
         report = print if run is None else run.say
         report(f"padding: the tokenizer has no usable pad token, so {PAD} is added ({len(tokenizer)} tokens)")
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
@@ -120,7 +131,15 @@ def pretrained_tokenizer_bundle(
     if model.path:
         processor = Processor(find(model.path, "policy", "reward") if settings.path else found, model.revision, model)
     resolved = resolve_model_template(template, stored, tokenizer, processor, expects_images)
-    return TokenizerBundle(tokenizer, resolved, new_tokens, processor)
+    if scores and tokenizer.chat_template and not had_template:  # it has its processor's now
+        token = _score_token(model, tokenizer, template, run)
+    return TokenizerBundle(tokenizer, resolved, new_tokens, processor, score_token=token)
+
+
+def _score_token(model: LoadedModelConfig, tokenizer: Any, template: TemplateChoice, run: Run | None) -> ScoreToken:
+    if run is not None and broadcast_object(started_before(run.run_dir, "0.7.0")):
+        return OWN_TOKEN  # those releases trained every head at EOS
+    return starting_score_token(model, tokenizer, template if isinstance(template, str) else template.template)
 
 
 AddRows = Callable[[Any, TokenizerBundle], Any]  # appends training rows that a stage makes from the prepared ones
@@ -130,7 +149,9 @@ def prepare_rows(
     data: TokenSourceConfig, bundle: TokenizerBundle, report: Callable[[str], None], entry: Path | None = None
 ) -> Any:
     """PreparedText, or PreparedComparisons of pairs, rankings or labels. entry: open this cache entry instead."""
-    prepare: Any = prepare_comparisons if isinstance(data, PreferenceDataConfig) else prepare_text
+    prepare: Any = prepare_text
+    if isinstance(data, PreferenceDataConfig):
+        prepare = partial(prepare_comparisons, score_token=bundle.score_token)
     if isinstance(data, FeedbackDataConfig):
         prepare = prepare_feedback
     digest = tokenizer_digest(bundle.tokenizer)

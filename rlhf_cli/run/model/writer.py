@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,10 +11,10 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.data.render.templates import scored_templates
 from rlhf_cli.files import check_space
 from rlhf_cli.models.architecture import plain_model
-from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, with_scaled_head
+from rlhf_cli.models.heads.foreign_head import SCALE
+from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, score_scale, with_scaled_head
 from rlhf_cli.models.lora import save_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.token_rows import with_rows_written
@@ -44,16 +45,20 @@ class ModelWriter:
         tokenizer, stop = self.bundle.tokenizer, self.bundle.template.stop
         tokenizer.chat_template = self.chat_template()
         processor = self.bundle.processor
+        plain = plain_model(model)
+        config = copy.deepcopy(self.config or plain.config)
+        head: dict[str, Any] = self.bundle.score_token.settings
         if self.base is not None:
+            if shift := score_scale(config).shift:
+                head[SCALE] = [1.0, shift]  # a critic's factor is in its head's weights
             # An absolute path is found from anywhere; a hub id stays one.
             base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
             has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
-            save_adapter(model, weights, directory, tokenizer, base, processor if has_settings else None)
+            save_adapter(model, weights, directory, tokenizer, base, processor if has_settings else None, head)
             return
-        plain = plain_model(model)
         weights = with_rows_written(plain, weights)
         generation = getattr(plain, "generation_config", None)  # a critic cannot generate
-        config = self.config or plain.config
+        vars(config).update(head)
         save_model(config, weights, directory, tokenizer, generation, stop, reward=reward, processor=processor)
 
     def output(self) -> dict[str, str]:
@@ -67,6 +72,7 @@ class ModelWriter:
         template, tokenizer = self.bundle.template, self.bundle.tokenizer
         if template.name == "none" and not tokenizer.chat_template:
             return None
-        if self.is_reward_model:
-            return scored_templates(template, tokenizer.special_tokens_map)
+        token = self.bundle.score_token
+        if self.is_reward_model and (scored := token.saved_templates(template, tokenizer.special_tokens_map)):
+            return scored
         return tokenizer.chat_template if template.name == "tokenizer" else template.jinja

@@ -14,7 +14,10 @@ import numpy as np
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import sequence_limit
-from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
+from rlhf_cli.data.render.score_token import (
+    scored_ending,
+)
+from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.quality.probes import first_part, other_responses
@@ -66,7 +69,7 @@ def with_degraded_pairs(
     train = data.train
     rng = random.Random(config.train.seed)
     encoder = make_encoder(bundle.tokenizer)
-    ending = response_end(encoder, bundle.template, "reward")
+    ending = scored_ending(encoder, bundle.template, bundle.score_token)
     trained = np.flatnonzero(train.repeats).tolist()
     rows = np.array(sorted(rng.sample(trained, max(1, round(config.rm.augment * len(trained))))))
     responses = [best_response(train, row, ending, bundle) for row in rows]

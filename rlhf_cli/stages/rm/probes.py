@@ -11,7 +11,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.data.arrays import ComparisonRows, response_start
-from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
+from rlhf_cli.data.render.score_token import (
+    scored_ending,
+)
+from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.reward.quality.probes import ProbeResult, changed_responses, describe_probes, probe_result
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -45,7 +48,7 @@ def probe_model(
         prompts: Shape (G,); equal for the rows of one prompt.
     """
     encoder = make_encoder(bundle.tokenizer)
-    ending = response_end(encoder, bundle.template, "reward")
+    ending = scored_ending(encoder, bundle.template, bundle.score_token)
     rows = np.sort(np.unique(prompts, return_index=True)[1])
     rows = rows[np.linspace(0, len(rows) - 1, min(len(rows), NUM_RESPONSES)).astype(int)]
     responses = [best_response(source, row, ending, bundle) for row in rows]
