@@ -22,6 +22,8 @@ LOST = {
     " still branch from model/ with ppo.continue_from, and a new optimizer.",
     "replaced weights": "The replaced run cannot be restored. Its config, metrics and logs stay.",
 }
+LINKED = "only a link leads to it; name this directory to clean it"
+LINKED_LOCK = "its .lock is a link"
 
 
 def main(words: list[str]) -> int:
@@ -40,6 +42,8 @@ def main(words: list[str]) -> int:
     exit_code = EXIT_DONE
     for run in dict.fromkeys([*found, *replaced]):
         if run != run.resolve() or not any(map(run.is_relative_to, roots)) or (run / ".lock").is_symlink():
+            if run in found:
+                print(message(f"{shown(run)}: kept: {LINKED_LOCK if (run / '.lock').is_symlink() else LINKED}"))
             continue
         try:
             for verdict in cleaner.clean(run):

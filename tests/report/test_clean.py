@@ -93,7 +93,7 @@ def test_weights_that_another_run_has_read_are_kept_after_a_move(tmp_path):
     assert all(name.startswith(".replaced/a.1/checkpoints/") for name in deleted(tmp_path))
 
 
-def test_links_are_not_followed(tmp_path):
+def test_links_are_not_followed(tmp_path, capsys):
     runs = tmp_path / "runs"
     write_run(tmp_path / "outside")
     write_run(runs / "a")
@@ -101,6 +101,7 @@ def test_links_are_not_followed(tmp_path):
     (runs / "a/checkpoints").symlink_to(tmp_path / "outside/checkpoints")
     (runs / "link").symlink_to(tmp_path / "outside")
     assert not deleted(tmp_path, runs)
+    assert "outside: kept" in capsys.readouterr().out
     write_run(runs / "b")
     names = [STATE, "loop_state.json", "../../config.yaml", str(runs / "a/config.yaml")]
     write_json(runs / "b" / STEP / "digests.json", dict.fromkeys(names, "a digest"))
