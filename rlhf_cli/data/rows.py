@@ -29,6 +29,7 @@ TOOLS = "tools"
 TEMPLATE_ARGUMENTS = "chat_template_kwargs"
 PROMPT_ROW = "prompt_row"  # in files of responses: the number of the prompt's row, which identifies the problem
 MAX_NESTING = 128  # code that walks a row takes several of Python's 1,000 stack frames per level
+EXCEL_CELL_CHARS = 32_767  # writers cut a longer cell
 NO_FILTERS = FilterConfig()
 
 ImageReader = Callable[[Mapping[str, Any]], ImageRef]  # from a content part to its image
@@ -43,24 +44,26 @@ class Row(NamedTuple):
         kind: The type that the file declares (LMFlow's "type", or DOCUMENT), or None.
         line: The number of its first line in the file, or of the row where there are no lines; from 1.
         storage: "table" if every cell is a string (CSV, TSV, Excel); "arrow" if the objects of a column are padded
-            with nulls to the same keys (Parquet, Hub datasets).
+            with nulls to the same keys (Parquet, Hub datasets); "strings" if such a file holds them as JSON text.
         unnamed: The cells of a table's columns without a name, which are not read.
         folder: Where the relative paths of its images start.
         read_image: Reads the image parts of its messages. None rejects them.
         note_messages: Is given each field of messages before it is parsed.
         file_name: Of its file in `folder`; "" for a dataset on the Hub.
+        decoded: The columns whose lists were saved as text, with that text.
     """
 
     values: dict[str, Any]
     source: str
     kind: str | None = None
     line: int = 1
-    storage: Literal["plain", "table", "arrow"] = "plain"
+    storage: Literal["plain", "table", "arrow", "strings"] = "plain"
     unnamed: tuple[str, ...] = ()
     folder: Path = Path()
     read_image: ImageReader | None = None
     note_messages: Callable[[Any], None] | None = None
     file_name: str = ""
+    decoded: tuple[tuple[str, str], ...] = ()
 
 
 class RowColumns(dict[str, Any]):

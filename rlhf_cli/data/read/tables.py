@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import csv
+import json
 import re
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, INVISIBLE, find_header, warn_of_title
 from rlhf_cli.data.read.streams import (
     FENCE,
     FENCE_ADVICE,
@@ -23,14 +26,13 @@ from rlhf_cli.data.read.streams import (
     file_type,
     open_text,
 )
-from rlhf_cli.data.rows import Row, RowError
+from rlhf_cli.data.rows import TOOLS, Row, RowError
 from rlhf_cli.errors import DataError
 
-HEADER_SEARCH_LINES = 50  # title rows and empty rows may precede the header
 ONE_COLUMN = "\x1f"  # the delimiter of a table with one column, whose cells may contain commas
-INVISIBLE = " \t\r\n\xa0\u200b\ufeff\x1a"
-COMMENT = re.compile(r"#.|//")  # "#" alone names a column of row numbers
 MISPLACED_QUOTE = "misplaced quote"
+ARROW_JSON = "extension<arrow.json>"
+JSON_COLUMNS = {TOOLS, "contents", "toolconfig", "preferred_output", "non_preferred_output"}  # besides standard names
 ARROW_BATCH_ROWS = 256
 ARROW_BATCH_BYTES = 1 << 24  # rows with images come in smaller batches
 
@@ -43,30 +45,6 @@ class Record(NamedTuple):
 
 
 # --- the layout of a table
-
-
-def find_header(first_rows: Sequence[Sequence[str]], options: ReadOptions) -> int:
-    """Return the index of the header among the first rows of a table: what precedes it is a title or empty."""
-    filled = [[cell.strip(INVISIBLE).lower() for cell in cells if cell.strip(INVISIBLE)] for cells in first_rows]
-    used = [index for index, cells in enumerate(filled) if cells]
-    if not used:
-        return 0
-    first = used[0]
-    known = [len(options.column_names.intersection(cells)) for cells in filled]
-    if known[first] and len(filled[first]) > 1:  # unless it groups the columns of the next row
-        return used[1] if len(used) > 1 and known[used[1]] > known[first] else first
-    # A data row may contain a word such as "text", so a later row must have several known names or nothing else.
-    for index in used[1:]:
-        if known[index] > 1 or (not known[first] and known[index] == len(filled[index]) >= len(filled[first])):
-            return index
-    # One known name is enough directly below comments and titles.
-    below = next((index for index in used if len(filled[index]) > 1 and not COMMENT.match(filled[index][0])), first)
-    if known[below] and not any(known[:below]):
-        return below
-    # Without known names, a title is a lone cell above a row that fills the table's width.
-    wide = next((index for index in used if len(filled[index]) > 1), first)
-    is_title = first_rows[first][0].strip() and len(first_rows[first]) == len(first_rows[wide])
-    return wide if is_title and not known[first] else first
 
 
 def table_rows(records: Iterator[Record | RowError], name: str, options: ReadOptions) -> Rows:
@@ -124,12 +102,6 @@ def _repeats(cells: list[str], names: dict[str, str]) -> bool:
     return cells[0].lower() in names and {cell.lower() for cell in cells} == names.keys()
 
 
-def warn_of_title(first_rows: Sequence[Sequence[str]], header: int, name: str, options: ReadOptions) -> None:
-    title = next((cell.strip() for cells in first_rows[:header] for cell in cells if cell.strip(INVISIBLE)), None)
-    if title is not None:
-        options.warn(f"{name}: the header is on line {header + 1}; the title above it is skipped ({title[:40]!r})")
-
-
 # --- CSV and TSV
 
 
@@ -172,6 +144,8 @@ def _detect_dialect(file: Path, options: ReadOptions) -> Dialect:
     candidates = "\t" if file_type(file) == ".tsv" else ",;\t"
     delimiters = [declared[1] if declared else _delimiter(line, candidates, options) for line in lines]
     first_rows = [_split(line, delimiter) for line, delimiter in zip(lines, delimiters, strict=True)]
+    for index in _lines_inside_cells(lines, set(delimiters)):
+        first_rows[index] = ["..."]  # neither empty nor a header
     start = find_header(first_rows, options)
     check_encoding(lines[start], file, start + 1)
     warn_of_title(first_rows, start, str(file), options)
@@ -179,6 +153,25 @@ def _detect_dialect(file: Path, options: ReadOptions) -> Dialect:
     skip_spaces = bool(later_names) and all(name.startswith(" ") for name in later_names)
     line_end = lines[start][len(lines[start].rstrip("\r\n")) :]
     return Dialect(start, delimiters[start], skip_spaces, line_end or "\n")
+
+
+def _lines_inside_cells(lines: list[str], delimiters: set[str]) -> Iterator[int]:
+    """Yield the indices of the lines that continue a quoted cell."""
+    closed = [*lines, '"'] if len(lines) == HEADER_SEARCH_LINES else lines  # the cell may end below these lines
+    start = 0
+    while start < len(lines):
+        end = start + max(_num_record_lines(closed[start:], delimiter) for delimiter in delimiters)
+        yield from range(start + 1, min(end, len(lines)))
+        start = end
+
+
+def _num_record_lines(lines: list[str], delimiter: str) -> int:
+    reader = csv.reader(lines, delimiter=delimiter, strict=True)
+    try:
+        next(reader)
+    except csv.Error:
+        return 1
+    return reader.line_num
 
 
 def _delimiter(header: str, candidates: str, options: ReadOptions) -> str:
@@ -298,15 +291,30 @@ def read_parquet(file: Path, options: ReadOptions) -> Rows:
     try:
         with pyarrow.parquet.ParquetFile(file, buffer_size=MEGABYTE, pre_buffer=False) as table:
             number = 0
+            read = options.column_names | JSON_COLUMNS
+            with_json = [c for c in table.schema_arrow if ARROW_JSON in str(c.type) and c.name.lower() in read]
             for batch in table.iter_batches(batch_size=_batch_rows(table.metadata)):
                 verdicts = rows_that_fit(batch, options)
-                values = iter((batch if all(verdicts) else batch.filter(verdicts)).to_pylist())
+                stored = (batch if all(verdicts) else batch.filter(verdicts)).to_pylist()
+                values = (row | {c.name: _from_json(row[c.name], c.type) for c in with_json} for row in stored)
                 for fits in verdicts:
                     number += 1
                     where = f"{file} row {number}"
                     yield Row(next(values), where, line=number, storage="arrow") if fits else options.too_large(where)
     except pyarrow.ArrowException as error:
         raise OSError(error) from error
+
+
+def _from_json(value: Any, kind: Any) -> Any:
+    """Decode the parts of a value that have Arrow's type JSON, which `datasets` uses where types or keys vary."""
+    if isinstance(value, dict):
+        return {key: _from_json(item, kind.field(key).type) for key, item in value.items()}
+    if isinstance(value, list) and hasattr(kind, "value_type"):
+        return [_from_json(item, kind.value_type) for item in value]
+    if isinstance(value, str) and str(kind) == ARROW_JSON:
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    return value
 
 
 def _batch_rows(metadata: Any) -> int:

@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 from xml.parsers.expat import ExpatError
 
+from rlhf_cli.data.read.headers import HEADER_SEARCH_LINES, find_header, warn_of_title
 from rlhf_cli.data.read.streams import ReadOptions, Rows
-from rlhf_cli.data.read.tables import HEADER_SEARCH_LINES, Record, find_header, table_rows, warn_of_title
-from rlhf_cli.data.rows import Row, RowError
+from rlhf_cli.data.read.tables import Record, table_rows
+from rlhf_cli.data.rows import EXCEL_CELL_CHARS, Row, RowError
 from rlhf_cli.errors import DataError
 
 ESCAPED_CHARACTER = re.compile(r"_x(00[01][0-9A-Fa-f])_")  # how the file format stores control characters
@@ -48,6 +49,10 @@ def read_workbook(file: Path, options: ReadOptions) -> Rows:
             if isinstance(row, Row) and row.line in hidden:
                 problem = "hidden and filtered rows, such as this one, are read too; delete them to skip them"
                 options.warn(f"{row.source}: {problem}", f"hidden in {name}")
+            for column, cell in row.values.items() if isinstance(row, Row) else ():
+                if len(cell) == EXCEL_CELL_CHARS:
+                    problem = f"{column!r} was probably cut at Excel's limit of {EXCEL_CELL_CHARS:,} characters"
+                    options.warn(f"{row.source}: {problem}; save the data as .jsonl or .parquet from its source")
             yield row
 
 

@@ -1,0 +1,55 @@
+"""Every table reader finds the header below titles, and leaves a table without titles alone."""
+
+import pytest
+
+from rlhf_cli.data.read.sources import open_source, read_rows
+from rlhf_cli.schema import SourceConfig
+from tests.support.tables import write_table
+
+pytestmark = pytest.mark.parametrize("suffix", [".csv", ".tsv", ".xlsx"])
+TITLES = [
+    [["Tree survey", "Spring"]],
+    [["Survey", "Spring"], []],
+    [["Exported", "2024-03-01", "Version", "2"]],
+    [["Tree survey"], ["Site:", "North"], ["Rows:", "2"], []],
+    [["Sample", "12"], ["Site", "North"], []],
+    [["", "Tree survey,\nspring", "Draft 2"]],
+]
+
+
+def read(path, table):
+    source = open_source(SourceConfig(), write_table(path, table))
+    return [row.values for row in read_rows(source, {})], " ".join(source.stats.warnings.values())
+
+
+def as_rows(table):
+    return [dict(zip(table[0], row, strict=True)) for row in table[1:] if row]
+
+
+@pytest.mark.parametrize("names", ["prompt response id", "prompt target id", "problem solution level"])
+@pytest.mark.parametrize("titles", TITLES)
+def test_titles_may_fill_several_cells(tmp_path, suffix, names, titles):
+    table = [names.split(), ["Tree?", "Oak", "1"], ["Fern?", "No", "2"]]
+    rows, warnings = read(tmp_path / f"a{suffix}", [*titles, *table])
+    assert rows == as_rows(table)
+    assert "title" in warnings
+
+
+def test_a_title_may_be_wider_than_the_table(tmp_path, suffix):
+    table = [["prompt"], ["Tree?"], ["Fern?"]]
+    assert read(tmp_path / f"a{suffix}", [["Tree survey", "Spring"], *table])[0] == as_rows(table)
+
+
+@pytest.mark.parametrize(
+    "table",
+    [
+        [["prompt", "kind"], ["Tree", "question"], ["input", "output"]],
+        [["prompt", "kind"], [], ["Tree", "question"], ["Oak", "noun"]],
+        [["prompt", "kind"], ["question", "problem"], ["Oak", "noun"]],
+        [["Spoken words", "kind"], ["Which tree", "question"], ["Oak", "answer"]],
+        [["text"], ["A table:\n\nquestion,answer,label\na,b,c"], ["label"]],
+        [["prompt", "response"], ["Read:\n\nquestion,answer,label\na,b,c", "Done"]],
+    ],
+)
+def test_data_is_not_taken_for_a_header(tmp_path, suffix, table):
+    assert read(tmp_path / f"a{suffix}", table) == (as_rows(table), "")
