@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Any
 
 from rlhf_cli.data.parse.fields import as_text, find_column
-from rlhf_cli.data.parse.messages import parse_literal
+from rlhf_cli.data.parse.literals import parse_literal
 from rlhf_cli.data.rows import Row, RowError
 from rlhf_cli.errors import DataError
 
@@ -71,7 +71,7 @@ def from_response_lists(values: Values, row: Row) -> Values:
     domain = RM_BENCH_DOMAIN.fullmatch(str(values.get("domain") or _file_name(row)))
     has_counts = "num_correct" in values
     sides = [values["chosen"], values["rejected"]]
-    if row.storage == "table":  # a cell that looks like a list may also be a response in JSON
+    if row.storage != "plain":  # a cell that looks like a list may also be a response in JSON
         decoded = [_decoded(side) for side in sides]
         has_styles = all(isinstance(side, list) and len(side) == NUM_STYLES for side in decoded)
         is_rm_bench_file = domain is not None and domain[2] is not None

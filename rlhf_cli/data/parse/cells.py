@@ -11,7 +11,7 @@ from typing import Any
 
 from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
-from rlhf_cli.data.parse.messages import parse_literal
+from rlhf_cli.data.parse.literals import parse_literal
 from rlhf_cli.notices import notify
 
 REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}

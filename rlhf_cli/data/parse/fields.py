@@ -9,15 +9,15 @@ from contextlib import suppress
 from typing import Any
 
 from rlhf_cli.data import rows
+from rlhf_cli.data.parse.literals import LostContent, parse_literal, without_nulls
 from rlhf_cli.data.parse.messages import (
-    ROLES,
     is_message,
     parse_flag,
-    parse_literal,
     parse_messages,
     parse_prompt,
     template_inputs,
 )
+from rlhf_cli.data.parse.nested_text import messages_in, unreadable_list
 from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, Answer, Message, RowError
 
 # Our name: what files call it, first match wins.
@@ -38,11 +38,10 @@ ALIASES: dict[str, tuple[str, ...]] = {
     "history": ("history",),
     "reasoning": ("reasoning_content",),
 }
+MESSAGE_FIELDS = ("prompt", "response", "chosen", "rejected", "messages")
 # Anthropic's raw HH layout: "\n\nHuman: ...\n\nAssistant: ..." (arXiv 2204.05862)
 HH_TURN = re.compile(r"\n\n(Human|Assistant):")
 HH_ROLES = {"Human": "user", "Assistant": "assistant"}
-# A list of messages in the cell of a table: JSON, or as Python prints it.
-LIST_IN_CELL = re.compile(r"""\s*\[\s*\{\s*['"](role|content|from|value|human|tool_calls|reasoning_content)['"]\s*:""")
 SPREADSHEET_ERRORS = {"#N/A", "#NAME?", "#VALUE!", "#REF!", "#DIV/0!", "#NUM!", "#NULL!", "#SPILL!"}
 THINKING = "enable_thinking"  # a template argument that some datasets have as a column
 TOOL_KEYS = {"name", "function"}
@@ -63,7 +62,9 @@ def input_column(values: Mapping[str, Any]) -> str | None:
     column = find_column(values, "input")
     if column is None or column == find_column(values, "prompt"):
         return None
-    return column if as_text(values[column]) is not None else None
+    value = values[column]
+    is_missing = value is None or value != value
+    return column if is_missing or as_text(value) is not None else None
 
 
 def as_text(value: Any) -> str | None:
@@ -117,8 +118,10 @@ class Fields(rows.Row):
         if isinstance(value, str):
             if len(value) < 12 and value.strip() in SPREADSHEET_ERRORS and self.is_in_table:
                 raise self._wrong(name, "a spreadsheet error", value)
-            if name != "text" and LIST_IN_CELL.match(value):
-                value = self._list_in_cell(name, value)
+            if name == "messages" or (name in MESSAGE_FIELDS and self.storage != "plain"):
+                messages = messages_in(value, column, self.source, may_be_text=name != "messages")
+                if messages and (name == "messages" or self.is_in_table):  # see `with_nested_values` for Parquet
+                    value = messages
         if not isinstance(value, kind):
             raise self._wrong(name, otherwise, value)
         return value
@@ -295,7 +298,7 @@ class Fields(rows.Row):
 
     def _question(self, may_be_empty: bool) -> str:
         text = self.text("prompt")
-        about = self.text("input") if input_column(self.values) else ""
+        about = self.text("input") if input_column(self.values) and "input" in self else ""
         if about.strip() and not _is_part_of(text, about.strip()):
             text = f"{text}\n\n{about}" if text.strip() else about
         if not text.strip() and self.is_in_table and not may_be_empty:
@@ -308,9 +311,11 @@ class Fields(rows.Row):
         if "history" not in self:
             return None
         value = self.values["history"]
-        if isinstance(value, str) and re.match(r"\s*\[\s*[\[({\]]", value):
+        if isinstance(value, str) and re.match(r"\s*\[\s*([\[({\]]|array\(|list\()", value):
             try:
                 value = parse_literal(value)
+            except LostContent as error:
+                raise unreadable_list(value, "history", self.source, error) from None
             except ValueError:
                 raise self._wrong("history", "not valid JSON", value) from None
         return value if isinstance(value, list) else None
@@ -326,18 +331,6 @@ class Fields(rows.Row):
         if not ok:
             raise RowError(self.source, f"field {name!r} is not a list of numbers", f"got {values!r:.60}")
         return tuple(float(v) for v in values)
-
-    def _list_in_cell(self, name: str, text: str) -> Any:
-        """The messages that a text holds; the text itself if it can be meant as one."""
-        try:
-            found = parse_literal(text)
-        except ValueError:
-            if name != "messages":
-                return text
-            problem = "a list that was saved as text and cannot be read; save the table as .jsonl or .parquet"
-            raise self._wrong(name, problem, text) from None
-        are_messages = all(is_message(m) and str(m.get("role", m.get("from"))).lower() in ROLES for m in found)
-        return found if name == "messages" or (self.is_in_table and are_messages) else text
 
     def _object_error(self, name: str, value: dict[str, Any]) -> RowError:
         column = find_column(self.values, name)
@@ -359,9 +352,3 @@ def _is_conversation(value: Any) -> bool:
 def _is_part_of(text: str, part: str) -> bool:
     """Whether a prompt holds this already: as lines of its own, or so much of it that it is not there by chance."""
     return f"\n{part}\n" in f"\n{text}\n" or (len(part) > 20 and part in text)
-
-
-def without_nulls(value: Any) -> Any:
-    if isinstance(value, dict):
-        return {key: without_nulls(item) for key, item in value.items() if item is not None}
-    return [without_nulls(item) for item in value] if isinstance(value, list) else value

@@ -13,8 +13,9 @@ from typing import Any
 from rlhf_cli.data import rows
 from rlhf_cli.data.images import PLACEHOLDER, BadImage, ImagePath, ImageRef
 from rlhf_cli.data.parse.blocks import media_kind
+from rlhf_cli.data.parse.literals import parse_literal
 from rlhf_cli.data.parse.media_mentions import is_media_part, media_mentions
-from rlhf_cli.data.parse.messages import is_conversation, parse_literal
+from rlhf_cli.data.parse.messages import is_conversation
 from rlhf_cli.data.read.image_files import MISSING, ImageFiles
 from rlhf_cli.data.read.image_sources import WEB, image_source, looks_like_media, looks_like_video_or_audio
 from rlhf_cli.data.read.streams import Rows

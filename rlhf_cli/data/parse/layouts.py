@@ -12,9 +12,12 @@ from typing import Any
 
 from rlhf_cli.data.parse.benchmarks import BENCHMARK, from_labelled_pair, from_response_lists
 from rlhf_cli.data.parse.blocks import first_object
-from rlhf_cli.data.parse.fields import ALIASES, find_column, without_nulls
+from rlhf_cli.data.parse.fields import ALIASES, MESSAGE_FIELDS, find_column
 from rlhf_cli.data.parse.formats import KTO_TAG, SHAPES, fitting_formats, normalize_columns
-from rlhf_cli.data.parse.messages import ROLES, is_conversation, is_message, parse_literal
+from rlhf_cli.data.parse.literals import without_nulls
+from rlhf_cli.data.parse.messages import is_conversation, is_message
+from rlhf_cli.data.parse.nested_columns import with_nested_values
+from rlhf_cli.data.parse.nested_text import nested_value, role_of
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt
 from rlhf_cli.data.rows import TOOLS, Row, RowError
 from rlhf_cli.schema import ComparisonDataConfig, FeedbackDataConfig, PreferenceDataConfig, SourceConfig
@@ -30,6 +33,7 @@ GEMINI_SYSTEM = ("systemInstruction", "system_instruction", "systeminstruction")
 GEMINI_FUNCTIONS = ("functionDeclarations", "function_declarations")
 CONTENT_FIELDS = ("text", "prompt", "response", "responses", "chosen", "rejected", "messages")
 CONTENT_COLUMNS = {column for name in CONTENT_FIELDS for column in ALIASES[name]}
+MESSAGE_COLUMNS = {column for names in (*SIDES, *(ALIASES[name] for name in MESSAGE_FIELDS)) for column in names}
 
 Values = dict[str, Any]
 
@@ -55,7 +59,9 @@ def standard_row(data: SourceConfig, row: Row | RowError, file_format: str | Non
         return row
     row = normalize_columns(row)
     try:
-        values = _from_gemini(_decoded(row), row)
+        columns = row.values if CONTENT_COLUMNS.isdisjoint(row.values) else MESSAGE_COLUMNS
+        row = with_nested_values(row._replace(values=_decoded(row)), columns, not isinstance(data, PromptSourceConfig))
+        values = _from_gemini(row.values, row)
         values = _from_bedrock(values, row)
     except RowError as error:
         return error
@@ -98,7 +104,7 @@ def _decoded(row: Row) -> Values:
     request = _literal(values.get("input")) if any(chosen in values for chosen, _ in SIDES) else None
     is_openai = isinstance(values.get("input"), str) and isinstance(request, dict) and "messages" in request
     messages = values.get("messages" if "schemaVersion" in values else "contents")  # of Bedrock, or of Gemini
-    is_other = row.storage == "table" and is_conversation(_literal(messages))
+    is_other = row.storage != "plain" and isinstance(messages, str) and is_conversation(_literal(messages))
     if not (is_openai or is_other):
         return values
     decoded = {column: _literal(value) for column, value in values.items()}
@@ -111,7 +117,7 @@ def _decoded(row: Row) -> Values:
 def _literal(value: Any) -> Any:
     if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
         with suppress(ValueError):
-            return parse_literal(value)
+            return nested_value(value)
     return value
 
 
@@ -154,9 +160,7 @@ def _with_messages_as_prompt(values: Values) -> Values:
 
 
 def _last_role(messages: Any) -> str | None:
-    if not (isinstance(messages, list) and messages and is_message(messages[-1])):
-        return None
-    return ROLES.get(str(messages[-1].get("role") or messages[-1].get("from")).strip().lower())
+    return role_of(messages[-1]) if isinstance(messages, list) and messages else None
 
 
 def _from_lone_conversation(values: Values) -> Values:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
@@ -10,7 +9,8 @@ from typing import Any
 
 from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
-from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError, is_too_deep
+from rlhf_cli.data.parse.literals import parse_literal
+from rlhf_cli.data.rows import TEMPLATE_ARGUMENTS, TOOLS, ImageReader, Message, PlacedImage, RowError
 
 ROLES = {
     "user": "user",
@@ -132,27 +132,6 @@ def _has_content(item: dict[str, Any]) -> bool:
 def parse_flag(value: Any) -> bool | None:
     """True or False for the usual spellings of a truth value, else None."""
     return FLAGS.get(str(value).strip().lower())
-
-
-def parse_literal(text: str) -> Any:
-    """The value of JSON text, or of a list or dict as Python prints it. Raises ValueError."""
-    value = _literal(text)
-    if is_too_deep(value):
-        raise ValueError("nested too deeply")
-    return value
-
-
-def _literal(text: str) -> Any:
-    try:
-        return json.loads(text)
-    except (ValueError, RecursionError):
-        pass
-    try:
-        value = ast.literal_eval(text.strip())
-        json.dumps(value)
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError) as error:
-        raise ValueError("not JSON") from error
-    return value
 
 
 def template_inputs(columns: Mapping[str, Any], source: str) -> tuple[list[Any] | None, dict[str, Any] | None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
@@ -133,7 +133,9 @@ def _parsed_rows(
             if parsed.columns and not row_format and (is_first or not source.stats.other_columns):
                 unread = other_columns(row, formats[key], parsed)
                 _add_new(source.stats.other_columns, (name for name in unread if name not in image_columns))
-            parsed = replace(parsed, columns=RowColumns(parsed.columns, values), line=row.line)
+            parsed = replace(
+                parsed, columns=RowColumns(_as_saved(parsed.columns, row), _as_saved(values, row)), line=row.line
+            )
             if row.storage == "table" and not isinstance(data, TokenSourceConfig):
                 parsed = _with_cell_types(source, file_number, parsed)
         except RowError as error:
@@ -154,6 +156,11 @@ def _file_format(data: SourceConfig, source: Source, first: rows.Row, tokenizer:
     if trains_on_ids(source, first, tokenizer):
         return "tokenized"
     return detect_format(first, usable_formats(data))
+
+
+def _as_saved(values: Mapping[str, Any], row: rows.Row) -> Mapping[str, Any]:
+    """Reward functions get a column as the file has it, also where its text was read as messages."""
+    return {**values, **{column: text for column, text in row.decoded if column in values}} if row.decoded else values
 
 
 def _with_cell_types(source: Source, file_number: int, row: rows.ParsedRow) -> rows.ParsedRow:

@@ -114,6 +114,8 @@ def _has_other_inputs(old: Record, new: Record, is_prompts: bool) -> bool:
     sources = list(zip(old.sources, new.sources, strict=False))
     if any(then.get("digest") != now["digest"] for then, now in sources):
         return True
+    if not all(now["path"].endswith((".json", ".jsonl", ".txt")) for _, now in sources):
+        return False  # before 0.7.0, some conversations in tables and Parquet files were read as text
     has_same_rows = all(then.get("kept") == now["kept"] for then, now in sources)
     return has_same_rows and _entry_parts(old)[:1] != _entry_parts(new)[:1]
 
