@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from functools import cached_property
 from hashlib import blake2b
@@ -24,6 +25,7 @@ from rlhf_cli.errors import RunFailed
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import NOTHING, Request, Response
 from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, Ending, Episode, Sample, ToolUse
+from rlhf_cli.rollout.stops import CLOSING_TAG, token_pieces
 
 
 class ToolProtocol:
@@ -52,12 +54,29 @@ class ToolProtocol:
         return self._results[renderer]
 
     def end_mark(self, turn: Response) -> str:
-        """The text of the end token or the stop string, with whatever follows it in the last token."""
+        """The sampled text after `turn.text`: the end token or the cut stop string, and the rest of its last token."""
         decode = self.tokenizer.decode
         if turn.num_text_tokens is not None:
             return str(decode(turn.token_ids[turn.num_text_tokens :].tolist(), clean_up_tokenization_spaces=False))
         whole = str(decode(turn.token_ids.tolist(), clean_up_tokenization_spaces=False))
         return whole.lstrip().removeprefix(turn.text.lstrip())
+
+    def closing_tag(self, turn: Response) -> str:
+        """Return the tag at the end of a turn's text if a user's stop string ended the turn there, and otherwise ""."""
+        tag = re.search(rf"{CLOSING_TAG}\Z", turn.text)
+        if tag is None or turn.ending != "stop" or self.end_mark(turn).startswith(self.template.stop):
+            return ""
+        return tag[0]
+
+    def num_end_tokens(self, turn: Response) -> int:
+        """Count the tokens after a turn's text. A token in which its closing tag ends belongs to the text."""
+        if turn.num_text_tokens is not None:
+            return len(turn.token_ids) - turn.num_text_tokens
+        if not self.closing_tag(turn):
+            return 1
+        pieces = token_pieces(self.tokenizer, len(self.tokenizer))
+        lengths = [len(pieces[token]) if token < len(pieces) else 0 for token in turn.token_ids[::-1].tolist()]
+        return int((np.cumsum(lengths) <= len(self.end_mark(turn).encode())).sum())
 
 
 class RunningEpisode:
@@ -225,10 +244,9 @@ class RunningEpisode:
             self.messages.append(raw_message(renderer, turn.text, follows_result))
             self.ending = "length"
             return
-        self._end = self.protocol.end_mark(turn)
-        parsed = parse_turn(
-            self.protocol.format, renderer, turn.text, self._end, self.environment.tools, follows_result
-        )
+        end = self.protocol.end_mark(turn)
+        self._end = self.protocol.closing_tag(turn) + end
+        parsed = parse_turn(self.protocol.format, renderer, turn.text, end, self.environment.tools, follows_result)
         calls = [{"id": call_id(len(self.uses) + i)} | call for i, call in enumerate(parsed.message.tool_calls)]
         self.messages.append(parsed.message._replace(tool_calls=tuple(calls)))
         self._error = parsed.error
@@ -260,7 +278,7 @@ class RunningEpisode:
         logprobs = [turn.logprobs for turn in self.turns if turn.logprobs is not None]
         versions = [turn.versions for turn in self.turns if turn.versions is not None]
         last = self.turns[-1]
-        num_end_tokens = 1 if last.num_text_tokens is None else len(last.token_ids) - last.num_text_tokens
+        num_end_tokens = self.protocol.num_end_tokens(last)
         return Sample(
             prompt=self.prompt,
             group=self.prompt.row_number,

@@ -1,7 +1,7 @@
 """A reward source: texts in, one number for each out.
 
 To add a type, write a class like this one, name it and its options in RewardSourceConfig (schema/reward.py; READ_BY
-there says which type reads which option), and make it in `open_rewards` (reward/rewards.py):
+in schema/source_options.py says which type reads which), and make it in `open_rewards` (reward/rewards.py):
 
     class Brevity:
         def __init__(self, config: RewardSourceConfig, name: str):
@@ -94,6 +94,7 @@ class ScoredText:
     opening: str = ""  # the start of `response` that the chat template wrote, to open a reasoning block
     starts_in_reasoning: bool = False  # the prompt's own text opens a reasoning block
     own_marks: Sequence[str] = ()  # around reasoning, if the policy's chat template has unusual ones
+    stopped_text: str | None = field(default=None, compare=False)  # as sampled, if a stop string ended a single turn
 
     @cached_property
     def final_answer(self) -> str:
@@ -112,6 +113,43 @@ class ScoredText:
                 message = message._replace(reasoning=None, content=content)
             shown.append(message)
         return transcript(shown)
+
+    def without_reasoning(self) -> ScoredText:
+        """Return a copy without the reasoning that `judged` hides. A response without any keeps its sampled tokens."""
+        started = self._started()
+        shown = tuple(self._without_reasoning(message, started) for message in self.messages)
+        prompt = self._prompt_without_reasoning(started)
+        if shown == self.messages and prompt == self.prompt:
+            return self
+        return replace(
+            self,
+            prompt=prompt,
+            steps=shown[:-1],
+            message=self.message and shown[-1],
+            response=shown[-1].text,
+            opening="",
+            starts_in_reasoning=False,
+            token_ids=None,
+        )
+
+    def _without_reasoning(self, message: Message, started: str = "") -> Message:
+        if message.role != "assistant":
+            return message
+        whole = started + self._with_usual_marks(message.content)
+        shown = without_leading_reasoning(whole)
+        return message._replace(reasoning=None, content=message.content if shown == whole else shown)
+
+    def _prompt_without_reasoning(self, started: str) -> tuple[Message, ...] | str:
+        """Remove the part of the response's reasoning that is in the prompt: an opening mark, or a prefill."""
+        if isinstance(self.prompt, str):
+            return self.prompt.removesuffix(started)
+        if not self.prompt:
+            return self.prompt
+        *earlier, last = self.prompt
+        if not last.is_prefill:
+            return (*earlier, last._replace(content=last.content.removesuffix(started)))
+        prefill = self._without_reasoning(last)
+        return (*earlier, prefill) if prefill.content else tuple(earlier)
 
     def _with_usual_marks(self, text: str) -> str:
         marks = self.own_marks or self.columns.get(REASONING_MARKS)
@@ -351,6 +389,8 @@ def scored_response(sample: Sample, format: ResponseFormat) -> ScoredText:
             text, prompt=episode.prompt, response=response, message=final, steps=tuple(steps), episode=episode
         )
     text = _with_reasoning_marked(text, format)
+    if sample.ending == "stop":
+        text = replace(text, stopped_text=sample.text)
     if not sample.num_text_tokens:  # an empty response reads the same for every model
         return text
     return replace(text, token_ids=(*sample.prompt_ids.tolist(), *sample.text_ids.tolist()))

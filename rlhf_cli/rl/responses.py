@@ -39,6 +39,7 @@ from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.stops import kept_part
 from rlhf_cli.rollout.storage import (
     Row,
     open_to_append,
@@ -100,6 +101,8 @@ def responses_folder(
     options = [schema.to_dict(model) | {"path": place}, drawn | {"batch_size": None}]
     if sampling.vllm.arguments:
         options.append(sampling.vllm.arguments)
+    if any(map(kept_part, sampling.stop)):  # releases before 0.7.0 stored these responses without the tag
+        options.append({"keeps_closing_tags": True})
     environment = run.config.environment
     if environment.is_enabled:
         code = [Path(file).expanduser().read_bytes().hex() for file in environment.files.values()]

@@ -72,8 +72,8 @@ class Request:
 class Response(NamedTuple):
     """token_ids: (T,) int32, T >= 1, the end token or the tokens of the stop string included.
 
-    text: without the end; num_text_tokens: so many leading token_ids are exactly it, None when the stop string began
-    inside a token; ending: eos, stop (string) or length. logprobs, versions (T,): as in Sampled, where the
+    text: without the end, except for `stops.kept_part`; num_text_tokens: so many leading token_ids are exactly it, None
+    when it ends inside a token; ending: eos, stop (string) or length. logprobs, versions (T,): as in Sampled, where the
     engine reports them.
     """
 

@@ -98,7 +98,7 @@ class Sample:
         restarts: The places in `response_ids` where a new sequence begins, with a prompt of its own, because an agent
             rewrote its history. A model must read each of `sequences` alone.
         text: The sampled text of all turns, without the end.
-        num_text_tokens: How many of the sampled tokens precede the end; None if a stop string began inside a token.
+        num_text_tokens: How many of the sampled tokens precede the end; None if the text ends inside a token.
         logprobs: (T,) as the engine reported them; None if it did not.
         versions: (T,) with `logprobs`: the iterations that the policy had been trained for when it sampled each token.
     """

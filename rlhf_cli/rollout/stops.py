@@ -12,6 +12,7 @@ from __future__ import annotations
 import codecs
 import json
 import re
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
@@ -21,6 +22,8 @@ from transformers.convert_slow_tokenizer import bytes_to_unicode
 
 from rlhf_cli.rollout.request import Response, Sampled
 
+# </s> and [/INST] have this form, but they separate turns, also in text that a model only imitates.
+CLOSING_TAG = r"(?!</s>|\[/INST\])(?:</[\w:.-]+>|\[/\w+\])"
 BYTE_TOKEN = re.compile(r"<0x([0-9A-Fa-f]{2})>")
 BYTE_OF_CHARACTER = {character: byte for byte, character in bytes_to_unicode().items()}  # byte-level vocabularies
 
@@ -30,25 +33,46 @@ class Stops:
     """table (S + 2, V) int16 or int32: the state after a token, from 0 at the beginning of a text.
 
     Below num_open (S) a state says how much of a stop string the text ends with. The two others are final: num_open = a
-    stop string is complete, num_open + 1 = an end token. pieces (V): the bytes of each token.
+    stop string is complete, num_open + 1 = an end token. pieces (V): the bytes of each token. kept: for each of the
+    strings, its `kept_part`.
     """
 
     table: np.ndarray
     num_open: int
     pieces: tuple[bytes, ...]
     strings: tuple[bytes, ...]
+    kept: tuple[bytes, ...]
 
 
-def find_stops(base: Any, tokenizer: Any, strings: tuple[str, ...]) -> Stops:
-    """Where texts of a causal LM end: with these strings, the tokenizer's EOS and the model's own end tokens."""
+def kept_part(stop: str, turn_marks: Collection[str] = ()) -> str:
+    r"""Return the part of a stop string that stays in the response: a leading closing tag, unless it ends a turn.
+
+    >>> [kept_part(stop) for stop in ("</answer>", " </search>\n", "###Human", "</s>")]
+    ['</answer>', ' </search>', '', '']
+    """
+    kept = ""
+    while (tag := re.match(rf"\s*{CLOSING_TAG}", stop[len(kept) :])) and tag[0].strip() not in turn_marks:
+        kept += tag[0]
+    return kept
+
+
+def find_stops(base: Any, tokenizer: Any, turn_marks: Sequence[str], strings: Sequence[str] = ()) -> Stops:
+    """Where texts of a causal LM end: with these strings, the tokenizer's EOS and the model's own end tokens.
+
+    Args:
+        turn_marks: The chat template's stop strings.
+        strings: The user's stop strings.
+    """
     ends = getattr(base.generation_config, "eos_token_id", None)
     end_tokens = frozenset({tokenizer.eos_token_id, *(ends if isinstance(ends, list) else [ends])}) - {None}
     pieces = token_pieces(tokenizer, base.config.get_text_config().vocab_size)
-    return make_stops(pieces, strings, end_tokens)
+    return make_stops(pieces, (*turn_marks, *strings), end_tokens, (*turn_marks, tokenizer.eos_token))
 
 
 @lru_cache(maxsize=4)
-def make_stops(pieces: tuple[bytes, ...], strings: tuple[str, ...], end_tokens: frozenset[int]) -> Stops:
+def make_stops(
+    pieces: tuple[bytes, ...], strings: tuple[str, ...], end_tokens: frozenset[int], turn_marks: tuple[str, ...] = ()
+) -> Stops:
     """The table for these stop strings; pieces (V): the bytes of each token. An end token ends, whatever its text."""
     words = tuple(dict.fromkeys(s.encode() for s in strings))
     assert b"" not in words, "an empty stop string stands everywhere"
@@ -63,7 +87,8 @@ def make_stops(pieces: tuple[bytes, ...], strings: tuple[str, ...], end_tokens: 
         table[:-1, tokens] = steps[table[:-1, tokens], np.array([pieces[t][k] for t in tokens])]
     # A generation config may name tokens that the model does not have (-1 for none).
     table[:num_open, sorted(t for t in end_tokens if 0 <= t < len(pieces))] = num_open + 1
-    return Stops(table.astype(np.int16 if num_open < 2**15 - 2 else np.int32), num_open, pieces, words)
+    kept = tuple(kept_part(word.decode(), turn_marks).encode() for word in words)
+    return Stops(table.astype(np.int16 if num_open < 2**15 - 2 else np.int32), num_open, pieces, words, kept)
 
 
 def _byte_steps(words: tuple[bytes, ...]) -> np.ndarray:
@@ -103,14 +128,15 @@ def make_response(stops: Stops, token_ids: np.ndarray, state: int) -> Response:
     """The response with these tokens (T,), which took the table to `state`; an open one means the longest length.
 
     A stop string that the prompt's last bytes would begin does not count: only the response is searched. Where several
-    stop strings are complete at the same byte, the longest is cut off; what follows it in the last token goes, too.
+    stop strings are complete at the same byte, the longest counts. The text ends with its `kept_part`.
     """
     is_eos = state > stops.num_open
     pieces = [stops.pieces[t] for t in (token_ids[:-1] if is_eos else token_ids).tolist()]
     text = b"".join(pieces)
     if state != stops.num_open:
         return Response(token_ids, text.decode(errors="replace"), len(pieces), "eos" if is_eos else "length")
-    _, cut = min((at + len(word), at) for word in stops.strings if (at := text.find(word)) >= 0)
+    end, start = min((at + len(word), at) for word in stops.strings if (at := text.find(word)) >= 0)
+    cut = start + len(stops.kept[stops.strings.index(text[start:end])])
     exact = np.flatnonzero(np.cumsum([0, *map(len, pieces)]) == cut)
     return Response(token_ids, text[:cut].decode(errors="replace"), int(exact[-1]) if len(exact) else None, "stop")
 

@@ -40,7 +40,9 @@ class SamplingConfig(Options):
     temperature: float = opt(1.0, "sampling temperature; 0 = greedy decoding", ge=0)
     top_k: int = opt(0, "sample from the k most likely tokens; 0 = all", ge=0)
     top_p: float = opt(1.0, "nucleus sampling: the most likely tokens up to this total probability", gt=0, le=1)
-    stop: list[str] = opt([], "stop strings, in addition to the chat template's")
+    stop: list[str] = opt(
+        [], "stop strings, in addition to the chat template's; only a closing tag such as </answer> stays in the text"
+    )
     batch_size: int | Literal["auto"] = opt(
         "auto", "concurrent responses per rank; auto = as many as fit in free GPU memory, or 64 on a CPU", ge=1
     )

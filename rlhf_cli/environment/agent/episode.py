@@ -335,12 +335,13 @@ class AgentEpisode:
             cut = cut_at_stop(turn, query["stop"], self.protocol.template.stop, token_pieces(tokenizer, len(tokenizer)))
         turn = cut or turn
         self.limit = "length" if turn.ending == "length" else None
-        sequence.end = None if cut or self.limit else self.protocol.end_mark(turn)
-        message = self._parse(turn, sequence)
+        end = "" if cut or self.limit else self.protocol.end_mark(turn)
+        sequence.end = None if cut or self.limit else self.protocol.closing_tag(turn) + end
+        message = self._parse(turn, end, sequence)
         self.turns.append(turn)
         self.messages.append(message)
         sequence.turns.append(turn)
-        sequence.text += turn.text + (sequence.end or "")
+        sequence.text += turn.text + end
         sequence.history += (message,)
         shown = self._shown(message)
         completion = Completion(
@@ -354,12 +355,11 @@ class AgentEpisode:
         )
         self._replies.append((query, dict(completion)))
 
-    def _parse(self, turn: Response, sequence: TokenSequence) -> Message:
+    def _parse(self, turn: Response, end: str, sequence: TokenSequence) -> Message:
         """A malformed call stays text, as it does with a server."""
         follows_result = sequence.history[-1].role == "tool"
         if turn.ending == "length" or not sequence.tools:
             return raw_message(self.renderer, turn.text, follows_result)
-        end = sequence.end or ""
         parsed = parse_turn(self.protocol.format, self.renderer, turn.text, end, sequence.tools, follows_result)
         if parsed.error is not None:
             self.uses.append(ToolUse(MALFORMED, failed=True, timed_out=False))
@@ -460,8 +460,7 @@ class AgentEpisode:
         turns = [turn for sequence in self.sequences for turn in sequence.turns]
         logprobs = [turn.logprobs for turn in turns if turn.logprobs is not None]
         versions = [turn.versions for turn in turns if turn.versions is not None]
-        last = turns[-1]
-        num_end_tokens = 1 if last.num_text_tokens is None else len(last.token_ids) - last.num_text_tokens
+        num_end_tokens = self.protocol.num_end_tokens(turns[-1])
         has_crashed = self.ending == "crash"
         num_turns = 0 if self.is_empty else len(turns)
         record = AgentRecord(

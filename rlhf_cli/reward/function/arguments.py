@@ -12,7 +12,7 @@ from rlhf_cli.data.render.clock import at_time, template_time
 from rlhf_cli.data.rows import original_row
 from rlhf_cli.reward.columns import VERL_REFERENCE, as_text, column_of, find_reference
 from rlhf_cli.reward.reasoning import opening_in_tokens
-from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.schema import RewardSourceConfig
 
 GSM8K_ANSWER = re.compile(r"\n#### (-?[\d,.]+)\s*\Z")
@@ -63,12 +63,16 @@ def completion_ids(text: ScoredText, tokenizer: Any) -> list[int] | None:
 def rendered_prompt_and_query(text: ScoredText, tokenizer: Any) -> tuple[str, str]:
     """The prompt, and prompt plus response, in the chat template and with special tokens, as OpenRLHF passes them.
 
-    A response from a file has a chat template only if `tokenizer` has one.
+    A response from a file has a chat template only if `tokenizer` has one. A stop string is cut as it is for every
+    source, unless it is a control token.
     """
     if text.format is not None and text.prompt_ids is not None and text.response_ids is not None:
         prompt_ids = text.prompt_ids.tolist()
         decode = text.format.tokenizer.decode
-        return decode(prompt_ids), decode(prompt_ids + text.response_ids.tolist())
+        prompt = decode(prompt_ids)
+        if text.stopped_text is None or _is_control_token(text.format, int(text.response_ids[-1])):
+            return prompt, decode(prompt_ids + text.response_ids.tolist())
+        return prompt, prompt + text.stopped_text
     prompt = prompt_string(text)
     if getattr(tokenizer, "chat_template", None) and not isinstance(text.prompt, str):
         jinja = at_time(tokenizer.get_chat_template(), template_time())
@@ -76,6 +80,11 @@ def rendered_prompt_and_query(text: ScoredText, tokenizer: Any) -> tuple[str, st
             prompt_messages(text), chat_template=jinja, tokenize=False, add_generation_prompt=True
         )
     return prompt, prompt + text.transcript.removeprefix(opening_in_tokens(prompt))  # the template has it again
+
+
+def _is_control_token(format: ResponseFormat, token_id: int) -> bool:
+    token = format.tokenizer.added_tokens_decoder.get(token_id)
+    return token is not None and bool(token.special or token.content in format.template.stop)
 
 
 def ground_truth(text: ScoredText, own_columns: tuple[str, ...], configured: str) -> Any:

@@ -113,7 +113,7 @@ def open_slots(
     refill = refill and (max_rows < len(requests) or has_turns)
     max_kept_tokens = max_rows * num_columns if has_turns else 0
     shape = max_rows, max((request.max_new_tokens for request in requests), default=0)
-    stops = find_stops(base, tokenizer, (*stop, *sampling.stop))
+    stops = find_stops(base, tokenizer, stop, sampling.stop)
     check_untested_model(base)
     vision = vision_of(base)
     suppressed = () if vision is None else vision.reserved

@@ -146,7 +146,7 @@ class VllmClient:
     @contextmanager
     def open(self, sampling: RolloutConfig, stop: Sequence[str], demand: Demand) -> Iterator[Generation]:
         """See RolloutEngine. A response also depends on the others in its batch, and on earlier ones."""
-        stops = find_stops(self.base, self.tokenizer, (*stop, *sampling.stop))
+        stops = find_stops(self.base, self.tokenizer, stop, sampling.stop)
         with self.awake():
             self.process.send("generate", sampling=sampling_parameters(sampling, stops, self.tokenizer))
             context_length = num_positions(self.base.config)

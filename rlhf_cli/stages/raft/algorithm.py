@@ -298,7 +298,7 @@ def tune_on_selected(
 def training_rows(samples: Sequence[Sample], bundle: TokenizerBundle, always_eos: bool, max_length: int) -> TokenRows:
     """Join prompts and responses into SFT rows, in which the response is trained and ends as it does in SFT.
 
-    A response keeps its sampled tokens, without a stop string. If that begins inside a token, the text is
+    A response keeps the sampled tokens of its text, which rewards have seen. If that ends inside a token, it is
     tokenized again. A response with several sequences gives a row for each.
 
     Args:
