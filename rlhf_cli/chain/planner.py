@@ -60,7 +60,7 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         return
     if problems := job.request_problems(config, weights_needed=False):
         raise ConfigError(link.composed.spelling.applied(problems))
-    for problem in request_warnings(config):
+    for problem in request_warnings(config, link.composed.origin.given):
         notices.notify("ignored_option", str(problem))
     stage = STAGES[link.stage]
     if link.awaited and not stage.trains:  # their dry runs may load weights

@@ -15,5 +15,11 @@ def started_before(run_dir: Path, release: str = __version__) -> bool:
     return started_by is not None and _numbers(started_by) < _numbers(release)
 
 
+def last_started_before(run_dir: Path, release: str) -> bool:
+    """Whether the run was started before `release`, and that release or a later one has never resumed it."""
+    last = (read_manifest(run_dir).get("versions") or {}).get("rlhf-cli", "")
+    return started_before(run_dir, release) and _numbers(last) < _numbers(release)
+
+
 def _numbers(version: str) -> list[int]:
     return [int(number) for number in re.findall(r"\d+", version)[:3]]

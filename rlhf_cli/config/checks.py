@@ -28,6 +28,7 @@ from rlhf_cli.run.steps import checkpoints_of
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 from rlhf_cli.schema.reward import RlRewardConfig
+from rlhf_cli.schema.source_options import ignored_options
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
@@ -132,8 +133,8 @@ def check_request(
     return problems
 
 
-def request_warnings(config: schema.StageConfig) -> Iterator[Problem]:
-    """What a valid request sets or names, but the run will not use."""
+def request_warnings(config: schema.StageConfig, given: dict[str, Any] | None = None) -> Iterator[Problem]:
+    """What a valid request sets or names, but the run will not use. `given` has the values that the user wrote."""
     if isinstance(config, schema.ExportConfig):
         found = Problems().ask("", artifacts.find, config.model.path)
         if found and found.head:
@@ -145,7 +146,9 @@ def request_warnings(config: schema.StageConfig) -> Iterator[Problem]:
     reward = _section(config, schema.RewardConfig)
     if reward is None:
         return
-    for key, message in reward.ignored():
+    written = (given or {}).get("reward")
+    sources = written.get("sources") if isinstance(written, dict) else None
+    for key, message in (*reward.ignored(), *ignored_options(reward.sources, sources)):
         if not (key == "batch_size" and config.BATCHES_ALL_REWARDS):
             yield Problem(f"reward.{key}", message)
     is_rl = isinstance(config, schema.RlConfig)

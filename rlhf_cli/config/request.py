@@ -13,6 +13,7 @@ from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from rlhf_cli.compat import old_defaults
+from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers, listed_stages
@@ -150,7 +151,8 @@ def _check_stage(stage: StageInfo, primary: ConfigFile) -> bool:
 
 def _as_stored(stage: StageInfo, layer: Layer, files: DefaultsList) -> Layer:
     """A run's config in today's schema. A newly chosen group replaces its section."""
-    stored = upgraded(stage.config, layer.values)
+    assert layer.file is not None
+    stored = with_reasoning_shown(layer.file.path.parent, upgraded(stage.config, layer.values))
     return layer._replace(values={name: values for name, values in stored.items() if name not in files.own_choices})
 
 

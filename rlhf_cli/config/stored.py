@@ -19,13 +19,14 @@ from rlhf_cli import __version__
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.compat.old_defaults import REWARD_SOURCE
 from rlhf_cli.compat.release import started_before
+from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin, newly_chosen
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.files import read_yaml
 from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
-from rlhf_cli.schema.options import AUTO, Unread, collect, filled, is_unset, item_class, known_length
+from rlhf_cli.schema.options import AUTO, Unread, collect, filled, is_unset, item_class, known_length, type_defaults
 from rlhf_cli.store.manifest import has_result, read_manifest, with_derived_values
 from rlhf_cli.store.versions import other_lengths
 
@@ -58,7 +59,7 @@ def read_stored(run_dir: Path) -> dict[str, Any]:
     if _is_of_this_release(run_dir) and (missing := _missing_options(schema, values)):
         problem = f"{path} lacks {missing[0]}, so the run cannot be resumed; restore the file, or use another run_dir"
         raise ConfigError(Problem("run_dir", problem))
-    return upgraded(schema, filled(values))
+    return with_reasoning_shown(run_dir, upgraded(schema, filled(values)))
 
 
 def _is_of_this_release(run_dir: Path) -> bool:
@@ -111,7 +112,8 @@ def _reset_unread(schema: type, values: dict[str, Any], given: Mapping[str, Any]
         for name in path[:-1]:
             section = section[int(name)] if name.isdecimal() else getattr(section, name)
             target = target[int(name) if name.isdecimal() else name]
-        target[path[-1]] = to_dict(type(section)())[path[-1]]
+        defaults = to_dict(type(section)()) | type_defaults(type(section), target)
+        target[path[-1]] = defaults[path[-1]]
     return result
 
 

@@ -10,11 +10,13 @@ from functools import partial
 from typing import NamedTuple
 
 from rlhf_cli.artifacts import CALL_OPTIONS
+from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import Prompt, RunRecord, attempt
 from rlhf_cli.runtime.inputs import code_digests, recorded_inputs
 from rlhf_cli.schema import RewardSourceConfig, flatten, to_dict
 from rlhf_cli.schema.reward import OWN_MOMENTS, source_labels
+from rlhf_cli.schema.source_options import MODELS
 
 SAMPLING = (
     "generation.top_k",
@@ -92,9 +94,10 @@ def reward_sources(run: RunRecord, is_total: bool = False) -> dict[str, Source]:
     """A run's sources by name. is_total: the stored scores include the weight and the clipping."""
     defaults = to_dict(RewardSourceConfig())
     normalizes = run.settings.get("reward.normalize") and run.settings.get("reward.moments") not in OWN_MOMENTS
+    stored = with_reasoning_shown(run.path, {"reward": {"sources": run.sources}})["reward"]["sources"]
     sources = {}
     for number, (name, label) in enumerate(source_labels(run.sources).items()):
-        source = defaults | run.sources[number]
+        source = defaults | {"show_reasoning": stored[number].get("type") in (*MODELS, "judge")} | stored[number]
         options = {key: value for key, value in source.items() if key not in NOT_SCORING}
         if source["type"] not in ("model", "classifier"):
             del options["max_length"]  # its default has changed

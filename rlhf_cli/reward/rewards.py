@@ -43,6 +43,7 @@ from rlhf_cli.reward.shaping import Response, Scores, shape
 from rlhf_cli.reward.source import Progress, RewardSource, RunContext, ScoredText, Stats, TrainerState, describe_text
 from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.schema.reward import ScorePlan, source_names
+from rlhf_cli.schema.source_options import ignored_options
 from rlhf_cli.user_code import LoadedFunction
 
 STATS = "reward_stats"  # prefix of the metrics in `Rewards.take_metrics`
@@ -288,7 +289,7 @@ def open_reward(
     given = {"sources": [source], "normalize": normalize, "clip": clip, "batch_size": batch_size}
     where = torch.device(device or ("cuda" if torch.cuda.is_available() else "cpu"))
     config = build(RewardConfig, given)
-    for key, message in config.ignored():
+    for key, message in (*config.ignored(), *ignored_options(config.sources, [source])):
         notify("ignored_option", f"reward.{key}: {message}")
     return Scorer(open_rewards(config, where))
 

@@ -270,13 +270,19 @@ def _merged(first: Mapping[str, Any], second: Mapping[str, Any], prefix: str) ->
     return result
 
 
+def type_defaults(cls: Any, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of a section that depend on its option `type`."""
+    by_type = getattr(cls, "DEFAULTS_BY_TYPE", None)
+    return dict(by_type.get(str(values.get("type", cls.type)), {})) if by_type else {}
+
+
 def _build(cls: Any, values: Any, prefix: str, problems: list[Problem], root: type) -> Any:
     """None for what is no section at all. root: the class in which a misspelt key is looked for."""
     if not isinstance(values, Mapping):
         problems.append(Problem(prefix.rstrip("."), f"must be a section of options, got {values!r}"))
         return None
     fields = {field.name: field for field in dataclasses.fields(cls)}
-    fitting: dict[str, Any] = dict(getattr(cls, "DEFAULTS_BY_TYPE", {}).get(str(values.get("type")), {}))
+    fitting: dict[str, Any] = type_defaults(cls, values)
     for name, value in values.items():
         key = f"{prefix}{name}"
         if name not in fields:
@@ -292,6 +298,8 @@ def _build(cls: Any, values: Any, prefix: str, problems: list[Problem], root: ty
             fitting[name] = [entry for entry in entries if entry is not None]
         elif is_unset(fields[name], value) or (isinstance(value, Unset) and isinstance(fields[name].default, Unset)):
             continue  # the default
+        elif value is None and fields[name].default is None:
+            continue  # the default, which may depend on the type
         else:
             limits = fields[name].metadata["limits"]
             try:

@@ -8,8 +8,9 @@ from typing import Any, Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from rlhf_cli.errors import Problem, masked
+from rlhf_cli.schema import source_options
 from rlhf_cli.schema.data import TemplateName, template_problems
-from rlhf_cli.schema.options import IntOrAuto, Options, Unread, UnsetInt, distinct, opt, public, unread
+from rlhf_cli.schema.options import IntOrAuto, Options, UnsetInt, distinct, opt, public, unread
 
 OWN_MOMENTS = ("initial", "running")
 MOMENTS_HELP = (
@@ -103,7 +104,12 @@ class RewardSourceConfig(Options):
     rubric: str | None = opt(None, "judge: the grading criteria; null = correct, helpful, clear and harmless")
     rubric_column: str = opt("rubric", "judge: the column with a row's own criteria, which are added to rubric")
     use_reference: bool = opt(False, "judge: show it the row's reference answer")
-    show_reasoning: bool = opt(False, "judge: show it a response's reasoning, not only the final answer", before=True)
+    show_reasoning: bool | None = opt(
+        None,
+        "model, classifier, judge: it also reads the reasoning that starts a response; null = true, but false for a"
+        " judge",
+        before=True,
+    )
     mode: Literal["score", "rank"] = opt(
         "score",
         "judge: score = grade each response, as a reward from 0 to 1; rank = compare the responses to a prompt"
@@ -137,52 +143,8 @@ class RewardSourceConfig(Options):
     memory_limit: int = opt(1024, "code: MB of memory for a program, and for its tests", ge=64)
     workers: int | None = opt(None, "code: concurrent programs on each rank; null = the node's cores / its ranks", ge=1)
 
-    DEFAULTS_BY_TYPE = {"judge": {"timeout": 600.0}}  # a reasoning model may take minutes for a verdict
-    # The options that each type reads. Setting one on another type would have no effect, so it is rejected.
-    READ_BY = {
-        ("model", "classifier", "function"): ("path",),
-        ("model", "classifier"): (
-            "revision",
-            "label",
-            "measure",
-            "sees",
-            "template",
-            "max_length",
-            "dtype",
-            "trust_remote_code",
-            "processor_kwargs",
-        ),
-        ("model", "classifier", "judge", "http"): ("images",),
-        ("function",): (
-            "function",
-            "kwargs",
-            "convention",
-            "messages",
-            "include_prompt",
-            "tokenizer",
-            "responses_per_call",
-        ),
-        ("rouge", "math", "judge", "function"): ("reference",),
-        ("rouge",): ("rouge",),
-        ("http", "judge"): ("url", "headers_env", "timeout", "retries", "dry_run_request"),
-        ("judge",): (
-            "model",
-            "rubric",
-            "rubric_column",
-            "use_reference",
-            "show_reasoning",
-            "mode",
-            "opponents",
-            "prompt",
-            "temperature",
-            "max_tokens",
-            "reasoning_effort",
-            "parallel",
-            "price",
-        ),
-        ("code", "math"): ("time_limit",),
-        ("code",): ("sandbox", "partial_credit", "memory_limit", "workers"),
-    }
+    DEFAULTS_BY_TYPE = source_options.DEFAULTS_BY_TYPE
+    READ_BY = source_options.READ_BY
 
     @property
     def is_model(self) -> bool:
@@ -190,19 +152,9 @@ class RewardSourceConfig(Options):
 
     def check(self) -> Iterator[Problem]:
         yield from template_problems(self.template)
-        default = RewardSourceConfig()
-        if self.max_length == 2048:  # the default up to 0.5.0, which its configs hold for sources of every type
-            default.max_length = self.max_length
-        for types, options in self.READ_BY.items():
-            for option in options:
-                if self.type not in types and getattr(self, option) != getattr(default, option):
-                    yield Unread(option, f"is not read by type {self.type}; it belongs to {' and '.join(types)}")
+        yield from source_options.rejected_options(self)
         if self.type in ("model", "classifier") and not self.path:
             yield Problem("path", f"is required by type {self.type}: a run directory, model directory or Hub id")
-        if self.type in ("model", "classifier") and self.sees == "response":
-            yield from unread(self, ("images", "processor_kwargs"), "sees: dialogue")
-        elif self.type in ("model", "classifier") and self.images == "ignore":
-            yield from unread(self, ("processor_kwargs",), "images: read")
         if self.type == "classifier" and self.label is None:
             yield Problem("label", "is required by type classifier: the label to reward, by name or index")
         if self.type == "function" and not self.function:
@@ -235,12 +187,8 @@ class RewardSourceConfig(Options):
             )
         if not self.model:
             yield Problem("model", "is required by type judge: the model's name on the server")
-        if self.mode != "rank":
-            yield from unread(self, ("opponents", "prompt"), "mode: rank")
-        elif self.opponents is not None and self.opponents % 2:
+        if self.mode == "rank" and self.opponents is not None and self.opponents % 2:
             yield Problem("opponents", f"got {self.opponents}; allowed: an even number")
-        if not self.use_reference:
-            yield from unread(self, ("reference",), "use_reference: true")
         if self.mode == "rank" and self.prompt is not None:
             yield from self._check_prompt(self.prompt)
         yield from check_price(self.price)

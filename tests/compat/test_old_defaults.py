@@ -25,6 +25,8 @@ def differences(command, *more):
     """Option -> (then, now). An option that the release lacked is expected to have the value of its `before`."""
     stage, *words = command.replace("merge_lora", "merge-lora").split()
     then = dict(flatten(upgraded(STAGES[stage].config, RELEASED[command])))
+    for source in then.get("reward.sources", []):  # models read the reasoning, whatever was stored
+        source["show_reasoning"] |= source["type"] in ("model", "classifier")
     composed = compose_stage(stage, [*words, *more])
     assert composed.problems == []
     now = dict(flatten(upgraded(STAGES[stage].config, composed.values)))  # resets the same unread options
@@ -84,6 +86,7 @@ def test_assigning_the_option_after_composing_is_rejected():
 def test_a_stored_run_keeps_its_settings(tmp_path, stage, resume):
     command = f"{stage} {REWARD}"
     (tmp_path / "config.yaml").write_text(yaml.safe_dump(RELEASED[command]))
+    (tmp_path / "manifest.json").write_text(json.dumps({"stage": RELEASED[command]["stage"], "started_by": "0.5.0"}))
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     assert differences(command, f"run_dir={tmp_path}", f"resume={resume}").keys() <= {"run_dir", "resume"}
     assert differences(command, f"conf={tmp_path}") == {}

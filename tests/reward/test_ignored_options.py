@@ -1,6 +1,8 @@
 """Reward options that no source of a run reads are rejected or named in a warning."""
 
 import json
+from dataclasses import fields
+from typing import get_args
 
 import pytest
 import torch
@@ -8,8 +10,15 @@ import yaml
 
 from rlhf_cli.config.checks import request_warnings
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.data.rows import Message
 from rlhf_cli.reward import open_reward
+from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.shaping import Response, shape
+from rlhf_cli.reward.source import ScoredText
+from rlhf_cli.schema import RewardConfig, RewardSourceConfig, build, to_dict
+from rlhf_cli.schema.source_options import ignored_options
+from tests.support.http_server import Server, completion
+from tests.support.reward_models import write_decoder
 
 SERVER = "{type: http, url: 'http://localhost:1/score'}"
 MODEL = "{path: some/model}"
@@ -32,12 +41,17 @@ MODEL = "{path: some/model}"
         ("score", "{path: some/model, revision: v1}", [], []),
         ("score", "{path: ., revision: v1}", [], ["reward.sources[0].revision"]),
         ("ppo", "{type: function, function: a.b, tokenizer: some/model}", [], ["reward.sources[0].tokenizer"]),
+        ("ppo", "{type: function, function: a.b, sandbox: bwrap}", [], ["reward.sources[0].sandbox"]),
+        ("ppo", f"{MODEL}, {SERVER}", ["reward.sources.1.show_reasoning=false"], ["reward.sources[1].show_reasoning"]),
+        ("score", "{type: math, max_length: 2048, url: null}", [], ["reward.sources[0].max_length"]),
+        ("score", "{path: some/model, sees: response, images: read}", [], ["reward.sources[0].images"]),
+        ("score", "{path: some/model, show_reasoning: false}", [], []),
     ],
 )
 def test_an_option_that_no_source_reads_is_named(stage, sources, words, keys):
     composed = compose_stage(stage, [f"reward.sources=[{sources}]", *words])
     assert not composed.problems
-    assert [warning.key for warning in request_warnings(composed.config)] == keys
+    assert [warning.key for warning in request_warnings(composed.config, composed.origin.given)] == keys
 
 
 @pytest.mark.parametrize(
@@ -76,7 +90,50 @@ def length(prompts, responses):
     return [100.0 + len(response) for response in responses]
 
 
-@pytest.mark.parametrize("option", [{"normalize": True}, {"reference": "gold"}])
+@pytest.mark.parametrize("option", [{"normalize": True}, {"reference": "gold"}, {"timeout": 30}])
 def test_a_function_keeps_its_scores_and_warns(option, notice_handler):
     assert open_reward(length, **option).score(None, ["ab"]) == [102.0]
     assert f".{next(iter(option))}:" in notice_handler.notices[0].message
+
+
+def test_a_copy_of_a_stored_config_names_no_option_in_vain(tmp_path):
+    values = compose_stage("score", [f"reward.sources=[{MODEL}, {SERVER}]"]).values
+    (tmp_path / "copy.yaml").write_text(yaml.safe_dump(values))
+    composed = compose_stage("score", [f"conf={tmp_path}/copy.yaml"])
+    assert list(request_warnings(composed.config, composed.origin.given)) == []
+
+
+@pytest.mark.parametrize("kind", get_args(RewardSourceConfig.__annotations__["type"]))
+def test_every_option_is_read_by_a_source_or_named_in_a_warning(kind, tmp_path):
+    """This fails for a new option until the types that read it are listed in READ_BY, and only those."""
+    server = Server()
+    if kind == "judge":
+        server.answers = [completion("[[A]]")]
+    if kind in ("model", "classifier"):
+        write_decoder(tmp_path, labels=["bad", "good"])
+    model = {"path": str(tmp_path), "label": "good", "template": "hh"}
+    options = {
+        "model": model,
+        "classifier": model,
+        "function": {"function": f"{__name__}.length"},
+        "http": {"url": server.url},
+        "judge": {"url": server.url, "model": "m", "mode": "rank", "use_reference": True},
+        "code": {"sandbox": "none"},
+    }
+    config = build(RewardConfig, {"sources": [{"type": kind, **options.get(kind, {})}]})
+    names = {field.name for field in fields(RewardSourceConfig)}
+    warned = {name for name in names if list(ignored_options(config.sources, [{name: "any value"}]))}
+    read = {"held_out_only"}  # by the training loop, for every type
+    if kind in ("http", "judge"):
+        read.add("dry_run_request")  # by the dry run
+
+    class Recording(RewardSourceConfig):
+        def __getattribute__(self, name):
+            read.add(name)
+            return super().__getattribute__(name)
+
+    config.sources = [Recording(**to_dict(config.sources[0]))]
+    columns = {"reference": "1", "tests": "assert f() == 1"}
+    texts = [ScoredText((Message("user", "?"),), f"def f(): return {n}", columns, group=0) for n in (1, 2)]
+    open_rewards(config, torch.device("cpu")).score(texts)
+    assert names - read == warned

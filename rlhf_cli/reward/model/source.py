@@ -127,6 +127,8 @@ def inspect_model(config: RewardSourceConfig, key: str, normalize: bool) -> Rewa
     moments = _find_moments(config, found, architecture, labels, label) if normalize else None
     measure = "" if label is None else f", {config.measure} of {labels[label]}"
     sees = f"template {template.name}" if config.sees == "dialogue" else "sees the response alone"
+    if config.show_reasoning is False:
+        sees += ", without reasoning"
     if not normalize and getattr(architecture, "normalize_reward", False):
         sees += ", raw scores although it has normalize_reward: set reward.normalize=true for its mean and std"
     description = f"{config.path} ({'adapter' if found.base else kind}{measure}, {sees})"
@@ -335,6 +337,8 @@ class ModelSource:
                     f"reward source {self.name!r}: invalid Unicode (half a surrogate pair) in"
                     f" {describe_text(text, index)}; correct the row or remove it"
                 )
+        if self.config.show_reasoning is False:
+            texts = [text.without_reasoning() for text in texts]
         if self.config.sees == "response":
             texts = [replace(text, prompt="", token_ids=None) for text in texts]
         if self.config.images == "ignore":

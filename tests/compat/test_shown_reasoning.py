@@ -1,0 +1,51 @@
+"""The reward models of stored runs still read the reasoning, although their configs say `show_reasoning: false`."""
+
+from pathlib import Path
+
+import pytest
+
+from rlhf_cli import __version__
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import freeze, run_status
+from rlhf_cli.config.stored import read_stored
+from rlhf_cli.report.conditions import reward_sources
+from rlhf_cli.report.runs import read_run
+from rlhf_cli.store.manifest import update_manifest
+from tests.releases import read_json, unpack
+
+RUN = Path("runs/ppo")
+
+
+@pytest.fixture(params=["0.2.0", "0.6.0"])
+def command(request, tmp_path, monkeypatch):
+    """Return the overrides of a stored PPO run, whose sources are a reward model and a function."""
+    unpack(request.param, tmp_path)
+    monkeypatch.chdir(tmp_path)
+    return read_json(request.param, "commands.json")["ppo"][1:]
+
+
+def shown(values):
+    return [source["show_reasoning"] for source in values["reward"]["sources"]]
+
+
+def test_every_use_of_a_stored_reward_shows_the_reasoning(command):
+    for stage, words in (
+        ("ppo", command),
+        ("ppo", [*command, "run_dir=new"]),
+        ("ppo", [f"conf={RUN}/config.yaml"]),
+        ("ppo", [f"ppo.continue_from={RUN}"]),
+        ("evaluate", [f"reward.run={RUN}"]),
+    ):
+        assert shown(compose_stage(stage, words).values) == [True, False], words
+    assert run_status(RUN, compose_stage("ppo", [*command, "resume=redo"]).values, "redo").state == "finished"
+
+
+@pytest.mark.parametrize("show_reasoning", [True, False])
+def test_a_config_that_this_release_wrote_again_means_what_it_says(command, show_reasoning):
+    before = reward_sources(read_run(RUN, "ppo"))
+    values = read_stored(RUN)
+    values["reward"]["sources"][0]["show_reasoning"] = show_reasoning
+    freeze(RUN, values)
+    update_manifest(RUN, versions={"rlhf-cli": __version__})
+    assert shown(read_stored(RUN)) == [show_reasoning, False]
+    assert (reward_sources(read_run(RUN, "ppo")) == before) is show_reasoning
