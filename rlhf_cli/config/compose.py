@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.config.choices import Origin, started_at
+from rlhf_cli.config.deepspeed_file import changes_since
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import misplaced_value
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, split_unknown, unknown_options
@@ -160,7 +161,7 @@ def compose_stage(
             if config.resume == "redo" and not values["defaults_of"]:  # a changed command may choose otherwise
                 unchosen = {key: attrgetter(key)(config) for key in PROTECTED if key in stage.options}
                 values = with_options(values, unchosen | chosen)
-            notes += kept
+            notes += kept + changes_since(resumed, request.deepspeed_file, values)
             line = ""
             config, stored_unfit, unmet = collect(stage.config, values)
             unfit += [Problem(key, f"{message} (in {resumed / 'config.yaml'})") for key, message in stored_unfit]

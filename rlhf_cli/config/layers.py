@@ -62,6 +62,11 @@ class Layer(NamedTuple):
         return self.file.place(*candidates)
 
 
+def is_json_path(value: object) -> bool:
+    """Return whether a value of `deepspeed` names a file, as in transformers, and so stands for `deepspeed.json`."""
+    return isinstance(value, str) and value.rstrip("'\"").lower().endswith(".json")
+
+
 def not_a_stage(name: str) -> str:
     return f"is not a stage; {nearest(name, STAGES)}stages: {', '.join(STAGES)}"
 
@@ -143,6 +148,8 @@ def _typos(stage: StageInfo, layer: Layer) -> Iterator[Problem]:
 def _normalized(stage: StageInfo, layer: Layer, problems: list[Problem]) -> Layer:
     """Nest dotted keys, and put the section's alias under its name in the schema."""
     values = layer.values
+    if is_json_path(values.get("deepspeed")):
+        values = values | {"deepspeed": {"json": values["deepspeed"]}}
     try:
         plain = nested(stage.config, {key: value for key, value in values.items() if not _is_alias(stage, key)})
         renamed = {canonical(stage, key): value for key, value in values.items() if _is_alias(stage, key)}

@@ -155,7 +155,7 @@ def _apply(
         value = _unresolved_value(config, key)
         if value is ABSENT:
             problems.append(Problem(written, "cannot be deleted, since no file sets it"))
-        elif expected is not ANY_VALUE and not _is_same(value, expected):
+        elif expected is not ANY_VALUE and not is_same(value, expected):
             problems.append(Problem(written, f"is not {expected!r}, so it is not deleted; write ~{written}"))
         else:
             parent, _, name = key.rpartition(".")
@@ -232,7 +232,7 @@ def _unresolved_value(config: DictConfig, key: str) -> Any:
     return value
 
 
-def _is_same(value: object, typed: object) -> bool:
+def is_same(value: object, typed: object) -> bool:
     """A file's 1e-5 is still text here."""
     try:
         return value == typed or (isinstance(value, str) and float(value) == typed)

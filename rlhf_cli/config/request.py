@@ -15,6 +15,7 @@ from omegaconf.errors import OmegaConfBaseException
 from rlhf_cli.compat import old_defaults
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin
+from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers, listed_stages
 from rlhf_cli.config.merge import Merged, Sources, merge, serves_several_stages
@@ -54,6 +55,7 @@ class Request(NamedTuple):
     hydra: dict[str, str]
     origin: Origin
     notes: list[str]
+    deepspeed_file: Path | None
 
 
 def read_request(stage: StageInfo, arguments: list[str]) -> Request:
@@ -97,20 +99,28 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
     if stage in listed:
         words.problems = [with_owners_named(problem, arguments, stage, listed) for problem in words.problems]
 
+    name = None
+    if primary:
+        name = primary.path.parent.name if is_frozen else primary.path.stem
+    hydra = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
+    hydra |= {f"runtime.choices.{group}": option for group, option in files.choices.items()}
+    try:
+        layers, words, deepspeed_file, file_notes = expand_file(stage, layers, words, files.own_choices, hydra)
+    except ConfigError as error:
+        raise ConfigError(words.problems + problems + search.problems + error.problems) from None
+
     line = shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
     origin = _origin(stage, layers, words, files)._replace(line=line)
+    if deepspeed_file:  # a setting that was removed from it is not restored on resume
+        mark_given(origin.given, "deepspeed")
     own_layers = [layer for layer in layers if layer.file and not layer.file.is_shipped]
-    name = primary.path.stem if primary else None
     if primary and is_frozen:
-        name = primary.path.parent.name
         origin = origin._replace(repeated=primary.path.parent)
         own_layers = [layer for layer in own_layers if layer.file is not primary]
         layers = [_as_stored(stage, layer, files) if layer.file is primary else layer for layer in layers]
-    hydra = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
-    hydra |= {f"runtime.choices.{group}": option for group, option in files.choices.items()}
     problems += search.problems
-    notes = [f"{path} hides the shipped preset" for path in search.hiding_files()]
-    return Request(name, words, search.directories, layers, own_layers, problems, hydra, origin, notes)
+    notes = [f"{path} hides the shipped preset" for path in search.hiding_files()] + list(file_notes)
+    return Request(name, words, search.directories, layers, own_layers, problems, hydra, origin, notes, deepspeed_file)
 
 
 def owners_in(stage_name: str, arguments: list[str]) -> dict[str, str]:

@@ -14,7 +14,7 @@ from hydra.core.override_parser.types import Override
 from hydra.errors import HydraException
 
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
-from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, not_a_stage
+from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, is_json_path, not_a_stage
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.config.recipes import default_choices, options
 from rlhf_cli.config.search_path import SearchPath
@@ -87,6 +87,7 @@ def _read(
         key = dotted
         if is_deletion and key.rpartition(".")[2].lstrip("-").isdecimal():
             return Problem(key, "an entry cannot be deleted, as in Hydra; give the list without it")
+    key = _with_deepspeed_file(key, text, parsed)
     name = canonical(stage, key)
     hint = _type_of(stage, name)
     is_section = name == VARS or _is_section(stage, name)
@@ -120,6 +121,15 @@ def _read(
     if prefix:
         parsed.added |= values.keys()
     return None
+
+
+def _with_deepspeed_file(key: str, text: str, parsed: Words) -> str:
+    """Return the key that `deepspeed=FILE.json` stands for. A choice of the group takes back an earlier file."""
+    if key != "deepspeed" or text.startswith("{"):
+        return key
+    if isinstance(parsed.written.get("deepspeed.json"), str):
+        del parsed.written["deepspeed.json"]
+    return "deepspeed.json" if is_json_path(text) else key
 
 
 def _read_for_stage(
@@ -214,7 +224,7 @@ def _parse(key: str, text: str | None, hint: str) -> Override:
     parser = _parser()
     if text is None:
         return parser.parse_override(key)
-    is_text = ("str" in hint or "FunctionName" in hint) and not hint.startswith("dict")
+    is_text = ("str" in hint or "FunctionName" in hint) and (not hint.startswith("dict") or is_json_path(text))
     try:
         override = parser.parse_override(f"{key}={with_quoted_paths(text)}")
     except HydraException:

@@ -80,6 +80,8 @@ def _unsetting(search: Search, requested: TrainingConfig) -> Iterator[Change]:
         elif key == DEEPSPEED:
             own = overrides.own_zero_settings(requested.deepspeed)
             shown = {key: AUTO} | ({"deepspeed.json.zero_optimization.stage": AUTO} if "stage" in own else {})
+            if requested.deepspeed.is_from_file:  # a group would replace the file, and the options that it sets
+                del shown[key]
             if not any("offload" in name for name in own):  # which would keep the stage fixed
                 yield Change(shown, (key,))
         else:

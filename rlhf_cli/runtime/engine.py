@@ -28,7 +28,7 @@ from torch import nn
 from transformers.core_model_loading import Transpose
 
 from rlhf_cli.errors import ConfigError, ModelError, Problem
-from rlhf_cli.models.architecture import tower_parameters
+from rlhf_cli.models.architecture import hidden_size, tower_parameters
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.lora import shared_copy
 from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_in_place
@@ -40,6 +40,7 @@ from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
 from rlhf_cli.runtime.host_memory import release_freed_memory
 from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.schema import DeepspeedConfig, OptimConfig
+from rlhf_cli.schema.options import AUTO
 
 # Trained parameters from which returning freed memory at each optimizer step costs little time beside the step itself.
 LARGE_ON_CPU = 64_000_000
@@ -177,6 +178,9 @@ def make_engine(
         raise ModelError(f"model.dtype: fp16 does not run on this {ranks.device.type}; use bf16 or fp32")
     prepare_deepspeed()
     config = ds_config(deepspeed, dtype, optim.max_grad_norm)
+    if automatic := [key for key, value in config["zero_optimization"].items() if value == AUTO]:
+        sized = deepspeed.sized_zero(hidden_size(model))
+        config["zero_optimization"] |= {key: sized[key] for key in automatic}
     # By default ZeRO-3 gathers some MoE blocks as a whole, which fails in the backward pass if their input needs no
     # gradient. Stacked experts do not need it: every rank calls the same modules.
     config["zero_optimization"].setdefault("leaf_module", {"classes": []})

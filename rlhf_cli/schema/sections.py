@@ -127,13 +127,16 @@ def mapping(value: Any) -> dict[str, Any]:
 
 @dataclass
 class DeepspeedConfig(Options):
-    name: str = opt("zero2", "name of the selected group: auto zero0 zero1 zero2 zero3 zero2_offload zero3_offload")
+    name: str = opt(
+        "zero2", "name of the selected group: auto zero0 zero1 zero2 zero3 zero2_offload zero3_offload; or file"
+    )
     json: dict[str, Any] = opt(
         {},
-        "settings passed through to DeepSpeed; batch sizes, accumulation, precision, optimizer,"
-        " scheduler and clipping are derived",
+        "the path of a DeepSpeed JSON file, or settings to pass through to DeepSpeed, other than batch sizes,"
+        " accumulation, precision, optimizer, scheduler and clipping",
     )
 
+    FILE = "file"  # the name of settings that were read from a JSON file
     OWNED = (
         "train_batch_size", "train_micro_batch_size_per_gpu", "gradient_accumulation_steps", "optimizer", "scheduler",
         "bf16", "fp16", "gradient_clipping", "managed_gradient_accumulation", "data_types", "prescale_gradients",
@@ -157,9 +160,22 @@ class DeepspeedConfig(Options):
         return stage if stage in (0, 1, 2, 3) else 0
 
     @property
+    def is_from_file(self) -> bool:
+        return self.name == self.FILE
+
+    @property
     def is_unset(self) -> bool:
         """Whether the memory plan chooses the stage and the offloading."""
         return self.zero.get("stage") == AUTO and not any("offload" in key for key in self.zero)
+
+    def sized_zero(self, hidden_size: int) -> dict[str, Any]:
+        """Return the settings of ZeRO, with the numbers that transformers uses for sizes that are "auto"."""
+        sizes = {
+            "reduce_bucket_size": hidden_size**2,
+            "stage3_prefetch_bucket_size": int(0.9 * hidden_size**2),
+            "stage3_param_persistence_threshold": 10 * hidden_size,
+        }
+        return self.zero | {key: size for key, size in sizes.items() if self.zero.get(key) == AUTO}
 
     def offloads(self, what: Literal["optimizer", "param"]) -> bool:
         """Whether these live in host memory."""
@@ -168,7 +184,9 @@ class DeepspeedConfig(Options):
     def check(self) -> Iterator[Problem]:
         for key in self.OWNED:
             if key in self.json:
-                yield Problem(f"json.{key}", "is derived from model, optim and train; remove it")
+                yield Problem(
+                    f"json.{key}", "is derived from model, optim and train; remove it, or give a JSON file's path"
+                )
         place, stage = "json.zero_optimization", self.zero.get("stage", 0)
         if stage not in (0, 1, 2, 3, AUTO):
             yield Problem(f"{place}.stage", f"is {stage!r}; allowed: 0, 1, 2, 3, auto")

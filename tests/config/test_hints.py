@@ -78,7 +78,7 @@ sft lora=r8 -> lora=r16 lora.r=8
 sft lora=true -> use lora=r16
 sft lora.rank=8 -> use lora=r16 lora.r=8
 sft lora=qlora lora.rank=8 -> use lora.r=8
-sft deepspeed=ds_z3_offload_config.json -> deepspeed=zero3_offload
+sft deepspeed=ds_z3_offload -> deepspeed=zero3_offload
 sft val_size=0.1 -> data.validation_split_percentage=10
 sft data.val_split=0.1 -> data.validation_split_percentage=10
 sft validation_split=dev -> data.eval_split=dev
@@ -150,7 +150,7 @@ VALUES = ["2", "0.5", None, "org/name"]
 # Values that only one rule understands.
 SPECIAL = {
     "dtype": "bfloat16",
-    "deepspeed": "zero3.json",
+    "deepspeed": "stage3",
     "finetuning_type": "freeze",
     "generation": "vllm",
     "importance_sampling_level": "sequence",

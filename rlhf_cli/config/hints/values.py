@@ -285,15 +285,15 @@ def warmup(request: Request) -> Advice | None:
 
 
 def zero(request: Request) -> Advice | None:
-    """A ZeRO stage, or the name of a DeepSpeed or Accelerate config that contains one."""
+    """A ZeRO stage, a DeepSpeed file, or the name of an Accelerate config that contains a stage."""
     if "deepspeed" not in request.command.groups:
         return None
     value = (request.value or "").lower()
+    if value.endswith(".json"):
+        return Advice({"deepspeed": str(request.value)})
     stage = re.search(r"(?:^|zero|stage|_z)[_-]?([0-3])(?!\d)", value)
     if stage is None:
-        return Advice(
-            {"deepspeed": UNKNOWN}, "it takes a ZeRO stage such as zero3; other settings go in deepspeed.json"
-        )
+        return Advice({"deepspeed": UNKNOWN}, "it takes a ZeRO stage such as zero3, or the path of a JSON file")
     offload = "_offload" if "offload" in value and stage[1] in "23" else ""
     return Advice({"deepspeed": f"zero{stage[1]}{offload}"})
 

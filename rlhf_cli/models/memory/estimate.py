@@ -178,7 +178,7 @@ def _state(
     def share(count: int) -> int:
         return -(-count // world_size)
 
-    bucket = deepspeed.zero.get("reduce_bucket_size", DEFAULT_BUCKET)
+    bucket = deepspeed.sized_zero(architecture.hidden_size(shell)).get("reduce_bucket_size", DEFAULT_BUCKET)
     weights = w * total
     if model.quantization == "nf4":
         weights -= nf4_saving(shell, dtype)

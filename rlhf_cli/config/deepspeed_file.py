@@ -1,0 +1,150 @@
+"""Replace the path in `deepspeed.json=FILE` by layers with the file's content, which is what a run then stores."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import replace
+from datetime import datetime
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from rlhf_cli.artifacts import near
+from rlhf_cli.config.deepspeed_settings import Translation, translate
+from rlhf_cli.config.layers import Layer
+from rlhf_cli.config.merge import is_same, merge
+from rlhf_cli.config.search_path import ConfigFile
+from rlhf_cli.config.stored import read_stored
+from rlhf_cli.config.words import Words
+from rlhf_cli.data.rows import is_too_deep
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.schema import DeepspeedConfig, StageInfo, flatten
+from rlhf_cli.schema.options import nested
+from rlhf_cli.schema.sections import mapping
+
+SECTION = "deepspeed"
+OPTION = "deepspeed.json"
+
+
+class Expanded(NamedTuple):
+    """The layers and words of a request without the path. `path` is None if no file is in effect."""
+
+    layers: list[Layer]
+    words: Words
+    path: Path | None = None
+    notes: tuple[str, ...] = ()
+
+
+def expand_file(
+    stage: StageInfo, layers: list[Layer], words: Words, own_groups: Collection[str], hydra: Mapping[str, str]
+) -> Expanded:
+    """Read the last DeepSpeed file that a request names. Like a choice of the group, it replaces earlier ones.
+
+    Args:
+        own_groups: The groups whose choice the user named.
+        hydra: The values of `${hydra:KEY}`.
+
+    Raises:
+        ConfigError: The file cannot be read or used.
+    """
+    values = [*(mapping(layer.values.get(SECTION)).get("json") for layer in layers), words.written.get(OPTION)]
+    positions = [position for position, value in enumerate(values) if isinstance(value, str) and value != "???"]
+    if not positions or OPTION not in stage.options:
+        return Expanded(layers, words)
+    position = positions[-1]
+    earlier = [_without_section(layer) for layer in layers[: position + 1]]
+    later = layers[position + 1 :]
+    if any(_group_of(layer) == SECTION for layer in later):
+        return Expanded([*earlier, *later], words)
+    other_words = replace(words, written=dict(words.written))
+    if position == len(layers):
+        del other_words.written[OPTION]
+    name = _resolved(str(values[position]), stage, [*earlier, *later], other_words, hydra)
+    if not isinstance(name, str):  # a reference to a mapping, or one whose failure is reported later
+        return Expanded(layers, words)
+
+    # With its folder, a file named deepspeed.json cannot be mistaken for the option in a message.
+    file = ConfigFile(Path(name).expanduser().absolute())
+    translation = _read(file.path)
+    _drop_unused_options(stage, translation, _own_values(layers, words, own_groups))
+    section = Layer({SECTION: {"name": DeepspeedConfig.FILE, "json": translation.json}}, file)
+    options = Layer(nested(stage.config, translation.options), file)
+    return Expanded([*earlier, section, *later, options], other_words, file.path, tuple(_notes(file.path, translation)))
+
+
+def changes_since(run_dir: Path, path: Path | None, values: Mapping[str, Any]) -> list[str]:
+    """Return a note if a file gives a resumed run other settings for DeepSpeed than it has stored."""
+    if path is None:
+        return []
+    stored = dict(flatten(mapping(mapping(read_stored(run_dir).get(SECTION)).get("json"))))
+    current = dict(flatten(values[SECTION]["json"]))
+    keys = [key for key in stored | current if stored.get(key) != current.get(key)]
+    changes = ", ".join(f"{key}: {stored.get(key, 'unset')} -> {current.get(key, 'unset')}" for key in keys)
+    return [f"{path} differs from the stored settings of {run_dir} ({changes})"] if keys else []
+
+
+def _without_section(layer: Layer) -> Layer:
+    values = {name: value for name, value in layer.values.items() if name != SECTION}
+    return layer._replace(values=values) if _group_of(layer) != SECTION else Layer(values, is_preset=True)
+
+
+def _group_of(layer: Layer) -> str:
+    return (layer.preset_name or "").partition("/")[0]
+
+
+def _resolved(text: str, stage: StageInfo, layers: list[Layer], words: Words, hydra: Mapping[str, str]) -> object:
+    if "${" not in text:
+        return text
+    return merge(stage, [*layers, Layer({"file": text})], words, hydra, datetime.now()).values.get("file")
+
+
+def _read(path: Path) -> Translation:
+    if not path.is_file():
+        raise ConfigError(Problem(OPTION, f"there is no file {path}{near(path)}"))
+    try:
+        content = json.loads(path.read_bytes(), object_pairs_hook=_without_repeats)
+    except (OSError, ValueError, RecursionError) as error:
+        raise ConfigError(Problem(OPTION, f"{path} cannot be read as JSON: {error}")) from None
+    if not isinstance(content, dict) or is_too_deep(content):
+        raise ConfigError(Problem(OPTION, f"{path} must hold one object of DeepSpeed's settings"))
+    translation = translate(content)
+    if translation.errors:
+        raise ConfigError([Problem(OPTION, f"{message} (in {path})") for message in translation.errors])
+    return translation
+
+
+def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    for key, count in Counter(key for key, _ in pairs).items():
+        if count > 1:
+            raise ValueError(f"{key!r} is set {count} times")
+    return dict(pairs)
+
+
+def _own_values(layers: list[Layer], words: Words, own_groups: Collection[str]) -> dict[str, Any]:
+    """Return the values of the command line, of the user's files, and of the presets that the user chose."""
+    values: dict[str, Any] = {}
+    for layer in layers:
+        if _group_of(layer) in own_groups or (layer.file and not layer.file.is_shipped):
+            values |= flatten(layer.values)
+    return values | words.written
+
+
+def _drop_unused_options(stage: StageInfo, translation: Translation, own: Mapping[str, Any]) -> None:
+    """Take out the options that the stage lacks or that the user sets, and name those whose value is lost."""
+    for key, value in list(translation.options.items()):
+        if key in stage.options and key not in own:
+            continue
+        del translation.options[key]
+        if key not in stage.options:
+            translation.unapplied[f"{key}={value}"] = f"`rlhf {stage.name}` has no such option"
+        elif not is_same(own[key], value):
+            translation.unapplied[f"{key}={value}"] = f"your own value {own[key]} takes precedence"
+
+
+def _notes(path: Path, translation: Translation) -> Iterator[str]:
+    if translation.options:
+        yield f"{path} sets {', '.join(f'{key}={value}' for key, value in translation.options.items())}"
+    for reason in dict.fromkeys(translation.unapplied.values()):
+        settings = ", ".join(key for key, own in translation.unapplied.items() if own == reason)
+        yield f"{path}: not applied: {settings} ({reason})"
