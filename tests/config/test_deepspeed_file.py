@@ -1,0 +1,182 @@
+"""A DeepSpeed JSON file: the ways to name it, the options that it sets, resuming, and training with it."""
+
+import json
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.hints.flags import explain
+from rlhf_cli.config.owners import option_owners
+from rlhf_cli.config.run_dir import run_status
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.plan.overrides import unset_options
+from rlhf_cli.runtime.engine import make_engine, param_groups
+from rlhf_cli.schema import STAGES, DeepspeedConfig, OptimConfig, flatten
+from rlhf_cli.stage_prefix import with_stage
+from tests.support.ppo_models import write_policy_run
+from tests.support.stage_cases import words, words_from, write_dialogues
+from tests.support.tiny_models import tiny_model
+
+RUN = "tests.support.stage_cases:run_sft"
+ZERO = {"zero_optimization": {"stage": 2, "offload_optimizer": {"device": "cpu"}}}
+SIZES = ("reduce_bucket_size", "stage3_prefetch_bucket_size", "stage3_param_persistence_threshold")
+ZERO3 = {"zero_optimization": {"stage": 3, **dict.fromkeys(SIZES, "auto")}}
+
+
+@pytest.fixture(autouse=True)
+def in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def compose(content, line="deepspeed=ds.json", stage="sft"):
+    Path("ds.json").write_text(content if isinstance(content, str) else json.dumps(content))
+    composed = compose_stage(stage, line.split())
+    if problems := composed.problems + [problem for problem in composed.unmet if "deepspeed" in problem.key]:
+        raise ConfigError(problems)
+    return composed
+
+
+@pytest.mark.parametrize(
+    ("line", "yaml"),
+    [
+        ("deepspeed.json=ds.json", ""),
+        ("deepspeed=zero3 deepspeed=./ds.json", ""),
+        ("deepspeed=ds.json defaults_of=0.5.0", ""),
+        ("stages.sft.deepspeed=ds.json stages.rm.deepspeed=other.json", "stages: {sft: {}, rm: {}}"),
+        ("deepspeed=ds.json", "deepspeed: other.json"),
+        ("", "deepspeed.json: ds.json"),
+        ("", "stages: {sft: {deepspeed: ds.json}, rm: {deepspeed: other.json}}"),
+        ("vars.name=ds", "{vars: {name: other}, deepspeed: '${vars.name}.json'}"),
+    ],
+)
+def test_the_file_replaces_the_group_and_binds_the_plan(line, yaml):
+    Path("mine.yaml").write_text(yaml)
+    config = compose(ZERO, f"conf=mine.yaml {line}").config
+    assert config.deepspeed.json == ZERO
+    assert "deepspeed" not in unset_options(config)
+
+
+def test_later_words_override_the_file():
+    Path("mine.yaml").write_text("deepspeed: ds.json")
+    for naming in ("conf=mine.yaml", "deepspeed=ds.json"):
+        assert compose(ZERO, f"{naming} deepspeed=zero1").config.deepspeed.zero == {"stage": 1}
+        changed = compose(ZERO, f"{naming} deepspeed.json.zero_optimization.stage=3").config.deepspeed
+        assert changed.zero == ZERO["zero_optimization"] | {"stage": 3}
+
+
+def test_the_flag_of_transformers_is_answered_with_the_file():
+    assert "rlhf sft deepspeed=Zero3.json" in "\n".join(explain("sft", ["--deepspeed", "Zero3.json"], []))
+
+
+@pytest.mark.parametrize(
+    ("content", "expected"),
+    [
+        ({"bf16": {"enabled": "auto"}, "train_batch_size": "auto", "optimizer": {"params": {"lr": "auto"}}}, {}),
+        ({"fp16": {"enabled": False, "loss_scale": 128}, "_comment": "mine"}, {}),
+        ({"bf16": {"enabled": True}, "gradient_clipping": 0}, {"model.dtype": "bf16", "optim.max_grad_norm": 0}),
+        ({"bf16": {"enabled": False}}, {"model.dtype": "fp32"}),
+        (
+            {"train_batch_size": 12, "train_micro_batch_size_per_gpu": 3, "gradient_accumulation_steps": 4},
+            {"train.global_batch_size": 12, "train.micro_batch_size": 3},
+        ),
+        (
+            {"optimizer": {"type": "Adam", "params": {"lr": 0.5, "betas": [0.1, 0.2], "eps": 0.3, "weight_decay": 2}}},
+            {"optim.lr": 0.5, "optim.betas": [0.1, 0.2], "optim.eps": 0.3, "optim.weight_decay": 2},
+        ),
+        (
+            {"scheduler": {"type": "WarmupDecayLR", "params": {"warmup_num_steps": 7, "warmup_type": "linear"}}},
+            {"optim.schedule": "linear", "optim.min_warmup_steps": 7, "optim.warmup_ratio": 1e-9},
+        ),
+    ],
+)
+def test_numbers_become_options_and_auto_changes_nothing(content, expected):
+    composed = compose(content)
+    defaults = dict(flatten(compose_stage("sft", ["deepspeed=zero0"]).values))
+    changed = {key: value for key, value in flatten(composed.values) if value != defaults[key]}
+    assert changed == expected | {"deepspeed.name": "file"}
+    assert "not applied" not in str(composed.notes)
+
+
+def test_other_names_of_zero_settings_reach_the_plan():
+    given = {"stage": 3, "cpu_offload": True, "offload_param": {"device": "none"}, "max_reuse_distance": 0}
+    zero = compose({"zero_optimization": given}).config.deepspeed.zero
+    assert zero == {"stage": 3, "offload_optimizer": {"device": "cpu"}, "stage3_max_reuse_distance": 0}
+
+
+def test_every_setting_that_is_not_applied_is_named():
+    content = {
+        "zero_optimization": {"stage": 1, "overlap_comm": True, "offload_param": {"device": "cpu"}},
+        "scheduler": {"type": "WarmupLR", "params": {"warmup_max_lr": 0.5}},
+        "fp16": {"loss_scale": 128},
+        "train_batch_size": 12,
+        "gradient_accumulation_steps": 4,
+        "gradient_cliping": 2,
+    }
+    composed = compose(content, "optim.lr=0.1 deepspeed=ds.json", "grpo")
+    assert (composed.config.optim.lr, composed.config.deepspeed.zero) == (0.1, {"stage": 1})
+    notes = " ".join(note for note in composed.notes if "not applied" in note)
+    names = "overlap_comm offload_param warmup_type lr=0.5 loss_scale batch_size=12 accumulation_steps gradient_cliping"
+    assert [name for name in names.split() if name not in notes] == []
+
+
+@pytest.mark.parametrize(
+    ("content", "problem"),
+    [
+        ('{"bf16": {},\n oops}', "line 2"),
+        ('{"bf16": {}, "bf16": {}}', "'bf16' is set 2 times"),
+        ([], "one object"),
+        ({"optimizer": {"type": "Lamb"}}, "Lamb"),
+        ({"scheduler": {"type": "OneCycle"}}, "OneCycle"),
+        ({"bf16": {"enabled": True}, "fp16": {"enabled": True}}, "both"),
+        ({"bf16": {"enabled": "false"}}, "'false'"),
+        ({"gradient_clipping": -1}, "max_grad_norm"),
+        ({"zero_optimization": {"stage": 3, "offload_param": {"device": "nvme"}}}, "nvme"),
+    ],
+)
+def test_an_unusable_file_is_rejected(content, problem):
+    with pytest.raises(ConfigError, match=problem) as caught:
+        compose(content)
+    assert "ds.json" in str(caught.value)
+
+
+def test_a_file_named_like_the_option_gets_no_stage_prefix(tmp_path):
+    with pytest.raises(ConfigError) as caught:
+        compose_stage("sft", ["deepspeed=deepspeed.json"])
+    message = with_stage(str(caught.value), option_owners(STAGES["sft"]))
+    assert f"stages.sft.deepspeed.json: there is no file {tmp_path}/deepspeed.json" in message
+
+
+@pytest.mark.distributed
+def test_automatic_sizes_follow_the_hidden_size(ranks):
+    model = tiny_model()
+    width = model.config.hidden_size
+    engine = make_engine(
+        model, param_groups(model, 0), OptimConfig(), DeepspeedConfig(json=ZERO3), torch.float32, ranks
+    )
+    assert engine.inner.zero_reduce_bucket_size() == width * width
+    assert engine.inner.zero_prefetch_bucket_size() == 9 * width * width // 10
+    assert engine.inner.zero_param_persistence_threshold() == 10 * width
+
+
+@pytest.mark.distributed
+def test_a_run_equals_one_with_options_and_notices_an_edited_file(train, tmp_path):
+    options = words(write_dialogues(tmp_path / "rows.jsonl"), train__max_steps=3, optim__eps=0.01)
+    options = words_from(write_policy_run(tmp_path / "policy"), options)
+    content = ZERO3 | {"gradient_clipping": 0.1}
+    compose(content)
+    run_dir = train("file", [*options, f"deepspeed={tmp_path}/ds.json"], 2)
+    plain = train("plain", [*options, "optim.max_grad_norm=0.1"])
+    torch.testing.assert_close(*(load_file(run / "model/model.safetensors") for run in (run_dir, plain)))
+
+    again = "run_dir=file deepspeed=ds.json"
+    assert "differs" not in str(compose(content, again).notes)
+    assert compose("unread", "run_dir=file").config.deepspeed.json == ZERO3
+    assert compose(ZERO, "conf=file/config.yaml deepspeed=ds.json").config.deepspeed.json == ZERO
+    edited = compose(content | ZERO, again)
+    assert edited.config.deepspeed.json == ZERO
+    assert "stage: 3 -> 2" in str(edited.notes)
+    with pytest.raises(ConfigError, match="max_grad_norm"):
+        run_status(run_dir, compose(content | {"gradient_clipping": 0.2}, again).values, "auto", str)
