@@ -1,7 +1,9 @@
 #!/usr/bin/env bash
-# Install into .venv (or the active environment) and run the checks of CI: format, lint, the manual, types, tests.
-# Arguments go to pytest: scripts/test.sh -k resume
-# With --quick as the first argument: only format, lint and the tests in tests/quick.txt, in about a minute.
+# Install into .venv (or the active environment) and run the checks. CI runs the first two commands.
+#   scripts/test.sh           format, lint, the manual, types, the tests without ranks, and tests/core_runs.txt
+#   scripts/test.sh --slow    the remaining tests
+#   scripts/test.sh --quick   format, lint and the tests in tests/quick.txt, in about a minute
+# Other arguments go to pytest. A selection, as in `scripts/test.sh -k resume`, also finds slow tests.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source scripts/setup.sh
@@ -9,9 +11,14 @@ setup test
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
 # With PYTHONDONTWRITEBYTECODE, as in many containers, each of hundreds of processes would compile the package again.
 python -m compileall -q -j 0 rlhf_cli tests
+pytest=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
+exhaustive="not run: the tests marked 'exhaustive' (scripts/release_check.sh exhaustive)"
+if [[ "${1:-}" == --slow ]]; then
+    echo "$exhaustive"
+    exec "${pytest[@]}" -m 'not exhaustive and slow_tier' "${@:2}"
+fi
 ruff check .
 ruff format --check .
-pytest=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
 if [[ "${1:-}" == --quick ]]; then
     mapfile -t paths < <(grep '^tests/' tests/quick.txt)
     exec "${pytest[@]}" -m 'not exhaustive and not slow and not distributed' "${paths[@]}" "${@:2}"
@@ -24,8 +31,17 @@ fi
 exec 3< <(mypy 2>&1)
 mypy_pid=$!
 status=0
-echo "tests marked 'exhaustive' are left to: scripts/release_check.sh exhaustive"
-"${pytest[@]}" -m 'not exhaustive' "$@" 3<&- || status=$?
+marks='not exhaustive and not slow_tier'
+for argument in "$@"; do
+    if [[ "$argument" =~ ^(-[qvxs]*[km]|--lf$|--last-failed$|--cov) || -e "${argument%%::*}" ]]; then
+        marks='not exhaustive'
+    fi
+done
+"${pytest[@]}" -m "$marks" "$@" 3<&- || status=$?
 cat <&3
+if [[ "$marks" == *slow_tier ]]; then
+    echo "not run: the slow tests, and those with ranks outside tests/core_runs.txt (scripts/test.sh --slow)"
+fi
+echo "$exhaustive"
 wait "$mypy_pid"
 exit "$status"

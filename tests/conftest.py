@@ -15,6 +15,7 @@ import pytest
 
 from rlhf_cli import notices
 from tests.support.ranks import GC_THRESHOLD, Pools, run_job
+from tests.support.tiers import is_in_slow_tier
 
 # A shell's background job ignores Ctrl-C, and so would every program that a test starts and stops with it.
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -38,6 +39,10 @@ def notice_handler() -> notices.Handler:
     """A new handler for each test, since a process prints a notice only once. `.notices` lists what it was given."""
     notices.install(notices.Handler())
     return notices.handler
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "slow_tier: left to scripts/test.sh --slow; set by tests/support/tiers.py")
 
 
 def pytest_collection_finish() -> None:
@@ -108,8 +113,10 @@ def quick_rank(forked_rank: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tests.support.ranks._be_only_rank", be_quick_rank)
 
 
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark as `exhaustive` the cases whose ids match a pattern of `exhaustive_cases`."""
+def pytest_itemcollected(item: pytest.Function) -> None:
+    """Mark the tests of the slow tier, and as `exhaustive` the cases whose ids match `exhaustive_cases`."""
+    if is_in_slow_tier(item):
+        item.add_marker("slow_tier")
     for mark in list(item.iter_markers("exhaustive_cases")):
         if any(fnmatchcase(item.callspec.id, pattern) for pattern in mark.args):
             item.add_marker("exhaustive")

@@ -39,4 +39,5 @@ jobs:
           python -m venv .venv
           index="$(python -c 'from rlhf_cli.install.system import TORCH_INDEX; print(TORCH_INDEX)')"
           .venv/bin/pip install --index-url "$index/cpu" "$(grep '^torch==' scripts/tested-versions.txt)"
-      - run: .ci/run
+      - name: Run scripts/test.sh and scripts/test.sh --slow
+        run: .ci/run
