@@ -1,4 +1,12 @@
 # Sourced by the scripts that need a virtual environment with the package in it.
+
+# Debian builds its Python with profile-guided optimization, which pyenv does not; small runs mostly execute Python code.
+system_python_is_faster() {
+    ! "$1" -c 'import sys, sysconfig; sys.exit("--enable-optimizations" not in sysconfig.get_config_var("CONFIG_ARGS"))' &&
+        dpkg -s python3-venv python3-dev >/dev/null 2>&1 &&
+        /usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'
+}
+
 # setup EXTRA...   installs the package from this checkout with the named extras, unless that is done already.
 setup() {
     local root extras stamp want python options versions index packages torch
@@ -16,7 +24,12 @@ setup() {
             echo "creating $root/.venv"
             options=(--clear)
             # A torch that is installed already (a GPU image, say) is used instead of a second one.
-            if "$python" -c 'import torch' 2>/dev/null; then options+=(--system-site-packages); fi
+            if "$python" -c 'import torch' 2>/dev/null; then
+                options+=(--system-site-packages)
+            elif system_python_is_faster "$python"; then
+                python=/usr/bin/python3
+                echo "using $python; to use another Python, activate an environment of your own first"
+            fi
             "$python" -m venv "${options[@]}" "$root/.venv" || return 1
         fi
         # shellcheck disable=SC1091
