@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import codecs
+import copy
 import ctypes
 import hashlib
 import json
@@ -13,6 +14,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -216,13 +218,19 @@ def read_yaml(path: Path) -> Any:
 def parse_yaml(text: str, path: Path) -> Any:
     """Like `read_yaml`, for text that was taken from `path`."""
     try:
-        return yaml.load(text, _PlainLoader)
+        return copy.deepcopy(_loaded_yaml(text))
     except RecursionError:
         raise DataError(f"{path} is nested too deeply") from None
     except (yaml.YAMLError, ValueError) as error:  # ValueError: 1:99:99, numbers of thousands of digits
         where = getattr(error, "problem_mark", None)
         line = f":{where.line + 1}" if where else ""
         raise DataError(f"{path}{line} is not valid YAML: {getattr(error, 'problem', None) or error}") from None
+
+
+@lru_cache(maxsize=256)
+def _loaded_yaml(text: str) -> Any:
+    """Parse each text once, since a command reads the same presets and stored configs many times."""
+    return yaml.load(text, _PlainLoader)
 
 
 class _PlainLoader(yaml.SafeLoader):
