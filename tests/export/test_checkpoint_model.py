@@ -92,7 +92,7 @@ def test_supervised_checkpoints(stage, options, policy, pairs, run_on_ranks, tmp
         words = [*stage_cases.words_from(policy, words), *options]
     for steps in (1, 2):
         overrides = [*words, *SHORT, f"train.max_steps={steps}", "train.eval_every=1", "data.limit=32"]
-        overrides += ["data.validation_split_percentage=25", *(["rm.result=last"] if stage == "rm" else [])]
+        overrides += ["data.validation_split_percentage=12.5", *(["rm.result=last"] if stage == "rm" else [])]
         run_on_ranks(1, f"tests.support.stage_cases:run_{stage}", run_dir=f"{tmp_path}/{steps}", overrides=overrides)
     assert_same_model(tmp_path / "2" / FIRST, tmp_path / "1")
 
@@ -100,7 +100,7 @@ def test_supervised_checkpoints(stage, options, policy, pairs, run_on_ranks, tmp
 @pytest.mark.parametrize("options", [LORA, ["ppo.ema=0.5"]], ids=["lora", "average"])
 def test_policy_checkpoints(options, run_on_ranks, tmp_path):
     small = ["ppo.num_iterations=1", "ppo.rollout_batch_size=8", "generation.max_new_tokens=3", "train.save_every=1"]
-    Runs("ppo", tmp_path, run_on_ranks).run(tmp_path / "run", *small, *options)
+    Runs("ppo", tmp_path, run_on_ranks, num_held_out=4).run(tmp_path / "run", *small, *options)
     assert_same_model(tmp_path / "run" / FIRST, tmp_path / "run")
 
 
@@ -115,7 +115,7 @@ def test_an_old_layout_keeps_its_template_for_images_without_the_data(run_on_ran
 
 @pytest.mark.distributed
 def test_a_sharded_run_with_an_edited_reward(run_on_ranks, tmp_path):
-    runs = Runs("ppo", tmp_path, run_on_ranks)
+    runs = Runs("ppo", tmp_path, run_on_ranks, num_held_out=4)
     run_dir = tmp_path / "run"
     words = [*ZERO3, "method=grpo", "ppo.num_iterations=2", "ppo.rollout_batch_size=8", "ppo.samples_per_prompt=4"]
     words += ["ppo.ppo_epochs=1", "ppo.num_mini_batches=1", "generation.max_new_tokens=3", "train.save_every=1"]

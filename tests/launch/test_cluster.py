@@ -180,7 +180,7 @@ def test_a_run_goes_on_with_the_same_command_on_each_machine(
 ) -> None:
     """A real sft, begun by two ranks of one machine."""
     data, run_dir = write_dialogues(tmp_path / "rows.jsonl"), tmp_path / "run"
-    options = lambda steps: words(data, train__max_steps=steps, train__save_every=3)
+    options = lambda steps: words(data, train__max_steps=steps, train__save_every=3, model__arch__num_layers=4)
     run_on_ranks(2, "tests.support.stage_cases:run_sft", run_dir=str(run_dir), overrides=options(3))
     for said in "resumed from step_00000003", "finished already":
         job = ClusterJob(cluster, "nodes", run_dir, [*RLHF, "sft", *options(6), f"run_dir={run_dir}"], ranks=1)

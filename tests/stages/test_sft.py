@@ -58,7 +58,8 @@ def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def whole(run_on_ranks: Any, data: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Finished runs: base/ to start others from, and evaluated/."""
     folder = tmp_path_factory.mktemp("whole")
-    for name, options in (("base", {"train__max_steps": 2}), ("evaluated", EVALUATED)):
+    base = {"train__max_steps": 2, "model__arch__num_layers": 4}  # blocks for LISA to choose from
+    for name, options in (("base", base), ("evaluated", EVALUATED)):
         run_on_ranks(1, RUN, run_dir=str(folder / name), overrides=words(data, **options))
     return folder
 

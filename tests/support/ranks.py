@@ -31,6 +31,7 @@ from rlhf_cli.launch.worker import main
 from rlhf_cli.runtime.process import STORE_VARIABLE, clear_last_start
 from tests.support import ROOT
 
+CURRENT_TEST = "PYTEST_CURRENT_TEST"
 START_SECONDS = 180.0  # imports, on a machine that may be busy
 GC_THRESHOLD = 50_000  # new objects between collections; a tiny run makes millions and holds few bytes in cycles
 
@@ -86,7 +87,7 @@ class _Pool:
 
     def run(self, function: str, kwargs: dict[str, Any], timeout: float) -> list[Any]:
         """The results, in rank order. Raises RankFailed."""
-        calls = [worker.submit(_call, function, kwargs) for worker in self.workers]
+        calls = [worker.submit(_call, function, kwargs, os.environ.get(CURRENT_TEST, "")) for worker in self.workers]
         wait(calls, timeout, FIRST_EXCEPTION)
         if all(call.done() and call.exception() is None for call in calls):
             return [call.result() for call in calls]
@@ -128,7 +129,8 @@ def _join(rank: int, world_size: int, folder: str, checks_collectives: bool) -> 
     ranks = distributed.init(timeout_seconds=240.0 if "RLHF_VLLM" in os.environ else 60.0)
 
 
-def _call(function: str, kwargs: dict[str, Any]) -> Any:
+def _call(function: str, kwargs: dict[str, Any], test: str) -> Any:
+    os.environ[CURRENT_TEST] = test
     module, _, name = function.partition(":")
     notices.install(notices.Handler())  # not that of the last call's run
     try:

@@ -61,7 +61,8 @@ class Runs:
     """Runs of a stage from a random policy, with words of the command line. reward, adapter: reward models, the second
     on the policy; letters: a source that likes the letter e."""
 
-    def __init__(self, stage: str, root: Path, run_on_ranks: Callable[..., list[Any]]):
+    def __init__(self, stage: str, root: Path, run_on_ranks: Callable[..., list[Any]], num_held_out: int = 8):
+        self.num_held_out = num_held_out
         self.stage, self.run_on_ranks = stage, run_on_ranks
         self.policy, self.reward = write_policy_run(root / "policy"), write_reward_run(root / "reward")
         self.adapter, self.prompts = write_adapter_run(root / "adapter", self.policy), write_prompts(root / "p.jsonl")
@@ -74,6 +75,7 @@ class Runs:
 
     def words(self, *words: str) -> list[str]:
         given = [f"model.path={self.policy}", f"data.path={self.prompts}", f"reward.sources=[{self.letters}]"]
+        given.append(f"data.validation_split_percentage={100 * self.num_held_out / 40:g}")  # of 40 prompts
         return [*WORDS[self.stage], *given, *words]
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import json
+import os
 import random
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -27,6 +28,8 @@ from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
 from rlhf_cli.supervised import train as trainer
+from tests.support.probe_sizes import small_probes
+from tests.support.ranks import CURRENT_TEST
 
 # --- data of a small language
 
@@ -75,7 +78,7 @@ def write_prompts(path: Path, rows: int = 40, seed: int = 0) -> Path:
 
 # --- the words of a command; more: option=value, `__` for the dot
 
-USUAL = """model.init=scratch model.arch.hidden_size=32 model.arch.num_layers=4 model.arch.num_heads=2
+USUAL = """model.init=scratch model.arch.hidden_size=32 model.arch.num_layers=2 model.arch.num_heads=2
     model.arch.intermediate_size=48 model.tokenizer.train=char data.template=hh data.max_length=256 optim.lr=0.01
     optim.weight_decay=0.1 train.global_batch_size=8 train.micro_batch_size=4 train.max_steps=12
     generation.num_prompts=0 logging.tensorboard=false logging.progress=none"""
@@ -98,7 +101,7 @@ def words_from(model: Path, words: list[str]) -> list[str]:
 def rm_words(data: Path, **more: Any) -> list[str]:
     """As words, for `rlhf rm`."""
     settings = {"model__tokenizer__train": "word", "data__validation_split_percentage": 25, "optim__lr": 0.003}
-    settings |= {"model__arch__num_layers": 2} | more
+    settings |= more
     return [w for w in words(data, **settings) if not w.startswith("generation.")]
 
 
@@ -106,7 +109,8 @@ def train_policy(run_on_ranks: Any, pairs: Path, run_dir: Path, num_layers: int)
     """See the `policy` fixture."""
     options = {"model__tokenizer__train": "word", "data__validation_split_percentage": 25, "optim__lr": 0.003}
     overrides = words(pairs, train__max_steps=5, model__arch__num_layers=num_layers, **options)
-    run_on_ranks(1, "tests.support.stage_cases:run_sft", run_dir=str(run_dir), overrides=overrides)
+    with mock.patch.dict(os.environ, {CURRENT_TEST: ""}):  # the same probes, whichever test asks first
+        run_on_ranks(1, "tests.support.stage_cases:run_sft", run_dir=str(run_dir), overrides=overrides)
     return run_dir
 
 
@@ -157,7 +161,7 @@ def run_stage(
         run = session.open_run(composed.config, where, process, ranks)
         return train(run.config, run)
 
-    with quick(plots):
+    with quick(plots), small_probes():
         if not refused:
             return work()
         try:

@@ -34,7 +34,7 @@ def root(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def ppo(root, run_on_ranks):
-    return Runs("ppo", root, run_on_ranks)
+    return Runs("ppo", root, run_on_ranks, num_held_out=4)
 
 
 def trained(run_dir, *columns):

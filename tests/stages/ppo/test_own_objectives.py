@@ -25,7 +25,7 @@ def files(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def ppo(tmp_path_factory, run_on_ranks):
-    return Runs("ppo", tmp_path_factory.mktemp("given"), run_on_ranks)
+    return Runs("ppo", tmp_path_factory.mktemp("given"), run_on_ranks, num_held_out=4)
 
 
 def own(tmp_path, body, decorator=""):
