@@ -14,7 +14,6 @@ from rlhf_cli.data.render.templates import Template, TemplateChoice
 from rlhf_cli.models.load import load_config, load_policy, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.lora.merge import merge_adapter
-from rlhf_cli.models.lora.rounding import round_unbiased
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
@@ -64,5 +63,5 @@ def open_policy(
     if found.is_adapter:
         is_quantized = getattr(model, "is_quantized", False)  # merging would round its weights once more
         model = load_adapter(model, found.path, full_precision=not is_quantized)
-        model = model if is_quantized else merge_adapter(model, round_unbiased)
+        model = model if is_quantized else merge_adapter(model)
     return Policy(model.to(device).eval(), tokenizer, resolved)

@@ -44,8 +44,7 @@ OUTPUTS = {
     "hf": {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"},
 }
 KEEPS_ADAPTER = {
-    "hf": "Serve the adapter itself, or export the result of `rlhf merge-lora merge.output_dtype=fp16` (or fp32) and"
-    " serve it in that dtype",
+    "hf": "Export the result of `rlhf merge-lora merge.output_dtype=fp16` (or fp32), and serve it in that dtype",
     "gguf": "Set export.quantization=f16, or export the result of `rlhf merge-lora merge.output_dtype=fp32`",
 }
 

@@ -47,7 +47,7 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
         compared = f"Its outputs differ from base + adapter by at most {100 * fraction:.2g}% of the largest"
     kept = metrics[KEPT_FRACTION]
     finer = "fp32" if dtype == torch.float16 else "fp16"
-    advice = f"Use the adapter itself, or merge with merge.output_dtype={finer} and serve the result in {finer}"
+    advice = f"To keep it, set merge.output_dtype={finer} and serve the result in {finer}"
     warn_of_lost_change(kept, str(settings.adapter), advice)
     rows = [(name, f"{value:,.4g}") for name, value in metrics.items()]
     display.table("rlhf merge-lora", rows, is_detail=True)

@@ -1,5 +1,7 @@
 """A small adapter on a bf16 base: what merging keeps of it, and what generation keeps."""
 
+from contextlib import closing
+
 import pytest
 import torch
 from peft import LoraConfig, PeftModel, get_peft_model
@@ -8,7 +10,6 @@ from transformers import AutoModelForCausalLM, LlamaConfig, LlamaForCausalLM
 
 from rlhf_cli.cli import main
 from rlhf_cli.models.lora import load_adapter, merged_copies
-from rlhf_cli.models.lora.rounding import PERIOD, round_unbiased
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.rollout.vllm.weights import WeightFiles
 from rlhf_cli.run.model.start import find_start, load_reference
@@ -39,14 +40,14 @@ def folder(tmp_path_factory):
 
 
 @torch.no_grad()
-def kept_effect(folder, weights):
-    """The fraction of the adapter's effect on the logits that these weights have, against PEFT in fp32."""
+def kept_effect(folder, model):
+    """The fraction of the adapter's effect on the logits that a model has, against PEFT in fp32."""
     ids = torch.arange(256).view(64, 4)
-    model = load(folder / "base")
-    before = model(ids).logits
-    wanted = PeftModel.from_pretrained(load(folder / "base"), folder / "adapter")(ids).logits - before
-    model.load_state_dict({name.replace(".base_layer", ""): w for name, w in weights.items() if "lora_" not in name})
-    return float(((model(ids).logits - before) * wanted).sum() / wanted.square().sum())
+    base = load(folder / "base")
+    before = base(ids).logits
+    wanted = PeftModel.from_pretrained(base, folder / "adapter")(ids).logits - before
+    found = model(ids).logits.float() - load(folder / "base", model.dtype)(ids).logits
+    return float((found * wanted).sum() / wanted.square().sum())
 
 
 @pytest.mark.parametrize(
@@ -60,7 +61,7 @@ def kept_effect(folder, weights):
 def test_a_merge_reports_the_fraction_that_it_keeps(command, is_lost, folder, tmp_path, quick_rank):
     assert main([*f"{command}{folder}/adapter".split(), f"run_dir={tmp_path}/run"]) == 0
     manifest = read_manifest(tmp_path / "run")
-    kept = kept_effect(folder, load(tmp_path / "run/model").state_dict())
+    kept = kept_effect(folder, load(tmp_path / "run/model"))
     assert (kept < 0.6) == is_lost
     assert manifest["metrics"]["kept_fraction"] == pytest.approx(kept, abs=0.05)
     assert ("rounded_adapter" in str(manifest.get("alarms"))) == is_lost
@@ -72,29 +73,19 @@ def test_training_warns_if_its_merge_loses_the_adapter(dtype, folder, notice_han
     assert ("rounded_adapter" in str(notice_handler.notices)) == (dtype == torch.bfloat16)
 
 
-def test_both_engines_generate_with_the_whole_adapter(folder):
-    model = load_adapter(load(folder / "base", torch.bfloat16), folder / "adapter")
-    files = WeightFiles()
-    for_vllm = {name: weight for path in files.write_part(model, 0, 1) for name, weight in load_file(path).items()}
-    files.close()
-    assert {weight.dtype for weight in for_vllm.values()} == {torch.bfloat16}
-    assert kept_effect(folder, for_vllm) == pytest.approx(1, abs=0.05)
-    with merged_copies(model):
-        assert kept_effect(folder, model.get_base_model().state_dict()) == kept_effect(folder, for_vllm)
+def test_merged_copies_generate_as_the_delivered_adapter_does_in_the_same_dtype(folder):
+    delivered = PeftModel.from_pretrained(load(folder / "base", torch.bfloat16), folder / "adapter")
+    expected = pytest.approx(kept_effect(folder, delivered), abs=0.1)
+    trained = load_adapter(load(folder / "base", torch.bfloat16), folder / "adapter")
+    assert kept_effect(folder, trained) == expected
+    with merged_copies(trained):
+        assert kept_effect(folder, trained) == expected
 
+    for_vllm = load(folder / "base", torch.bfloat16)
+    with closing(WeightFiles()) as files:
+        paths = files.write_part(trained, 0, 1)
+        for_vllm.load_state_dict({name: weight for path in paths for name, weight in load_file(path).items()})
+    assert kept_effect(folder, for_vllm) == expected
 
-def test_inference_keeps_the_whole_adapter(folder):
     policy = open_policy(ReadModelConfig(path=str(folder / "adapter"), dtype="bf16"), "auto", torch.device("cpu"))
-    assert kept_effect(folder, policy.model.state_dict()) == pytest.approx(1, abs=0.05)
-
-
-@pytest.mark.parametrize("sign", [1, -1])
-def test_rounding_chooses_between_the_neighbors_in_proportion(sign):
-    rounded = sign * round_unbiased(torch.full((2 * PERIOD + 9,), sign * (1 + 2**-10)), torch.bfloat16)
-    assert rounded.unique().tolist() == [1, 1 + 2**-7]
-    assert (rounded > 1).float().mean() == pytest.approx(1 / 8, abs=1e-4)
-
-
-def test_rounding_leaves_representable_values_alone():
-    values = torch.tensor([0, 0.02, -3, torch.inf, -torch.inf, torch.nan]).repeat(99, 1).T.bfloat16()
-    torch.testing.assert_close(round_unbiased(values.float(), torch.bfloat16), values, rtol=0, atol=0, equal_nan=True)
+    assert kept_effect(folder, policy.model) == expected

@@ -49,7 +49,6 @@ from rlhf_cli.models.heads.unused_tensors import check_all_used
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import adapted_layers
 from rlhf_cli.models.lora.plan import peft_targets, plan_lora, reinterpret_names
-from rlhf_cli.models.lora.rounding import round_unbiased
 from rlhf_cli.models.lora.rows import restore_rows, row_tensors, take_rows
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_settings, adapter_shapes
 from rlhf_cli.models.save import save_tokenizer
@@ -110,22 +109,16 @@ def merged_copies(model: nn.Module) -> Iterator[None]:
     """Inside, adapted layers compute with copies of their weights that the active adapters are merged into.
 
     `model` may be any submodule. The weights themselves are not touched, and are back in their places afterwards.
-    Layers with quantized weights, and those whose adapters are off, stay as they are. Copies in bf16 are rounded
-    without bias, since they would otherwise generate as a policy between the base and the adapter.
+    Layers with quantized weights, and those whose adapters are off, stay as they are.
     """
     before = []
     try:
         for layer in _mergeable_layers(model):
             base = layer.get_base_layer()
-            originals = _merged_parameters(layer)
-            for name, parameter in originals.items():
+            for name, parameter in _merged_parameters(layer).items():
                 before.append((layer, base, name, parameter))
-                dtype = torch.float32 if parameter.dtype == torch.bfloat16 else parameter.dtype
-                setattr(base, name, nn.Parameter(parameter.detach().to(dtype, copy=True), requires_grad=False))
+                setattr(base, name, nn.Parameter(parameter.detach().clone(), requires_grad=False))
             layer.merge()
-            for name, parameter in originals.items():
-                merged = getattr(base, name)
-                merged.data = round_unbiased(merged.data, parameter.dtype)
         yield
     finally:
         for layer, base, name, parameter in before:

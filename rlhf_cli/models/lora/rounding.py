@@ -1,15 +1,14 @@
-"""Round merged weights, and measure how much of an adapter survives that.
+"""Measure how much of an adapter survives the rounding of merged weights.
 
 A change below half the spacing of bf16, 0.2% to 0.4% of a weight, is lost in rounding to the nearest value. The
-adapters of short RL runs are that small.
+adapters of short RL runs are that small. An unmerged adapter in bf16 loses about as much, when its output is added to
+the base's rounded one. Merged copies for generation therefore match the trainer, and must not be rounded more finely.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from functools import cache
 
-import torch
 from torch import Tensor
 
 from rlhf_cli.notices import notify
@@ -17,9 +16,6 @@ from rlhf_cli.notices import notify
 MIN_KEPT_FRACTION = 0.9
 KEPT_FRACTION = "kept_fraction"  # the metric's name
 CHUNK_SIZE = 2**20  # elements
-SPACING = 2**16  # between two bf16 values, in the bits of fp32
-PERIOD = SPACING + 1  # of the rounding offsets; a prime, so that they do not line up with the rows of a matrix
-NAN_BITS = 0x7FC00000
 
 
 @dataclass
@@ -49,26 +45,3 @@ def warn_of_lost_change(fraction: float, adapter: str, advice: str) -> None:
     if fraction < MIN_KEPT_FRACTION:
         problem = f"the merged weights keep only {fraction:.1%} of the adapter {adapter}, and rounding removes the rest"
         notify("rounded_adapter", f"{problem}. {advice}", subject=adapter)
-
-
-def round_unbiased(exact: Tensor, dtype: torch.dtype) -> Tensor:
-    """Round stochastically from fp32 to bf16, so that a change of any size is kept on average. Overwrites `exact`.
-
-    The offsets are fixed, so equal weights give equal results on every rank and in every call. Other dtypes are fine
-    enough for rounding to the nearest value.
-    """
-    if (exact.dtype, dtype) != (torch.float32, torch.bfloat16):
-        return exact.to(dtype)
-    exact = exact.contiguous()
-    bits = exact.view(torch.int32).view(-1).clamp_(max=NAN_BITS)  # a larger NaN would overflow to zero
-    offsets = _offsets().to(exact.device)
-    num_periods, num_left = divmod(len(bits), PERIOD)
-    bits[: num_periods * PERIOD].view(num_periods, PERIOD).add_(offsets)
-    bits[num_periods * PERIOD :].add_(offsets[:num_left])
-    bits.bitwise_and_(-SPACING)
-    return exact.to(dtype)
-
-
-@cache
-def _offsets() -> Tensor:
-    return torch.randperm(PERIOD, generator=torch.Generator().manual_seed(0), dtype=torch.int32) % SPACING

@@ -207,7 +207,6 @@ def load_reference(
 def _merged(base: PreTrainedModel, adapter: str, num_tokens: int | None) -> PreTrainedModel:
     kept = KeptChange()
     merged = merge_adapter(lora.load_adapter(base, adapter, full_precision=True, is_start=True), kept=kept)
-    advice = "model.dtype=fp32 keeps it, and so does lora.enabled=true for the adapter in model.path"
-    warn_of_lost_change(kept.fraction, adapter, advice)
+    warn_of_lost_change(kept.fraction, adapter, "model.dtype=fp32 keeps it")
     grow_embeddings(merged, num_tokens or 0)  # the adapter may have brought embeddings without this run's new tokens
     return merged
