@@ -18,6 +18,8 @@ from rlhf_cli.compat.old_data import changed_counts, open_original, original_ent
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, parser_version
+from rlhf_cli.data.read.sources import local_files
+from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.files import write_json
 from rlhf_cli.notices import notify
@@ -98,7 +100,7 @@ def _load_comparable(
     except DataError:  # a new run would reject these files
         return _migrate(run, data, prepare, old, entry)
     new = _record_of(prepared, old.run_digest, old.options)
-    if _has_other_inputs(old, new, isinstance(prepared, PreparedPrompts)):
+    if _has_other_inputs(old, new, isinstance(prepared, PreparedPrompts), data.split):
         raise _data_changed(run, _edited_files(old, new))
     is_same = new.digest == old.digest and not any(changed_counts(old, new)) and _entry_parts(old) == _entry_parts(new)
     if entry is not None or not is_same:  # DPO's cached reference belongs to the original entry
@@ -106,7 +108,7 @@ def _load_comparable(
     return prepared, new
 
 
-def _has_other_inputs(old: Record, new: Record, is_prompts: bool) -> bool:
+def _has_other_inputs(old: Record, new: Record, is_prompts: bool, split: str) -> bool:
     """Whether files, options, tokenizer or template differ, rather than the parser or the date."""
     if new.digest == old.digest or not is_prompts:
         return new.digest != old.digest
@@ -114,10 +116,18 @@ def _has_other_inputs(old: Record, new: Record, is_prompts: bool) -> bool:
     sources = list(zip(old.sources, new.sources, strict=False))
     if any(then.get("digest") != now["digest"] for then, now in sources):
         return True
-    if not all(now["path"].endswith((".json", ".jsonl", ".txt")) for _, now in sources):
+    if not all(_is_json_or_text(now["path"], split) for _, now in sources):
         return False  # before 0.7.0, some conversations in tables and Parquet files were read as text
     has_same_rows = all(then.get("kept") == now["kept"] for then, now in sources)
     return has_same_rows and _entry_parts(old)[:1] != _entry_parts(new)[:1]
+
+
+def _is_json_or_text(path: str, split: str) -> bool:
+    try:
+        files = local_files(path, split)
+    except DataError:  # evaluation data may lack the split
+        return False
+    return bool(files) and all(file_type(file) in (".json", ".jsonl", ".ndjson", ".txt") for file in files)
 
 
 def _entry_parts(record: Record) -> list[str]:
