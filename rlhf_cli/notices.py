@@ -54,6 +54,7 @@ KINDS = {
     "overlong_rows": Kind(RESULT, CHECK, "At least 5% of a dataset's rows were dropped or truncated as too long."),
     "unused_path": Kind(RESULT, CHECK, "An entry of `data.path` gives no row to training, or none to evaluation."),
     "cell_types": Kind(RESULT, CHECK, "Your code gets a table's cells in types that it may not expect."),
+    "cell_conflict": Kind(RESULT, EVENT, "Your code used a table's cell in a way that differs for text and values."),
     "unbalanced_labels": Kind(RESULT, CHECK, "Desirable and undesirable responses are out of balance.", True),
     "data_changed": Kind(RESULT, EVENT, "The data changed when the run was resumed."),
     "scoring_changed": Kind(RESULT, EVENT, "The run was resumed by a release that computes scores differently.", True),

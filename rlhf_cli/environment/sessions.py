@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.notices import notify
 from rlhf_cli.schema import EnvironmentConfig, to_dict
 from rlhf_cli.user_code import pinned
 
@@ -99,7 +100,10 @@ class Session:
         try:
             channel.send_bytes(json.dumps([action, arguments], default=str).encode())
             if channel.poll(timeout + GRACE_SECONDS):
-                return dict(json.loads(channel.recv_bytes()))
+                reply = dict(json.loads(channel.recv_bytes()))
+                for column, warning in reply.pop("cell_conflicts", {}).items():
+                    notify("cell_conflict", warning, subject=column)
+                return reply
             failure = {"error": f"timed out after {timeout:g} seconds", "timed_out": True}
         except (EOFError, OSError):
             failure = {"error": "the tool's process exited"}

@@ -12,11 +12,13 @@ from transformers.utils.chat_template_utils import get_json_schema
 
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare.prompts import ToolsOfRow
+from rlhf_cli.data.rows import original_row
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
 from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.user_code import code_of, describe_error
+from rlhf_cli.user_code.cells import CELLS
 
 SELECTOR = "environment"  # the column that selects from a dict of factories
 
@@ -68,7 +70,7 @@ class Toolbox:
         """The environment of a row. Raises DataError if the row selects none."""
         if UNNAMED in self.environments:
             return self.environments[UNNAMED]
-        name = columns.get(SELECTOR)
+        name = original_row(columns).get(CELLS, {}).get(SELECTOR, columns.get(SELECTOR))
         if not isinstance(name, str) or name not in self.environments:
             raise DataError(
                 f"{source}: the column {SELECTOR!r} is {name!r}, but {self.config.factory} has only"

@@ -27,6 +27,8 @@ from typing import TYPE_CHECKING, Any
 
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
 from rlhf_cli.user_code import code_of, describe_error
+from rlhf_cli.user_code.cell_uses import row_for
+from rlhf_cli.user_code.cells import CELLS, map_cells, tagged, take_conflicts
 from rlhf_cli.user_code.pinned import pin
 
 if TYPE_CHECKING:
@@ -49,6 +51,7 @@ class EpisodeProcess:
         self.factories = factories
         self.tools = {function.__name__: function for function in functions}
         self.instance: Any = None
+        self.has_cells = False
         self.loop: asyncio.AbstractEventLoop | None = None
 
     def serve(self, channel: Connection) -> None:
@@ -73,14 +76,16 @@ class EpisodeProcess:
                     "details": self._truncated(describe_error(error, code)),
                 }
             sys.stdout.flush()
-            channel.send_bytes(json.dumps(reply).encode())
+            channel.send_bytes(json.dumps(reply | {"cell_conflicts": take_conflicts()}).encode())
 
     def reset(self, name: str, row: dict[str, Any], task_seed: int, seed: int) -> dict[str, Any]:
         """Make up the task with `task_seed`, which a group shares, and continue with the episode's own `seed`."""
         _seed(task_seed)
         self.instance = self.factories[name]()
         self.tools |= {method: getattr(self.instance, method) for method in method_names(type(self.instance))}
-        if _wants_seed(self.instance.reset) and row.get("seed") is None:
+        self.has_cells = CELLS in row
+        row = row_for(self.instance, row)
+        if _wants_seed(self.instance.reset) and row.get("seed") in (None, ""):
             row["seed"] = task_seed % 2**32
         observation = self._awaited(self.instance.reset(**row))
         _seed(seed)
@@ -114,7 +119,8 @@ class EpisodeProcess:
             # A reward function that needs an attribute which is missing here fails with the attribute's name.
             with suppress(Exception):
                 if not name.startswith("__"):
-                    text = json.dumps(getattr(self.instance, name), default=_plain)
+                    value = getattr(self.instance, name)
+                    text = json.dumps(map_cells(value, tagged) if self.has_cells else value, default=_plain)
                     if len(text) <= MAX_ATTRIBUTE_CHARS:
                         attributes[name] = json.loads(text)
         return attributes

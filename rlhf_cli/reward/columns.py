@@ -14,6 +14,7 @@ from rlhf_cli.data.read.image_sources import image_source, looks_like_image
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.source import ScoredText, describe_text
+from rlhf_cli.user_code.cells import CELLS, ValueCell
 
 VERL_REFERENCE = "reward_model.ground_truth"
 # Final answers come before worked solutions.
@@ -28,6 +29,7 @@ def all_columns(text: ScoredText) -> dict[str, Any]:
     A response that was read from the file is omitted. In a column `answer` it would be its own reference.
     """
     row = dict(original_row(text.columns))
+    row.pop(CELLS, None)
     if text.response_ids is None:
         for field in ("response", "responses", "chosen", "rejected"):
             row.pop(find_column(row, field) or "", None)
@@ -94,6 +96,7 @@ def reference_text(text: ScoredText, index: int, configured: str, source: str, p
     if prefer_reply and isinstance(reply := text.columns.get(configured), Reply):
         return reply
     name, value = find_reference(text, configured) or (configured, column_of(text, configured))
+    value = original_row(text.columns).get(CELLS, {}).get(name, value)  # whatever the other rows hold
     if isinstance(value, list | tuple) and len(value) == 1:
         value = value[0]
     if isinstance(value, str | int | float):
@@ -110,11 +113,17 @@ def reference_text(text: ScoredText, index: int, configured: str, source: str, p
 
 def columns_to_store(text: ScoredText) -> dict[str, Any]:
     """The row's extra columns for a file of responses, in which every source finds the reference that it had here."""
-    columns = with_ignored_images(text)
+    columns = with_ignored_images(text) | cells_to_store(text)
     name, _ = find_reference(text) or (REFERENCE, None)
     if isinstance(columns.get(REFERENCE), Reply) and name != REFERENCE and name.partition(".")[0] in columns:
         columns[IS_REPLY] = True
     return columns
+
+
+def cells_to_store(text: ScoredText) -> dict[str, Any]:
+    """Return the column with which a reward function gets the same cells from a result file as from its table."""
+    texts = original_row(text.columns).get(CELLS)
+    return {CELLS: texts} if texts else {}
 
 
 def with_ignored_images(text: ScoredText) -> dict[str, Any]:
@@ -151,6 +160,9 @@ def restored_columns(columns: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def as_text(value: Any) -> Any:
     """A number as a string (18.0 becomes "18"); any other value unchanged."""
+    if type(value) is ValueCell:
+        shown = as_text(value.lossless)
+        return shown if shown == value.text else value.chosen(shown, "as a reference")
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     return str(value) if isinstance(value, int | float) else value

@@ -6,7 +6,6 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +15,13 @@ from torch import Tensor
 
 from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.parse.messages import parse_prompt
-from rlhf_cli.data.prepare.prompts import REFERENCE, Prompt
+from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.errors import DataError
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.code.source import CodeSource
-from rlhf_cli.reward.columns import VERL_REFERENCE, column_of
+from rlhf_cli.reward.columns import column_of
 from rlhf_cli.reward.environment import EPISODE_ARGUMENTS, EnvironmentSource
 from rlhf_cli.reward.function.conventions import IMAGE_ARGUMENTS
 from rlhf_cli.reward.function.source import FunctionSource
@@ -180,9 +179,9 @@ class Rewards:
         self.context.has_images = has_images
         for settings, source in zip(self.config.sources, self.sources, strict=True):
             if isinstance(source, HttpSource):
-                report_types(infos, source.who)
+                report_types(infos, source.who, gets_json=True)
             elif isinstance(source, FunctionSource):
-                report_types(infos, f"reward source {source.name!r}", partial(_takes_column, source))
+                report_types(infos, f"reward source {source.name!r}", source.takes_column)
             elif has_images and isinstance(source, ModelSource):
                 source.expect_images()
             elif has_images and isinstance(source, RewardModelInfo):
@@ -193,17 +192,6 @@ class Rewards:
         code = next((source for source in self.sources if isinstance(source, CodeSource)), None)
         if code is not None:
             code.check_rows(texts)
-
-
-def _takes_column(source: FunctionSource, name: str) -> bool:
-    """verl's and OpenRLHF's functions get only a few columns, and a reference as text from any file."""
-    if name == source.config.reference != REFERENCE:
-        return True
-    if source.convention in ("verl", "openrlhf"):
-        return name in (
-            ("label", "labels") if source.convention == "openrlhf" else ("data_source", "extra_info", VERL_REFERENCE)
-        )
-    return source.parameters.takes(name)
 
 
 def nan_to_none(values: Tensor | np.floating) -> Any:

@@ -1,8 +1,5 @@
 """The types with which the cells of tables reach rewards, and spreadsheet errors among them."""
 
-import csv
-
-import openpyxl
 import pytest
 import torch
 
@@ -11,12 +8,12 @@ from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import write_rows
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices
+from tests.support.tables import write_table
 
 TOKENIZER = byte_bpe()
 CODE = """
@@ -35,20 +32,6 @@ TABLE = [
     ["c", "d", True, 0.5, 2],
     ["e", "f", False, None, 3],
 ]
-
-
-def write_table(path, table):
-    if path.suffix == ".jsonl":
-        write_rows(path, (dict(zip(table[0], row, strict=True)) for row in table[1:]))
-    elif path.suffix == ".csv":
-        with path.open("w", newline="") as file:
-            csv.writer(file).writerows(table)
-    else:
-        workbook = openpyxl.Workbook()
-        for row in table:
-            workbook.active.append(row)
-        workbook.save(path)
-    return str(path)
 
 
 def score(path, function, reference="reference", **options):
@@ -77,9 +60,8 @@ def test_every_kind_of_file_gives_the_same_rewards(tmp_path, suffix):
     assert score(tmp_path / f"a{suffix}", "typed", cell_types="typed") == ([2, 10.5, 0], "")
 
 
-def test_a_function_that_expects_text_is_told_the_column_and_the_option(tmp_path):
-    _, warning = score(tmp_path / "a.csv", "textual")
-    assert ("'refuse'" in warning, "data.cell_types=text" in warning, "'id'" in warning) == (True, True, False)
+def test_a_function_that_expects_text_gets_it(tmp_path):
+    assert score(tmp_path / "a.csv", "textual") == ([0, 1, 0], "")
     assert score(tmp_path / "a.csv", "textual", cell_types="text") == ([0, 1, 0], "")
     rewards, warning = score(tmp_path / "a.csv", "textual", cell_types="legacy")
     assert (rewards, "'refuse'" in warning) == ([0, 1, 0], True)
@@ -95,6 +77,7 @@ def test_a_function_that_expects_text_is_told_the_column_and_the_option(tmp_path
         ("x", ["1.10", "1.2"], None, [1.1, 1.2]),
         ("x", ["False", "maybe"], None, None),
         ("x", ['["a"]', "[]"], None, [["a"], []]),
+        ("x", ["['four' '4']"], None, [["four", "4"]]),
         ("ground_truth", ["4", "5"], None, [4, 5]),
     ],
 )
@@ -116,12 +99,23 @@ def test_a_spreadsheet_error_is_not_a_reference_answer(tmp_path):
     assert ["p.csv:3" in line and "'gold'" in line for line in lines] == [True]
 
 
-@pytest.mark.parametrize(("function", "reference"), [("textual", "reference"), ("verl", "refuse")])
-def test_a_converted_column_is_named_in_the_closing_lines(tmp_path, function, reference):
-    score(tmp_path / "a.csv", function, reference)
+@pytest.mark.parametrize(("function", "reference"), [("typed", "reference"), ("verl", "refuse")])
+def test_a_column_with_a_conflict_is_named_in_the_closing_lines(tmp_path, function, reference):
+    score(tmp_path / "a.xlsx", function, reference)
     (notice,) = notices.affecting_result(notices.handler.notices)
     assert "'refuse'" in notice.message
-    assert notice.kind.lifetime == notices.CHECK, "a resumed run checks its data again"
+
+
+def test_the_types_that_a_server_gets_are_reported(tmp_path):
+    rewards = open_rewards(build(RewardConfig, {"sources": [{"type": "http", "url": "http://127.0.0.1:0"}]}), None)
+    lines = record_notices()
+    rewards.expect_data(prompts(tmp_path, ["4", "5"]).info)
+    assert "'x' as numbers." in lines[0]
+
+
+def test_a_list_that_nothing_reads_is_not_parsed(tmp_path, monkeypatch):
+    monkeypatch.delattr("rlhf_cli.data.parse.literals._literal")
+    assert prompts(tmp_path, ["['a', 1]"]).train[0].columns["x"] == "['a', 1]"
 
 
 def test_files_of_one_folder_that_differ_in_a_type_are_reported(tmp_path):

@@ -1,4 +1,8 @@
-"""Give the extra columns of a CSV file or a workbook the types that they would have in JSON (`data.cell_types`)."""
+"""Give the extra columns of a CSV file or a workbook the types that they would have in JSON (`data.cell_types`).
+
+A column has one type in result files and in requests to servers. Under `auto`, a row also keeps the text of its
+numbers, booleans and empty cells, from which Python code gets cells that do not depend on other rows.
+"""
 
 from __future__ import annotations
 
@@ -13,9 +17,10 @@ from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
 from rlhf_cli.data.parse.literals import parse_literal
 from rlhf_cli.notices import notify
+from rlhf_cli.schema import SourceConfig
+from rlhf_cli.user_code.cells import CELLS, scalar_of
 
 REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}
-NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]+)?([eE][+-]?[0-9]{1,2})?")
 RESEMBLES_VALUE = re.compile(r"[-+\u2212(]?[0-9.,\s]*[0-9][-%)]?|nan?|n/a|null|none", re.IGNORECASE)
 BOOLEANS = "booleans"
 NUMBERS = "numbers"
@@ -26,19 +31,22 @@ TEXT = "text"
 TEXT_BOOLEANS = "text, in which 'False' is truthy"
 DOUBTFUL = "text, not as numbers or lists"
 MIXED = "types that differ between its files"
+IN_JSON = " in JSON"  # follows the type of a column whose cells Python code gets as both text and values
 
 
-def read_cell(cell: str) -> tuple[str | None, Any]:
+def read_cell(cell: str, parses_lists: bool = True) -> tuple[str | None, Any]:
     """Return the kind and the value of a cell; None for both if it is empty or an error."""
     text = cell.strip()
     if not text or text in SPREADSHEET_ERRORS:
         return None, None
-    if text.lower() in ("true", "false"):
-        return BOOLEANS, text.lower() == "true"
-    if found := NUMBER.fullmatch(text):
-        number = float(text) if found[2] or found[3] else int(text)
-        return (NUMBERS if repr(number) == text else DECIMALS), number
-    if text.startswith(("[", "{")):
+    value = scalar_of(text)
+    if isinstance(value, bool):
+        return BOOLEANS, value
+    if value is not None:
+        return (NUMBERS if repr(value) == text else DECIMALS), value
+    if text.startswith(("[", "{")) and text.endswith(("]", "}")):
+        if not parses_lists:
+            return JSON, cell
         with suppress(ValueError):
             return JSON, parse_literal(text)
     return (OTHER if RESEMBLES_VALUE.fullmatch(text) else TEXT), cell
@@ -49,18 +57,21 @@ def column_types(table: Iterable[rows.Row | rows.RowError], mode: str) -> dict[s
     kinds: defaultdict[str, set[str | None]] = defaultdict(set)
     for row in table:
         for name, cell in row.values.items() if isinstance(row, rows.Row) else ():
-            kinds[_key(name)].add(read_cell(str(cell))[0])
+            found = kinds[_key(name)]
+            found.add(read_cell(str(cell), parses_lists=mode == "typed" and found <= {JSON, None})[0])
     types = {}
     for name, found in kinds.items():
         found.discard(None)
         is_typed = mode == "typed" or (mode == "auto" and name not in REFERENCES and not found & {DECIMALS, JSON})
         found = {NUMBERS if kind == DECIMALS else kind for kind in found}
         if is_typed and found in ({BOOLEANS}, {NUMBERS}, {JSON}):
-            types[name] = str(found.pop())
+            types[name] = str(next(iter(found)))
         elif BOOLEANS in found:
             types[name] = TEXT_BOOLEANS
         elif found and TEXT not in found and mode != "legacy":
             types[name] = DOUBTFUL
+        if name in types and mode == "auto" and name not in REFERENCES and found & {BOOLEANS, NUMBERS}:
+            types[name] += IN_JSON
     return types
 
 
@@ -70,19 +81,63 @@ def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: d
     columns = dict(row.columns)
     is_labelled = isinstance(row, rows.LabelledRow)
     label_or_answer = find_column(original, "label" if is_labelled else "response") or ""
+    texts = {}
     for name in dict.fromkeys((*columns, label_or_answer)):
         cell = columns.get(name, original.get(name))  # the parser has already read some, such as `tools`
-        if isinstance(cell, str) and type(original.get(name)) is str and (kind := types.get(_key(name))):
-            is_converted = kind in (BOOLEANS, NUMBERS, JSON)
-            if not (is_converted and mode == "typed"):
-                seen[name] = kind if seen.get(name, kind) == kind else MIXED
-            if is_converted:
-                original[name] = read_cell(original[name])[1]
-                if name in columns:
-                    columns[name] = original[name]
+        if not (isinstance(cell, str) and type(original.get(name)) is str):
+            continue
+        if mode == "auto" and _key(name) not in REFERENCES and _is_scalar(cell):
+            texts["label" if is_labelled and name == label_or_answer else name] = cell
+        kind = types.get(_key(name), "")
+        is_converted = kind.removesuffix(IN_JSON) in (BOOLEANS, NUMBERS, JSON)
+        if kind and not (is_converted and mode == "typed"):
+            seen[name] = _joined(seen.get(name, kind), kind)
+        if is_converted:
+            original[name] = read_cell(original[name])[1]
+            if name in columns:
+                columns[name] = original[name]
     if isinstance(row, rows.LabelledRow) and original[label_or_answer] is not None:
         row = replace(row, label=original[label_or_answer])
+    return replace(row, columns=rows.RowColumns(columns, original | ({CELLS: texts} if texts else {})))
+
+
+def _is_scalar(cell: str) -> bool:
+    return read_cell(cell, parses_lists=False)[0] in (None, BOOLEANS, NUMBERS, DECIMALS)
+
+
+def _joined(one: str, other: str) -> str:
+    if one == other:
+        return one
+    return MIXED + IN_JSON if one.endswith(IN_JSON) and other.endswith(IN_JSON) else MIXED
+
+
+def with_stored_cells(row: rows.ParsedRow, data: SourceConfig) -> rows.ParsedRow:
+    """Restore the cells of a row that `rlhf generate` or `score` took from a table, except those edited since."""
+    stored = row.columns.get(CELLS)
+    if CELLS not in row.columns:
+        return row
+    if not isinstance(stored, dict):  # the file was saved as a table again
+        others = {name: value for name, value in rows.original_row(row.columns).items() if name != CELLS}
+        return replace(row, columns=rows.RowColumns(row.columns, others))
+    columns = {name: value for name, value in row.columns.items() if name != CELLS}
+    original = {name: value for name, value in rows.original_row(row.columns).items() if name != CELLS}
+    texts = {}
+    for name, value in columns.items():
+        text = stored.get(data.columns.get(name, name))
+        if isinstance(text, str) and _is_scalar(text) and value in (text, scalar_of(text)):
+            texts[name] = text
+    if data.cell_types == "auto":
+        original[CELLS] = texts
+    elif data.cell_types != "typed":
+        columns |= texts
+        original |= texts
     return replace(row, columns=rows.RowColumns(columns, original))
+
+
+def with_label(row: rows.LabelledRow) -> rows.RowColumns:
+    """Return the columns that rewards get for a labelled text."""
+    texts = rows.original_row(row.columns).get(CELLS)
+    return rows.RowColumns({**row.columns, "label": row.label}, {CELLS: texts} if texts else None)
 
 
 def spreadsheet_errors(row: rows.ParsedRow, mode: str) -> Iterator[tuple[str, str]]:
@@ -95,11 +150,14 @@ def spreadsheet_errors(row: rows.ParsedRow, mode: str) -> Iterator[tuple[str, st
             yield name, f"{error}. If a reward reads this column, correct or remove such rows"
 
 
-def report_types(infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[str], bool] = bool) -> None:
+def report_types(
+    infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[str], bool] = bool, gets_json: bool = False
+) -> None:
     """Warn of the columns that user code `takes` from tables, since the types that it expects cannot be known."""
     for info in infos:
-        if kinds := {name: kind for name, kind in info.get("cell_types", {}).items() if takes(name)}:
-            columns = [f"{name!r} as {kind}" for name, kind in kinds.items()]
+        taken = {name: kind for name, kind in info.get("cell_types", {}).items() if takes(name)}
+        if kinds := {name: kind for name, kind in taken.items() if gets_json or not kind.endswith(IN_JSON)}:
+            columns = [f"{name!r} as {kind.removesuffix(IN_JSON)}" for name, kind in kinds.items()]
             notify(
                 "suspect_data" if set(kinds.values()) == {DOUBTFUL} else "cell_types",
                 f"{info['path']}: a table's cells have no types, and {who} gets {'; '.join(columns)}. If the code"

@@ -33,6 +33,7 @@ from rlhf_cli.data.rows import RowColumns, RowError
 from rlhf_cli.errors import DataError
 from rlhf_cli.schema import PromptDataConfig, SourceConfig
 from rlhf_cli.schema.data import WEIGHT, PromptSourceConfig, TokenSourceConfig
+from rlhf_cli.user_code.cells import CELLS
 
 
 @dataclass
@@ -132,10 +133,9 @@ def _parsed_rows(
                     source.warn(f"{source.path}: {SCORED_AS_TEXT}")
             if parsed.columns and not row_format and (is_first or not source.stats.other_columns):
                 unread = other_columns(row, formats[key], parsed)
-                _add_new(source.stats.other_columns, (name for name in unread if name not in image_columns))
-            parsed = replace(
-                parsed, columns=RowColumns(_as_saved(parsed.columns, row), _as_saved(values, row)), line=row.line
-            )
+                _add_new(source.stats.other_columns, (name for name in unread if name not in (*image_columns, CELLS)))
+            columns = RowColumns(_as_saved(parsed.columns, row), _as_saved(values, row))
+            parsed = cells.with_stored_cells(replace(parsed, columns=columns, line=row.line), data)
             if row.storage == "table" and not isinstance(data, TokenSourceConfig):
                 parsed = _with_cell_types(source, file_number, parsed)
         except RowError as error:

@@ -25,7 +25,7 @@ from rlhf_cli import __version__
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import ImagePath, ImageRef, Images, ImageTokens, without_paths
-from rlhf_cli.data.parse.cells import report_types
+from rlhf_cli.data.parse.cells import report_types, with_label
 from rlhf_cli.data.parse.images import IMAGE_COLUMNS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare import cache
@@ -236,7 +236,7 @@ def open_row(row: rows.ParsedRow) -> rows.TrainingRow:
         case rows.TextRow():
             return row
         case rows.LabelledRow():
-            return rows.TextRow(row.text, row.source, {**row.columns, "label": row.label})
+            return rows.TextRow(row.text, row.source, with_label(row))
         case rows.DialogueRow():
             prompt, response = rows.split_response(row)
             if response is None:

@@ -25,6 +25,8 @@ from rlhf_cli.environment.agent.parameters import Json
 from rlhf_cli.environment.agent.warm_up import warm_up
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.user_code import code_of, describe_error, import_afresh
+from rlhf_cli.user_code.cell_uses import row_for
+from rlhf_cli.user_code.cells import take_conflicts
 
 MAX_ERROR_CHARS = 1000
 MAX_REJECTIONS = 100  # that one event reports
@@ -94,7 +96,7 @@ class AgentProcess:
         except ConfigError as error:
             return {"fault": error.problems[0].message}
         try:
-            result = function(self.start["row"])
+            result = function(row_for(function, self.start["row"]))
             if inspect.isawaitable(result):
                 result = asyncio.new_event_loop().run_until_complete(result)
         except BaseException as error:
@@ -125,7 +127,8 @@ class AgentProcess:
     def _send(self, event: Json) -> None:
         rejections = self.endpoint.rejections[:MAX_REJECTIONS]
         self.endpoint.rejections.clear()
-        self.channel.send_bytes(json.dumps(event | {"rejections": rejections}).encode())
+        remarks = {"rejections": rejections, "cell_conflicts": take_conflicts()}
+        self.channel.send_bytes(json.dumps(event | remarks).encode())
 
 
 def _shortened(text: str) -> str:

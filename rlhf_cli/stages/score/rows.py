@@ -10,12 +10,13 @@ import numpy as np
 
 from rlhf_cli.data import rows as parsed
 from rlhf_cli.data.images import digest_of
+from rlhf_cli.data.parse.cells import with_label
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_sources
 from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, with_columns
 from rlhf_cli.errors import DataError
-from rlhf_cli.reward.columns import restored_columns, with_ignored_images
+from rlhf_cli.reward.columns import cells_to_store, restored_columns, with_ignored_images
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.schema import SourceConfig
 
@@ -76,7 +77,7 @@ def row_texts(row: ParsedRow) -> list[ScoredText]:
         case parsed.TextRow():
             return [ScoredText("", row.text, row.columns, row.source)]
         case parsed.LabelledRow():
-            return [ScoredText("", row.text, {**row.columns, "label": row.label}, row.source)]
+            return [ScoredText("", row.text, with_label(row), row.source)]
         case parsed.DialogueRow():
             return [_last_response(row.messages, row.num_context, row)]
         case parsed.PairRow():
@@ -134,7 +135,7 @@ def score_line(
     line = {name: with_ignored_media(value) for name, value in line.items()}
     if parts:
         line["by_source"] = parts
-    return with_columns(line, with_ignored_images(texts[0]), SCORE_KEYS)
+    return with_columns(line, with_ignored_images(texts[0]) | cells_to_store(texts[0]), SCORE_KEYS)
 
 
 def scored_responses(line: Mapping[str, Any]) -> tuple[list[Any], list[Any], list[int]]:
