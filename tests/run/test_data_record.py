@@ -9,10 +9,11 @@ import pytest
 from transformers import AutoTokenizer
 
 from rlhf_cli.data.prepare.cache import READING
+from rlhf_cli.data.prepare.record import Record
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
-from rlhf_cli.run.data.record import read_record
+from rlhf_cli.run.data.record import _has_other_inputs, read_record
 from rlhf_cli.store.manifest import update_manifest
 from tests.support.rl_cases import Runs
 from tests.support.stage_cases import words, words_from, write_dialogues
@@ -83,6 +84,13 @@ def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, 
     (error,) = run_on_ranks(1, "tests.support.rl_cases:run", **case, refused=True)
 
     assert "its files, its tokenizer or its chat template" in error
+
+
+@pytest.mark.parametrize(("name", "is_changed"), [("a.csv", False), ("a.parquet", False), ("a.jsonl", True)])
+def test_prompts_that_an_earlier_release_misread_are_no_change_of_inputs(tmp_path, name, is_changed):
+    (tmp_path / name).write_text("the same")
+    old = Record(**RECORD | {"entry": "a-4", "sources": [{"path": str(tmp_path), "digest": DIGEST, "kept": 8}]})
+    assert _has_other_inputs(old, old._replace(digest="other", entry="b-5"), True, "train") == is_changed
 
 
 @pytest.fixture
