@@ -66,12 +66,13 @@ def fragments(engine: Engine) -> dict[str, Fragment]:
         assert isinstance(optimizer, DeepSpeedZeroOptimizer), f"unknown optimizer {type(optimizer).__name__}"
         vectors, groups = optimizer.single_partition_of_fp32_groups, optimizer.bit16_groups
     adam = optimizer.optimizer
+    reordered = _round_robin_places(optimizer, engine.ranks.rank)
     found = {}
     for vector, group in zip(vectors, groups, strict=True):
         of_adam = adam_state(adam, vector)
         flat = {MASTER: vector.detach(), **{name: of_adam[name] for name in MOMENTS}}
         for parameter in group:
-            start, end, offset = _place(engine, parameter)
+            start, end, offset = reordered.get(id(parameter)) or _place(engine, parameter)
             state = {name: values[offset : offset + end - start] for name, values in flat.items()}
             found[id(parameter)] = Fragment(parameter, start, end, state, of_adam["step"])
     return {name: found[id(p)] for name, p in engine.module.named_parameters() if p.requires_grad}
@@ -321,6 +322,21 @@ def _place(engine: Engine, parameter: Any) -> tuple[int, int, int]:
         return 0, 0, 0
     in_parameter, in_vector = parameter._hp_mapping.lp_fragment_address, parameter._hp_mapping.hp_fragment_address
     return in_parameter.start, in_parameter.start + in_parameter.numel, in_vector.start
+
+
+def _round_robin_places(optimizer: Any, rank: int) -> dict[int, tuple[int, int, int]]:
+    """Return `_place` by parameter id under round_robin_gradients, whose order DeepSpeed's own mapping ignores."""
+    if not getattr(optimizer, "round_robin_gradients", False):
+        return {}
+    places = {}
+    for number, group in enumerate(optimizer.round_robin_bit16_groups):
+        size = optimizer.single_partition_of_fp32_groups[number].numel()
+        for parameter, position in zip(group, optimizer.round_robin_bit16_offsets[number], strict=True):
+            offset = position - rank * size
+            start = max(0, -offset)
+            end = min(parameter.numel(), size - offset)
+            places[id(parameter)] = (start, end, offset + start) if start < end else (0, 0, 0)
+    return places
 
 
 def _set_steps(own: Mapping[str, Fragment], steps: Mapping[str, int]) -> None:

@@ -72,6 +72,7 @@ LAYOUTS: list[list[tuple[int, dict[str, Any], int]]] = [
     [(2, {"deepspeed": "zero0", "train__micro_batch_size": 1}, 4)],
     [
         (2, {"deepspeed": "zero3", "data__packing": "true"}, 2),
+        (2, {"deepspeed": "zero2", "deepspeed__json__zero_optimization__round_robin_gradients": "true"}, 3),
         (1, {"deepspeed": "zero2", "model__gradient_checkpointing": "true"}, 4),
     ],
 ]
