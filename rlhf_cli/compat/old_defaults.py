@@ -1,16 +1,35 @@
-"""The defaults that have changed since release 0.5.0, with the values that `defaults_of=0.5.0` restores.
+"""The earlier defaults that `defaults_of` restores. config/request.py applies them.
 
-The rules behind an automatic learning rate have changed too; they read `defaults_of` themselves. The earlier
-limits of over-optimization are not restored, because they discarded healthy policies.
+The constants of automatic rules are in schema/release_rules.py. The earlier limits of over-optimization are not
+restored, because they discarded healthy policies.
 """
 
-from typing import Any
+from typing import Any, NamedTuple
 
 EVERY_STAGE = "*"
 ZERO2 = {"stage": 2, "overlap_comm": False, "contiguous_gradients": True}
-# Defaults of the schema: the stages (`ppo` includes `grpo`), the option, and its value. Stages that lack the option
-# skip the row. An option that is newer than 0.5.0 has the value of its `before`.
-OPTIONS: list[tuple[str, str, Any]] = [
+Rows = list[tuple[str, str, Any]]
+
+
+class OldDefaults(NamedTuple):
+    """Where a release differs from this one. Each row has names, an option and its value.
+
+    Attributes:
+        options: Defaults of the schema, by stages (`ppo` includes `grpo`). Stages that lack the option skip the row.
+        files: Values of the shipped presets and recipes, by FOLDER/NAME.
+        reward_source: Defaults of each entry of reward.sources.
+    """
+
+    options: Rows
+    files: Rows
+    reward_source: dict[str, Any]
+
+
+OPTIONS_0_6: Rows = []
+FILES_0_6: Rows = []
+# An option that is newer than 0.5.0 has the value of its `before`.
+OPTIONS_0_5: Rows = [
+    *OPTIONS_0_6,
     (EVERY_STAGE, "model.gradient_checkpointing", False),
     (EVERY_STAGE, "model.tiled_mlp", False),
     (EVERY_STAGE, "data.hold_out_per_path", False),
@@ -31,12 +50,14 @@ OPTIONS: list[tuple[str, str, Any]] = [
     ("raft", "optim.lr", 2e-5),
     ("raft", "reward.moments", "manifest"),
 ]
-# Values of the shipped presets: the file below conf/, the option, and its value.
-PRESETS: list[tuple[str, str, Any]] = [
+FILES_0_5: Rows = [
+    *FILES_0_6,
     ("deepspeed/auto", "deepspeed.name", "zero2"),
     ("deepspeed/auto", "deepspeed.json", {"zero_optimization": ZERO2}),
     ("optim/ppo", "optim.eps", 1e-5),
     ("optim/ppo", "optim.warmup_ratio", 0.0),
 ]
-# Defaults of each entry of reward.sources.
-REWARD_SOURCE = {"max_length": 2048}
+BY_RELEASE = {
+    "0.5.0": OldDefaults(OPTIONS_0_5, FILES_0_5, {"max_length": 2048}),
+    "0.6.0": OldDefaults(OPTIONS_0_6, FILES_0_6, {}),
+}

@@ -158,7 +158,7 @@ def compose_stage(
             chosen, line = _branch_protections(config, requested, parent, is_set)
         if resumed:
             values, kept = restore(to_dict(config), origin, resumed, spelling.shown)
-            if config.resume == "redo" and not values["defaults_of"]:  # a changed command may choose otherwise
+            if config.resume == "redo" and values["defaults_of"] != "0.5.0":  # a changed command may choose otherwise
                 unchosen = {key: attrgetter(key)(config) for key in PROTECTED if key in stage.options}
                 values = with_options(values, unchosen | chosen)
             notes += kept + changes_since(resumed, request.deepspeed_file, values)

@@ -190,31 +190,46 @@ def _origin(stage: StageInfo, layers: list[Layer], words: Words, files: Defaults
 def merge_with_defaults(stage: StageInfo, request: Request, now: datetime) -> Merged:
     """Merge a request over the defaults of the release that its `defaults_of` names."""
     merged = merge(stage, request.layers, request.words, request.hydra, now)
-    if merged.values.get("defaults_of") is None:
+    release = str(merged.values.get("defaults_of"))
+    if release not in old_defaults.BY_RELEASE:
         return merged
-    merged = merge(stage, list(_with_old_defaults(stage, request.layers)), request.words, request.hydra, now)
+    for layer in request.layers:  # a recipe of that release may have named an earlier one
+        release = _old_values(layer, old_defaults.BY_RELEASE[release]).get("defaults_of", release)
+    old = old_defaults.BY_RELEASE[release]
+    merged = merge(stage, list(_with_old_defaults(stage, request.layers, old)), request.words, request.hydra, now)
+    merged.values["defaults_of"] = release
     sources = mapping(merged.values.get("reward")).get("sources")
     if isinstance(sources, list):
-        sources[:] = [old_defaults.REWARD_SOURCE | entry if isinstance(entry, dict) else entry for entry in sources]
+        sources[:] = [old.reward_source | entry if isinstance(entry, dict) else entry for entry in sources]
     return merged
 
 
-def _with_old_defaults(stage: StageInfo, layers: Sequence[Layer]) -> Iterator[Layer]:
+def _with_old_defaults(stage: StageInfo, layers: Sequence[Layer], old: old_defaults.OldDefaults) -> Iterator[Layer]:
     """Put each old value directly above the default that replaced it, so that whatever overrides one overrides both."""
     own_names = {stage.stage, old_defaults.EVERY_STAGE}
-    rows = old_defaults.OPTIONS
-    options = {key: value for names, key, value in rows if own_names & {*names.split()} and key in stage.options}
+    options = {key: value for names, key, value in old.options if own_names & {*names.split()} and key in stage.options}
     yield Layer(nested(stage.config, options), is_preset=True)
     for layer in layers:
         yield layer
-        if old := {key: value for name, key, value in old_defaults.PRESETS if name == layer.preset_name}:
-            yield Layer(nested(stage.config, old), is_preset=True)
+        if values := _old_values(layer, old):
+            yield Layer(nested(stage.config, values), is_preset=True)
+
+
+def _old_values(layer: Layer, old: old_defaults.OldDefaults) -> dict[str, Any]:
+    """Return the earlier values of a shipped file, unless it is included for another stage."""
+    if layer.file is None or not layer.file.is_shipped or layer.values.keys() == {BY_STAGE}:
+        return {}
+    name = f"{layer.file.path.parent.name}/{layer.file.path.stem}"
+    is_applied = layer.is_preset or layer.file.is_recipe
+    return {key: value for names, key, value in old.files if is_applied and name in names.split()}
 
 
 def is_set_by_user(key: str, sources: Sources, origin: Origin) -> bool:
     """Whether the user, a recipe or a preset that the user chose sets an option. `rlhf grpo` is no such choice."""
     layer = sources.layer(key)
     if layer is None or layer.values == {key: None}:  # ~key or key=null
+        return False
+    if layer.is_preset and layer.file is None:  # an earlier release's default
         return False
     preset = layer.preset_name
     return preset != "method/grpo" and (preset != "reward/sum" or "reward" in origin.groups)

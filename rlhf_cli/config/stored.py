@@ -17,8 +17,7 @@ from typing import Any
 
 from rlhf_cli import __version__
 from rlhf_cli.artifacts import CALL_OPTIONS
-from rlhf_cli.compat.old_defaults import REWARD_SOURCE
-from rlhf_cli.compat.release import started_before
+from rlhf_cli.compat.old_defaults import BY_RELEASE
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin, newly_chosen
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
@@ -190,7 +189,7 @@ def restore(
         mark_given(given, key)
     restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
     if is_complete and "reward" in stored:
-        _keep_old_source_defaults(run_dir, restored, stored, origin.given)
+        _keep_old_source_defaults(restored, stored, origin.given)
 
     other = dict(flatten(stored if is_branch else values))
     differing = {key: value for key, value in flatten(restored) if other.get(key) != value and key not in PER_START}
@@ -231,14 +230,13 @@ def _keep_extension(
     return notes
 
 
-def _keep_old_source_defaults(run_dir: Path, values: dict[str, Any], stored: dict[str, Any], given: Any) -> None:
+def _keep_old_source_defaults(values: dict[str, Any], stored: dict[str, Any], given: Any) -> None:
     """For resume=redo, which takes the whole list of sources from the command: a new default is no change."""
     for index, (source, old) in enumerate(zip(values["reward"]["sources"], stored["reward"]["sources"], strict=False)):
-        for name, default in REWARD_SOURCE.items():
+        for name, default in BY_RELEASE["0.5.0"].reward_source.items():
             is_omitted = not _contains(given, ["reward", "sources", str(index), name])
-            with suppress(ModelError):  # a corrupt manifest
-                if is_omitted and old[name] == default and started_before(run_dir, "0.6.0"):
-                    source[name] = default
+            if is_omitted and old[name] == default and stored["defaults_of"] == "0.5.0":
+                source[name] = default
 
 
 def _describe(key: str, value: Any) -> str:

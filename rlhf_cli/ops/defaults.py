@@ -24,8 +24,6 @@ MIN_WIDTH = 800  # narrower models get the rates of this hidden size in short ru
 # A rate and the hidden size that it suits, that of SmolLM2-135M (docs/reference/methods.md).
 # In inverse proportion to the width, as for critics and distillation, it becomes 8e-6 at 1B and 4e-6 at 7B.
 RL_RATE = (3e-5, 576)
-# Of PPO and GRPO at REFERENCE_WIDTH: DeepSeekMath (arXiv 2402.03300) and Tulu 2.5 (arXiv 2406.09279).
-LARGE_POLICY_RATE = 1e-6
 # At REFERENCE_WIDTH. Between OpenRLHF's 2e-6 for rejection sampling of Llama 3 8B and LMFlow's 2e-5 for LLaMA-7B.
 RAFT_RATE = 5e-6
 
@@ -63,12 +61,12 @@ def rates_for(tuning: Tuning, hidden_size: int, lora: bool) -> Rates:
     return Rates(long, max(long, short))
 
 
-def policy_rate(hidden_size: int, lora: bool) -> float:
-    """The peak learning rate of PPO and GRPO: above RL_RATE's width, a power law through it and LARGE_POLICY_RATE."""
+def policy_rate(hidden_size: int, lora: bool, large_rate: float) -> float:
+    """Return the rate of PPO and GRPO: above RL_RATE's width, a power law to `large_rate` at REFERENCE_WIDTH."""
     rate, width = RL_RATE
     if hidden_size <= width:
         return rate_for_size(rate, width, hidden_size, lora)
-    exponent = math.log(LARGE_POLICY_RATE / rate) / math.log(REFERENCE_WIDTH / width)
+    exponent = math.log(large_rate / rate) / math.log(REFERENCE_WIDTH / width)
     return rate * math.pow(hidden_size / width, exponent) * (LORA_FACTOR if lora else 1)
 
 

@@ -16,7 +16,7 @@ PROTECTED = (HELD_OUT, *NORMALIZATION, *GRPO_PENALTY)
 
 def choose_protections(config: Any, is_set: Callable[[str], bool]) -> tuple[dict[str, Any], str]:
     """Return the options that protect a run against its learned reward, by key, and a line that names them."""
-    if not isinstance(config, PpoConfig | RaftConfig) or config.defaults_of:
+    if not isinstance(config, PpoConfig | RaftConfig) or not config.release_rules.protects_learned_reward:
         return {}, ""
     learned = {source.type for source in config.reward.sources if source.is_model and source.weight}
     chosen: dict[str, Any] = {}

@@ -13,8 +13,9 @@ from rlhf_cli.run.derived import derive
     [(288, 6e-5), (576, 3e-5), (1536, (3e-5 * 1e-6) ** 0.5), (4096, 1e-6), (8192, 3e-7)],  # 1536^2 = 576 x 4096
 )
 def test_the_rate_of_a_policy(width, rate):
-    assert policy_rate(width, lora=False) == pytest.approx(rate, rel=0.003)
-    assert policy_rate(width, lora=True) == pytest.approx(10 * rate, rel=0.003)
+    large_rate = api.compose("ppo", []).release_rules.large_policy_rate
+    assert policy_rate(width, False, large_rate) == pytest.approx(rate, rel=0.003)
+    assert policy_rate(width, True, large_rate) == pytest.approx(10 * rate, rel=0.003)
 
 
 @pytest.mark.parametrize(

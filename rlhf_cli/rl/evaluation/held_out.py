@@ -84,7 +84,7 @@ class HeldOutPrompts:
             rows = response_rows(self.config, models.format, samples, scores, columns)
             write_samples(self.passes.run.run_dir, "eval", state.iteration, rows)
         text = text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
-        if self.config.defaults_of is None:
+        if self.config.release_rules.matches_lengths:
             metrics["eval_matched_distinct_2"] = matched_distinct_2(samples, state.first_eval.get("eval_length"))
             metrics["eval_overlap"] = overlap([sample.text_ids.tolist() for sample in samples])
         return metrics | {

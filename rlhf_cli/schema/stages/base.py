@@ -10,6 +10,7 @@ from rlhf_cli.schema.model import (
     LoraConfig,
 )
 from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.release_rules import BY_RELEASE, ReleaseRules
 from rlhf_cli.schema.sections import (
     DeepspeedConfig,
     LaunchConfig,
@@ -64,7 +65,7 @@ class StageConfig:
         " one; keep: accept a finished"
         " run whose inputs have changed; edited: resume training although your reward, loss or tool code has changed",
     )
-    defaults_of: Literal["0.5.0"] | None = opt(
+    defaults_of: Literal["0.5.0", "0.6.0"] | None = opt(
         None, "the release whose defaults apply to the options that you do not set; null = this one", before="0.5.0"
     )
 
@@ -77,6 +78,10 @@ class StageConfig:
     BATCHES_ALL_REWARDS = False
     # The group of optional dependencies that the stage needs, and their modules.
     EXTRA: ClassVar[tuple[str, tuple[str, ...]] | None] = None
+
+    @property
+    def release_rules(self) -> ReleaseRules:
+        return BY_RELEASE[self.defaults_of]
 
     @property
     def frozen_policies(self) -> dict[str, str | None]:

@@ -375,7 +375,7 @@ class PpoConfig(RewardMaximizingConfig):
             chooses,
             keeps_best=(self.has_held_out and measure is not None) if chooses else stops,
             saves_best=chooses,
-            own_limits=self.own_limits if self.defaults_of is None else (),
+            own_limits=self.own_limits if self.release_rules.limits_decide_in_ppo else (),
         )
 
     def eval_interval(self, num_prompts: int) -> int:
@@ -383,7 +383,7 @@ class PpoConfig(RewardMaximizingConfig):
         if not isinstance(self.train.eval_every, Unset):
             return self.train.eval_every
         num_iterations = self.ppo.num_iterations
-        if self.defaults_of is None:
+        if self.release_rules.evaluates_on_change:
             return max(LEAST_EVAL_INTERVAL, math.ceil(num_iterations / AUTO_EVALUATIONS)) if num_prompts else 0
         num_rows = EVAL_PROMPT_COST * num_prompts + (TAX_ROW_COST * self.eval.tax_rows if self.eval.tax_path else 0)
         cost = max(LEAST_EVAL_COST, num_rows / self.ppo.rollout_batch_size)

@@ -213,8 +213,8 @@ class RaftConfig(RewardMaximizingConfig):
     def selection(self) -> SelectionPlan:
         chooses = self.raft.result == "best"
         own_limits = self.own_limits
-        if own_limits and self.defaults_of is not None:
-            own_limits += ("length_drift",)
+        if own_limits:
+            own_limits += self.release_rules.more_raft_limits
         return SelectionPlan(
             self.selected_measure,
             chooses,

@@ -31,7 +31,6 @@ from rlhf_cli.schema.stages.base import ContextModel, TrainingStageConfig
 # Options of reward that nothing reads without sources. `moments` only qualifies `normalize`, and stored runs set it.
 UNSCORED = ("normalize", "clip", "batch_size")
 MIN_PROMPTS = 8  # of an evaluation, for a standard error or deviation that a rule relies on
-AUTO_GAIN = 1.0  # for reward_gain=auto. The weakest reward models of arXiv 2210.10760 may never gain 2
 EVAL_COLUMNS = {"reward": "score", "score": "penalized_score", "kl": "kl"}  # of samples/eval_N.jsonl, by measure
 HOLD_OUT = "hold out prompts with data.validation_split_percentage=5 or data.eval_path"
 
@@ -285,8 +284,8 @@ class RlConfig(TrainingStageConfig, Options):
         """The value of `alarms.reward_gain`, in standard deviations."""
         assert self.alarms is not None
         limit = self.alarms.reward_gain
-        is_lowered = isinstance(limit, Unset) and self.evaluates_kl and self.defaults_of is None
-        return AUTO_GAIN if is_lowered else float(limit)
+        is_lowered = isinstance(limit, Unset) and self.evaluates_kl
+        return self.release_rules.gain_limit if is_lowered else float(limit)
 
     @property
     def has_learned_reward(self) -> bool:
@@ -306,7 +305,7 @@ class RlConfig(TrainingStageConfig, Options):
     @property
     def evaluates_on_change(self) -> bool:
         """Whether a rise of the KL or a new alarm causes an evaluation, beside those of `eval_interval`."""
-        return isinstance(self.train.eval_every, Unset) and self.has_held_out and self.defaults_of is None
+        return isinstance(self.train.eval_every, Unset) and self.has_held_out and self.release_rules.evaluates_on_change
 
     def eval_interval(self, num_prompts: int) -> int:
         """Iterations between evaluations on this many prompts; 0 = only at the start and at the end."""

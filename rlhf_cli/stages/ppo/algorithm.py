@@ -198,9 +198,9 @@ def describe_resumed_rate(config: PpoConfig, state: PpoState, run: Run[PpoConfig
 def default_lr(config: PpoConfig, engine: Engine, is_critic: bool = False) -> float:
     """The peak learning rate that suits a model's hidden size. A critic's is higher, as in verl and OpenRLHF."""
     width = hidden_size(plain_model(engine.module).config)
-    if is_critic or config.defaults_of:
+    if is_critic:
         return rate_for_size(*RL_RATE, width, config.lora.enabled)
-    return policy_rate(width, config.lora.enabled)
+    return policy_rate(width, config.lora.enabled, config.release_rules.large_policy_rate)
 
 
 def with_learning_rates(config: PpoConfig, models: Models, state: PpoState, run: Run[PpoConfig]) -> PpoConfig:

@@ -1,0 +1,49 @@
+"""The constants of automatic rules that have changed between releases. `defaults_of` selects one set.
+
+Earlier defaults that are values of options are in compat/old_defaults.py.
+"""
+
+from typing import NamedTuple
+
+
+class ReleaseRules(NamedTuple):
+    """The defaults are those of this release.
+
+    Attributes:
+        large_policy_rate: The peak learning rate of PPO and GRPO at a hidden size of 4096, as in DeepSeekMath (arXiv
+            2402.03300) and Tulu 2.5 (arXiv 2406.09279).
+        scales_reward_model_rate: A reward model's rate falls with its width. Otherwise it is that of SFT.
+        protects_learned_reward: A learned reward gets held-out prompts, normalization and, in GRPO, a KL penalty.
+        scales_truncation_margin: missing_eos=last measures its margin in standard deviations of a reward model's
+            scores, also if they are not normalized.
+        evaluates_on_change: train.eval_every=auto follows the KL and the alarms. Otherwise it has a budget of time.
+        gain_limit: The value of alarms.reward_gain=auto beside a KL budget. The weakest reward models of arXiv
+            2210.10760 may never gain 2.
+        matches_lengths: Diversity is compared on responses that are cut to the initial policy's length.
+        limits_decide_in_ppo: The user's limits under ppo.alarms make a policy ineligible. Otherwise they only warn.
+        more_raft_limits: Further options under raft.alarms that make a policy ineligible.
+    """
+
+    large_policy_rate: float = 1e-6
+    scales_reward_model_rate: bool = True
+    protects_learned_reward: bool = True
+    scales_truncation_margin: bool = True
+    evaluates_on_change: bool = True
+    gain_limit: float = 1.0
+    matches_lengths: bool = True
+    limits_decide_in_ppo: bool = True
+    more_raft_limits: tuple[str, ...] = ()
+
+
+RULES_0_6 = ReleaseRules(scales_truncation_margin=False)
+RULES_0_5 = RULES_0_6._replace(
+    large_policy_rate=3e-5 * 576 / 4096,
+    scales_reward_model_rate=False,
+    protects_learned_reward=False,
+    evaluates_on_change=False,
+    gain_limit=2.0,
+    matches_lengths=False,
+    limits_decide_in_ppo=False,
+    more_raft_limits=("length_drift",),
+)
+BY_RELEASE = {None: ReleaseRules(), "0.6.0": RULES_0_6, "0.5.0": RULES_0_5}
