@@ -23,12 +23,13 @@ from rlhf_cli.config.owners import option_owners, with_owners_named
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
 from rlhf_cli.config.spelling import canonical
-from rlhf_cli.config.stored import mark_given, upgraded
+from rlhf_cli.config.stored import mark_given
 from rlhf_cli.config.words import Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
 from rlhf_cli.schema import STAGES, StageInfo
 from rlhf_cli.schema.options import nested
 from rlhf_cli.schema.sections import mapping
+from rlhf_cli.schema.upgrade import upgraded
 
 CONF = "conf="
 CONFIG_DIR = "--config-dir="

@@ -9,7 +9,6 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
-import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -25,7 +24,8 @@ from rlhf_cli.files import read_yaml
 from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
-from rlhf_cli.schema.options import AUTO, Unread, collect, filled, is_unset, item_class, known_length, type_defaults
+from rlhf_cli.schema.options import AUTO, collect, filled, is_unset, item_class, known_length
+from rlhf_cli.schema.upgrade import contains, is_list_of_sections, reset_unread, upgraded, with_newer_options
 from rlhf_cli.store.manifest import has_result, read_manifest, with_derived_values
 from rlhf_cli.store.versions import other_lengths
 
@@ -72,58 +72,7 @@ def _is_of_this_release(run_dir: Path) -> bool:
 def _missing_options(schema: type, values: Mapping[str, Any]) -> list[str]:
     """The options that `upgraded` would give their values for older runs."""
     stored = dict(flatten(values))
-    return [key for key, value in flatten(_with_newer_options(schema, values)) if stored.get(key, ...) != value]
-
-
-def upgraded(schema: type, values: Mapping[str, Any]) -> dict[str, Any]:
-    """A complete config that any release wrote, with the options that were added since."""
-    return _reset_unread(schema, _with_newer_options(schema, values), given={})
-
-
-def _with_newer_options(schema: Any, values: Mapping[str, Any]) -> dict[str, Any]:
-    result = dict(values)
-    for field in dataclasses.fields(schema):
-        value = values.get(field.name, {})
-        if dataclasses.is_dataclass(field.type):
-            if isinstance(value, Mapping):
-                result[field.name] = _with_newer_options(field.type, value)
-        elif field.name not in values:
-            result[field.name] = copy.deepcopy(field.metadata["before"])
-        elif (item := item_class(field.type)) and _is_list_of_sections(value):
-            result[field.name] = [_with_newer_options(item, entry) for entry in value]
-    return result
-
-
-def _is_list_of_sections(value: Any) -> bool:
-    return isinstance(value, list) and all(isinstance(entry, Mapping) for entry in value)
-
-
-def _reset_unread(schema: type, values: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Give today's default to options that nothing reads, since validation rejects any other value for them."""
-    config, _, problems = collect(schema, values)
-    result = copy.deepcopy(values)
-    for problem in problems:
-        path = re.findall(r"\w+", problem.key)
-        if not isinstance(problem, Unread) or _contains(given, path):
-            continue
-        section = config
-        target: Any = result
-        for name in path[:-1]:
-            section = section[int(name)] if name.isdecimal() else getattr(section, name)
-            target = target[int(name) if name.isdecimal() else name]
-        defaults = to_dict(type(section)()) | type_defaults(type(section), target)
-        target[path[-1]] = defaults[path[-1]]
-    return result
-
-
-def _contains(values: Any, path: list[str]) -> bool:
-    try:
-        for name in path:
-            is_index = name.isdecimal() and isinstance(values, list)  # entries that are set by index are a mapping
-            values = values[int(name) if is_index else name]
-    except (LookupError, TypeError):
-        return False
-    return True
+    return [key for key, value in flatten(with_newer_options(schema, values)) if stored.get(key, ...) != value]
 
 
 def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
@@ -148,12 +97,12 @@ def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> dict[st
         mark_given(given, f"reward.{name}")
     generation = dict(values["generation"])
     key = "generation.max_new_tokens"  # the penalties depend on it, and so does a verifier's accuracy
-    if not _contains(given, key.split(".")):
+    if not contains(given, key.split(".")):
         limit = stored["generation"]["max_new_tokens"]
         lengths = read_manifest(run_dir).get("lengths") or {}
         generation["max_new_tokens"] = known_length(limit, lengths.get(key, limit))
         mark_given(given, key)
-    if config.environment.is_enabled and not _contains(given, ["environment"]):  # it may have a reward of its own
+    if config.environment.is_enabled and not contains(given, ["environment"]):  # it may have a reward of its own
         values = values | {"environment": stored["environment"]}
         mark_given(given, "environment")
     return values | {"reward": values["reward"] | reward | {"run": None}, "generation": generation}
@@ -187,7 +136,7 @@ def restore(
     is_complete = values["resume"] == "redo" and not is_branch
     for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete, is_branch)):
         mark_given(given, key)
-    restored = _reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
+    restored = reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
     if is_complete and "reward" in stored:
         _keep_old_source_defaults(restored, stored, origin.given)
 
@@ -234,7 +183,7 @@ def _keep_old_source_defaults(values: dict[str, Any], stored: dict[str, Any], gi
     """For resume=redo, which takes the whole list of sources from the command: a new default is no change."""
     for index, (source, old) in enumerate(zip(values["reward"]["sources"], stored["reward"]["sources"], strict=False)):
         for name, default in BY_RELEASE["0.5.0"].reward_source.items():
-            is_omitted = not _contains(given, ["reward", "sources", str(index), name])
+            is_omitted = not contains(given, ["reward", "sources", str(index), name])
             if is_omitted and old[name] == default and stored["defaults_of"] == "0.5.0":
                 source[name] = default
 
@@ -283,7 +232,7 @@ def _overlay(
 
 def _overlay_entries(schema: type, today: list[Any], stored: Any, given: Any) -> list[Any]:
     """A list of sections, such as reward.sources. An entry that contradicts the stored one in its place is new."""
-    if not (_is_list_of_sections(given) and _is_list_of_sections(stored) and len(given) == len(today)):
+    if not (is_list_of_sections(given) and is_list_of_sections(stored) and len(given) == len(today)):
         return today
     result = list(today)
     for index, (entry, stored_entry, given_entry) in enumerate(zip(today, stored, given, strict=False)):

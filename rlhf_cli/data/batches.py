@@ -19,6 +19,7 @@ import torch
 
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.images import Images
+from rlhf_cli.ops.schedule import steps_per_epoch
 from rlhf_cli.schema.data import DEFAULT_WINDOW, TextDataConfig
 from rlhf_cli.schema.options import AutoLength
 
@@ -32,19 +33,6 @@ IGNORED = -100  # torch's default ignore_index
 def epoch_order(rows: np.ndarray, seed: int, epoch: int) -> np.ndarray:
     """The rows (N,) of one epoch in their order, which depends on the seed and the epoch only."""
     return np.random.default_rng([seed, epoch]).permutation(rows)
-
-
-def steps_per_epoch(rows: int, global_batch_size: int) -> int:
-    """The last, smaller batch counts too."""
-    return math.ceil(rows / global_batch_size)
-
-
-def num_steps(rows: int, global_batch_size: int, epochs: float, max_steps: int | None) -> int:
-    """Optimizer steps of a run, at least one. rows: of one epoch. max_steps overrides epochs: the data repeats."""
-    if max_steps is not None:
-        return max_steps
-    # rounded first: 0.1 x 30 is a little more than 3
-    return max(1, math.ceil(round(epochs * steps_per_epoch(rows, global_batch_size), 6)))
 
 
 class BatchSchedule:

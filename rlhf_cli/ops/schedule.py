@@ -1,4 +1,4 @@
-"""Learning rate by step: a pure function, so that resuming needs no scheduler state."""
+"""The number of steps, and the learning rate by step: pure functions, so that resuming needs no scheduler state."""
 
 from __future__ import annotations
 
@@ -7,6 +7,19 @@ import math
 from rlhf_cli.schema import OptimConfig
 
 LORA_FACTOR = 10
+
+
+def steps_per_epoch(rows: int, global_batch_size: int) -> int:
+    """The last, smaller batch counts too."""
+    return math.ceil(rows / global_batch_size)
+
+
+def num_steps(rows: int, global_batch_size: int, epochs: float, max_steps: int | None) -> int:
+    """Optimizer steps of a run, at least one. rows: of one epoch. max_steps overrides epochs: the data repeats."""
+    if max_steps is not None:
+        return max_steps
+    # rounded first: 0.1 x 30 is a little more than 3
+    return max(1, math.ceil(round(epochs * steps_per_epoch(rows, global_batch_size), 6)))
 
 
 def warmup_steps(optim: OptimConfig, total_steps: int) -> int:

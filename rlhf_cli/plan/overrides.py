@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Mapping
 from functools import cache
 from typing import Any, TypeVar
@@ -11,6 +10,7 @@ from rlhf_cli.bundled import conf_dir
 from rlhf_cli.files import read_yaml
 from rlhf_cli.run.session import TrainingConfig
 from rlhf_cli.schema import DeepspeedConfig, RlConfig
+from rlhf_cli.schema.edits import with_values
 from rlhf_cli.schema.options import AUTO, Unset
 
 DEEPSPEED = "deepspeed"
@@ -24,7 +24,6 @@ VLLM_MEMORY = "generation.vllm.memory"
 MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
 
 ConfigT = TypeVar("ConfigT", bound=TrainingConfig)
-SectionT = TypeVar("SectionT")
 Overrides = dict[str, Any]
 
 
@@ -71,15 +70,8 @@ def as_arguments(overrides: Mapping[str, Any]) -> str:
 def with_overrides(config: ConfigT, overrides: Mapping[str, Any]) -> ConfigT:
     """Return a copy of the config with these values. The key `deepspeed` selects a group."""
     for key, value in overrides.items():
-        config = _replaced(config, key, _with_group(config.deepspeed, value) if key == DEEPSPEED else value)
+        config = with_values(config, {key: _with_group(config.deepspeed, value) if key == DEEPSPEED else value})
     return config
-
-
-def _replaced(section: SectionT, key: str, value: Any) -> SectionT:
-    name, _, rest = key.partition(".")
-    changed = copy.copy(section)
-    setattr(changed, name, _replaced(getattr(section, name), rest, value) if rest else value)
-    return changed
 
 
 def own_zero_settings(deepspeed: DeepspeedConfig) -> dict[str, Any]:

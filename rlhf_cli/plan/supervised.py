@@ -29,6 +29,7 @@ from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.ops import schedule
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan import cost, fit, overrides
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
@@ -212,7 +213,7 @@ class SupervisedWorkload:
             checkpoint += model
             trained = model
         num_rows = int(self.data.train.repeats.sum())
-        num_steps = batches.num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
+        num_steps = schedule.num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
         if not config.keeps_best or self.data.eval is None:
             return DiskNeeds(model, checkpoint, num_steps)
         last = model if config.HAS_SCORE_HEAD else 0
@@ -279,7 +280,7 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
     world_size = workload.world_size
     settings = config.train
     rows = int(data.train.repeats.sum())
-    steps = batches.num_steps(rows, settings.global_batch_size, settings.epochs, settings.max_steps)
+    steps = schedule.num_steps(rows, settings.global_batch_size, settings.epochs, settings.max_steps)
     dtype = workload.dtype
     packing = _is_packed(config)
     length = workload.rows.length
@@ -287,7 +288,7 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
     disk = workload.disk_needs(config)
     data_size = settings.data_size(world_size)
     accumulation = math.ceil(settings.global_batch_size / (settings.micro_batch_size * data_size))
-    per_epoch = batches.steps_per_epoch(rows, settings.global_batch_size)
+    per_epoch = schedule.steps_per_epoch(rows, settings.global_batch_size)
     what = "sequences" if isinstance(data, PreparedText) else data.kind
     kept = f"{len(data.train)} {what} to train on" + (
         f" ({rows} per epoch with weights)" if rows != len(data.train) else ""

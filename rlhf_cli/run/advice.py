@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.schedule import num_steps, steps_per_epoch
 from rlhf_cli.schema import STAGES, RlConfig, TrainConfig, TrainingStageConfig
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning

@@ -11,9 +11,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from rlhf_cli.data.batches import num_steps, steps_per_epoch
 from rlhf_cli.errors import ModelError
 from rlhf_cli.ops import defaults
+from rlhf_cli.ops.schedule import num_steps, steps_per_epoch
 from rlhf_cli.run.lengths import with_values
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.schema import RlConfig, SupervisedConfig

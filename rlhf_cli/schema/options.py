@@ -33,7 +33,7 @@ REFERENCE = re.compile(r"\$\{oc\.env:(\w+)\}")
 AUTO = "auto"
 MEASURED = "measured"
 if typing.TYPE_CHECKING:
-    Length = int  # stages see only numbers, since run/lengths.py replaces "auto" before they start
+    Length = int  # stages see only numbers, since automatic/lengths.py replaces "auto" before they start
     ResponseLength = int
     IntOrAuto = int  # in a typed config, "auto" is an Unset number
     FloatOrAuto = float
@@ -47,7 +47,7 @@ else:
 
 
 class Unset:
-    """Marks the default of an option that is derived from the data (run/derived.py); it is written as "auto".
+    """Marks the default of an option that a rule chooses (automatic/table.py); it is written as "auto".
 
     It is a number, the one for large datasets, so that programs can compute with it. The result is a plain number,
     which counts as set.
@@ -106,7 +106,7 @@ class Unread(Problem):
 class Options:
     """The base of configs and their sections. It rejects an assignment that nothing would read."""
 
-    __slots__ = ("_assigned",)  # which keeps it out of vars()
+    __slots__ = ("_assigned", "_is_frozen")  # which keeps them out of vars()
 
     def is_assigned(self, name: str) -> bool:
         """Whether a program has assigned to this option, if only the value that it had."""
@@ -118,6 +118,8 @@ class Options:
             if name not in self.__dataclass_fields__ and not name.startswith("_"):
                 _require_alias(type(self), name)
             if name in vars(self):
+                if getattr(self, "_is_frozen", False):
+                    raise dataclasses.FrozenInstanceError(f"cannot assign {name} after the automatic values are chosen")
                 super().__setattr__("_assigned", {name, *getattr(self, "_assigned", ())})
             super().__setattr__(name, value)
 

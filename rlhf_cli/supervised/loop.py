@@ -17,10 +17,11 @@ import torch
 
 from rlhf_cli import notices
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
-from rlhf_cli.data.batches import BatchSchedule, num_steps
+from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
+from rlhf_cli.ops.schedule import num_steps
 from rlhf_cli.run.movement import Movement
 from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.session import Run, TrainingConfig

@@ -9,9 +9,9 @@ import yaml
 from rlhf_cli import api
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.run_dir import MAY_DIFFER
-from rlhf_cli.config.stored import upgraded
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, flatten
+from rlhf_cli.schema.upgrade import upgraded
 from tests.releases import FOLDER
 
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))

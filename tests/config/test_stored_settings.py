@@ -14,9 +14,9 @@ from rlhf_cli.config import recipes
 from rlhf_cli.config.choices import CHOICES
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.run_dir import acquire, run_status
-from rlhf_cli.config.stored import upgraded
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema.options import opt, section
+from rlhf_cli.schema.upgrade import upgraded
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
 REWARD = "reward.sources=[{type: http, url: 'http://localhost/score'}]"

@@ -13,7 +13,6 @@ from safetensors.torch import save_file
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.stored import upgraded
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.files import write_rows
@@ -35,6 +34,7 @@ from rlhf_cli.run.out_of_memory import MAX_RESTARTS, record_failure
 from rlhf_cli.runtime.distributed import GENERATION, PHASE, REFERENCE, SCORING, TRAINING, VLLM
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import SftConfig, to_dict
+from rlhf_cli.schema.upgrade import upgraded
 from tests.support.dist_cases import rows, token_loss_sum
 from tests.support.dry_run_inputs import BUNDLE, adapter_only, write_model
 from tests.support.families import family_model

@@ -29,7 +29,7 @@ LAYERS = [
         "artifacts",
     ),
     *("sandbox", "user_code", "serving", "stats"),
-    *("ops", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
+    *("ops", "automatic", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
     *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages", "terminal", "chat"),
     *(
         "config",

@@ -24,13 +24,13 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate, num_steps
+from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.models import router
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.notices import kept_with
 from rlhf_cli.ops.defaults import RAFT_RATE, REFERENCE_WIDTH
-from rlhf_cli.ops.schedule import learning_rate, rate_for_size
+from rlhf_cli.ops.schedule import learning_rate, num_steps, rate_for_size
 from rlhf_cli.rl.forward import flat_layout
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work
