@@ -1,0 +1,71 @@
+"""Every rule, in the order in which a run applies them."""
+
+from __future__ import annotations
+
+from rlhf_cli.automatic import lengths, models, optimization, rewards
+from rlhf_cli.automatic.rule import Phase, Rule
+
+RULES = (
+    # Phase.CONFIG
+    rewards.HELD_OUT_PROMPTS,
+    rewards.NORMALIZATION,
+    rewards.GRPO_KL,
+    # Phase.START
+    rewards.PPO_KL,
+    rewards.STATISTICS,
+    rewards.WHITENING,
+    optimization.DPO_BETA,
+    lengths.SEQUENCE_LIMIT,
+    lengths.CONTEXT_SHARES,
+    # Phase.DATA
+    models.CHAT_TEMPLATE,
+    models.CRITIC_MODEL,
+    lengths.WINDOW,
+    lengths.truncation_alarm_rule("ppo"),
+    lengths.truncation_alarm_rule("raft"),
+    optimization.BATCH_SIZE,
+    optimization.NUM_EPOCHS,
+    optimization.SUPERVISED_RATE,
+    optimization.DPO_RATE,
+    optimization.KTO_RATE,
+    optimization.PPO_RATES,
+    optimization.RAFT_RATE,
+    optimization.STUDENT_RATE,
+    # Phase.PLAN
+    models.MEMORY,
+    models.DTYPE,
+    # Phase.POLICY
+    lengths.RESPONSE_LIMIT,
+    lengths.missing_eos_rule("ppo"),
+    lengths.missing_eos_rule("raft"),
+    # Phase.REWARD
+    rewards.RAW_KL_COEF,
+    rewards.WEIGHTS,
+)
+
+# For these options, `auto` is a behavior and stands for no single value. Each reason has patterns of their keys.
+MODES = {
+    "Decided for each file or row": "*data.format *data.cell_types *data.images *data.loss_on *data.overlong",
+    "Decided for each reward source": "reward.sources* raft.min_reward",
+    "A sample of the rows, whereas a number takes the last ones": "data.validation_split_percentage",
+    "Follows the clock, the KL or the responses during training": "train.save_every train.eval_every *.alarms.*",
+    "Changes only the speed": "*.share_prompts model.attn_implementation generation.vllm.memory",
+    "Describes one start of a command": "resume launch.* logging.progress",
+    "Belongs to a conversion": "merge.* export.*",
+}
+
+
+def rules_of(stage: str, *phases: Phase) -> list[Rule]:
+    """Return a stage's rules of these phases, or of all."""
+    return [rule for rule in RULES if stage in rule.stages.split() and (rule.phase in phases or not phases)]
+
+
+def help_of(stage: str, key: str, text: str) -> str:
+    """Return an option's help, followed by the sentences of its rules."""
+    sentences = [rule.options[key] for rule in rules_of(stage) if key in rule.options]
+    if not sentences and key in (
+        *models.DTYPE.options,
+        *models.CHAT_TEMPLATE.options,
+    ):  # in a stage that only generates
+        sentences = [rule.options[key] for rule in RULES if key in rule.options]
+    return f"{text}. Automatic value: {'; '.join(sentences)}" if sentences else text
