@@ -1,0 +1,102 @@
+"""Apply the rules of `Phase.CONFIG` to a new run or a branch, and recognize values that a resumed run has shown."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.automatic.block import Lines, as_typed, from_json, visible
+from rlhf_cli.automatic.composed import Chosen, read_chosen
+from rlhf_cli.automatic.facts import IS_GRPO, PARENT
+from rlhf_cli.automatic.resolver import Resolver
+from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZED
+from rlhf_cli.automatic.rule import Phase, is_automatic
+from rlhf_cli.automatic.table import rules_of
+from rlhf_cli.config.stored import read_stored
+from rlhf_cli.errors import ModelError
+from rlhf_cli.schema import STAGES, to_dict
+from rlhf_cli.schema.edits import option_in, with_options
+from rlhf_cli.schema.options import Unset, collect
+from rlhf_cli.store.manifest import read_manifest
+
+IsSet = Callable[[str], bool]
+
+
+def composed_options(stage: str) -> list[str]:
+    return [key for rule in rules_of(stage, Phase.CONFIG) for key in rule.options]
+
+
+def choose(config: Any, is_set: IsSet, is_grpo: bool, parent: Lines | None = None) -> tuple[dict[str, Any], Chosen]:
+    """Return the config's plain values with those of the rules, and the record of that choice."""
+
+    def is_unset(key: str) -> bool:
+        return isinstance(attrgetter(key)(config), Unset) or not is_set(key)
+
+    resolver = Resolver(config, is_unset=is_unset)
+    chosen = resolver.resolve(Phase.CONFIG, {IS_GRPO: lambda: is_grpo, PARENT: lambda: parent or {}})
+    values = to_dict(config)
+    read = {key for rule in rules_of(config.stage, Phase.CONFIG) for key in (*rule.options, *rule.dependencies)}
+    replaced = {key: option_in(values, key) for key in chosen}
+    set_options = sorted(key for key in read if not is_unset(key))
+    return with_options(values, chosen), Chosen(resolver.record.lines, replaced, set_options, is_grpo)
+
+
+def choose_again(config: Any, earlier: Chosen, is_set: IsSet, parent: Path | None) -> tuple[dict[str, Any], Chosen]:
+    """Take back an earlier choice, as far as the user has not set its options since, and choose for the config.
+
+    Args:
+        parent: The run that the config branches from.
+    """
+    unchosen = {key: value for key, value in earlier.replaced.items() if not is_set(key)}
+    config = collect(type(config), with_options(to_dict(config), unchosen))[0]
+    lines = stored_lines(parent) if parent else {}
+    return choose(config, lambda key: is_set(key) or key in earlier.set_options, earlier.is_grpo, lines)
+
+
+def choose_for_branch(
+    config: Any, requested: Any, is_set: IsSet, is_grpo: bool, parent: Path
+) -> tuple[dict[str, Any], Chosen]:
+    """`config` has the parent's values, and `requested` has the defaults in their place."""
+    if earlier := read_chosen(parent):
+        return choose_again(config, earlier, is_set, parent)
+    # Without a record, the values of a parent count as set if it had a learned reward, or if they are not the default.
+    stored = read_stored(parent)
+    sources = collect(type(config), stored)[0].reward.sources if stored["stage"] == config.stage else []
+    has_chosen = any(source.is_model and source.weight for source in sources)
+
+    def was_set(key: str) -> bool:
+        default = 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested)
+        return has_chosen or is_set(key) or attrgetter(key)(config) != default
+
+    return choose(config, was_set, is_grpo)
+
+
+def stored_lines(run_dir: Path) -> Lines:
+    """Return the automatic values of a run, also if it has only been composed."""
+    chosen = read_chosen(run_dir)
+    lines = chosen.lines if chosen else {}
+    try:
+        return lines | from_json(read_manifest(run_dir).get("automatic"))
+    except ModelError:
+        return lines
+
+
+def without_shown_values(values: dict[str, Any], run_dir: Path, is_set: IsSet) -> dict[str, Any]:
+    """Leave an option automatic if the user has typed the value that the resumed training run shows for it."""
+    stored = read_stored(run_dir)
+    stage = values["stage"]
+    if stored["stage"] != stage or not STAGES[stage].trains:
+        return values
+    per_start = {rule.name for rule in rules_of(stage, Phase.PLAN)}
+    kept = []
+    for name, line in visible(stored_lines(run_dir)).items():
+        same = [key for key, value in line.values.items() if as_typed(option_in(values, key)) == as_typed(value)]
+        if KL_COEF in line.values:  # its number has a meaning only together with the reward's scale
+            scale = [key for key in NORMALIZED if key not in line.values]
+            if len(same) == len(line.values) and is_set(KL_COEF) and not any(map(is_set, scale)):
+                kept += [*same, *scale]
+        elif name not in per_start:
+            kept += [key for key in same if is_automatic(key, option_in(stored, key))]
+    return with_options(values, {key: option_in(stored, key) for key in kept})

@@ -1,0 +1,122 @@
+"""Connect the table of automatic values to a run or a dry run: what is stored, and the facts of `Phase.START`."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from rlhf_cli import artifacts, schema
+from rlhf_cli.automatic.block import format_block
+from rlhf_cli.automatic.composed import Chosen, PlannedCommand, planned_command
+from rlhf_cli.automatic.facts import CONTEXT, LACKS_MOMENTS
+from rlhf_cli.automatic.lengths import RESPONSE, SEQUENCE
+from rlhf_cli.automatic.resolver import Record, Resolver
+from rlhf_cli.automatic.rule import Facts, Phase
+from rlhf_cli.compat.old_rates import stored_rates
+from rlhf_cli.environment.toolbox import with_environment_reward
+from rlhf_cli.errors import ModelError
+from rlhf_cli.models.architecture import context_length
+from rlhf_cli.models.load import read_config
+from rlhf_cli.reward.model.source import inspect_model
+from rlhf_cli.run.model.branch import read_parent
+from rlhf_cli.schema.edits import option_in, with_values
+from rlhf_cli.schema.options import check
+from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.stored_heads import stored_moments
+
+TITLE = "automatic values"
+NEW_MODEL_CONTEXT = 1024  # of model.init=scratch without model.arch.max_positions
+
+ConfigT = TypeVar("ConfigT", bound=schema.StageConfig)
+
+
+def read_history(config: Any, chosen: Chosen | None, resumed: Path | None) -> dict[str, Any]:
+    """Return the arguments of `Resolver` that come from a run's earlier starts and from its parent."""
+    record = Record()
+    if resumed is not None:
+        with suppress(ModelError):  # the run replaces a corrupt manifest
+            record = Record.of(read_manifest(resumed))
+        record.values["derived"] |= stored_rates(resumed)
+    if not schema.STAGES[config.stage].trains:  # it may be given other models
+        record.values["lengths"] = {}
+    return {"composed": chosen.lines if chosen else {}, "resumed": record, "parent": read_parent(config)}
+
+
+def apply_phase(resolver: Resolver, phase: Phase, config: ConfigT, facts: Facts) -> ConfigT:
+    """Return the config with the values of a phase. Raises ConfigError if other options contradict them."""
+    values = resolver.resolve(phase, facts)
+    if RESPONSE in values:  # it limits options such as generation.min_new_tokens
+        check(with_values(resolver.requested, {RESPONSE: values[RESPONSE]}))
+    return with_values(config, values)
+
+
+def start_dry_run(config: ConfigT) -> tuple[ConfigT, Resolver]:
+    """Apply `Phase.START` as a run would, without writing anything."""
+    command = planned_command.get(PlannedCommand())
+    resumed = command.resumed if schema.STAGES[config.stage].trains else None  # the others measure a new input again
+    resolver = Resolver(config, **read_history(config, command.chosen, resumed))
+    check_given_length(config)
+    config = with_all_rewards(config)
+    return apply_phase(resolver, Phase.START, config, start_facts(config)), resolver
+
+
+def show_block(resolver: Resolver, say: Callable[[str], None] = print) -> None:
+    if lines := resolver.block():
+        say(format_block(TITLE, lines, with_stage))
+
+
+def with_all_rewards(config: Any) -> Any:
+    """Add an environment's own reward to the sources, if the stage has both."""
+    return with_environment_reward(config) if hasattr(config, "environment") and hasattr(config, "reward") else config
+
+
+def start_facts(config: Any) -> Facts:
+    return {CONTEXT: partial(_shortest_context, config), LACKS_MOMENTS: partial(_lacks_moments, config)}
+
+
+def check_given_length(config: Any) -> None:
+    """Raise ModelError for a data.max_length that the model cannot read, before any data is tokenized."""
+    length = option_in(schema.to_dict(config), SEQUENCE)
+    if isinstance(length, int) and config.context_models and length > (context := _shortest_context(config)):
+        raise ModelError(f"{SEQUENCE}: {length} exceeds the model's context length of {context}; lower it")
+
+
+def _lacks_moments(config: schema.RlConfig) -> bool:
+    source = config.reward.lone_model
+    if source is None:
+        return False
+    info = inspect_model(source, f"reward.sources[{config.reward.sources.index(source)}]", normalize=False)
+    stored = info.found.info or stored_moments(vars(info.architecture))
+    return stored.get("mean") is None and not stored.get("by_label")
+
+
+def _shortest_context(config: Any) -> int:
+    """Return the shortest context length among the models that read whole sequences."""
+    if not config.context_models:
+        return int(config.model.arch.max_positions or NEW_MODEL_CONTEXT)
+    return min(
+        _context_of(model.path, model.revision, model.trust_remote_code)
+        for model in config.context_models
+        if not model.needs_same_tokenizer or _shares_tokenizer(model.path, config)
+    )
+
+
+def _shares_tokenizer(reward_model: str, config: schema.RlConfig) -> bool:
+    try:
+        policy = artifacts.find(str(config.model.path), "policy")
+        return not artifacts.token_mismatch(policy, artifacts.find(reward_model, "reward"))
+    except ModelError:
+        return False
+
+
+def _context_of(path: str, revision: str | None, trust_remote_code: bool) -> int:
+    try:
+        found = artifacts.find(path, "policy", "reward")
+        return context_length(read_config(*found.weights(revision), trust_remote_code))
+    except ModelError:
+        return sys.maxsize  # loading the model fails next, with the option's name in the message

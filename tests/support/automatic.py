@@ -1,0 +1,58 @@
+"""The table of automatic values with invented facts, and commands that reach each of its rules."""
+
+from types import SimpleNamespace
+
+from rlhf_cli.automatic import facts
+from rlhf_cli.automatic.lengths import Trials
+from rlhf_cli.automatic.models import CriticStart
+from rlhf_cli.automatic.resolver import Resolver
+from rlhf_cli.automatic.rule import Choice, Phase
+
+RUN_PHASES = [phase for phase in Phase if phase is not Phase.CONFIG]
+
+
+def invented_facts(changes=None):
+    sample = SimpleNamespace(num_sampled=100, is_finished=True, text="")
+    values = {
+        facts.IS_GRPO: True,
+        facts.PARENT: {},
+        facts.CONTEXT: 32768,
+        facts.LACKS_MOMENTS: False,
+        facts.TEMPLATE: "chatml",
+        facts.WIDTH: 576,
+        facts.CRITIC: CriticStart(576, ""),
+        facts.NUM_ROWS: 20,
+        facts.LONGEST_ROW: 700,
+        facts.NUM_RANKS: 1,
+        facts.DEVICE_DTYPE: "bf16",
+        facts.MEMORY_PLAN: Choice({"deepspeed": "zero2"}, "it fits"),
+        facts.TRIALS: Trials(lambda limit: [sample] * 32, 100),
+        facts.REWARD_STD: 4.0,
+        facts.SOURCE_WEIGHTS: {"model": 1.0, "math": 1.0},
+    }
+    return {fact: lambda value=value: value for fact, value in (values | (changes or {})).items()}
+
+
+def resolved(config, changes=None, *phases, **history):
+    """A resolver after these phases, or after all of a run."""
+    resolver = Resolver(config, **history)
+    for phase in phases or RUN_PHASES:
+        resolver.resolve(phase, invented_facts(changes))
+    return resolver
+
+
+def command_for(rule):
+    """The command, and the options beside a reward model and a function, with which a rule's line is shown."""
+    special = {
+        "normalization": ("grpo",),
+        "grpo_penalty": ("grpo",),
+        "context_shares": ("grpo",),
+        "kl_coef": ("ppo", "ppo.advantage=rloo"),
+        "moments": ("raft", "reward.normalize=true"),
+        "sequence_limit": ("rm",),
+    }
+    return special.get(rule.name, (rule.stages.split()[0],))
+
+
+def rule_id(rule):
+    return f"{rule.stages.split()[0]}-{rule.name}"
