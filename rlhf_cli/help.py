@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from rlhf_cli import __version__
+from rlhf_cli.automatic.table import help_of
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import default_choices, default_values, examples, options, recipes
 from rlhf_cli.config.spelling import aliased, canonical
@@ -177,7 +178,7 @@ def _stage_option_lines(
     stage: StageInfo, fields: Mapping[str, dataclasses.Field[Any]], with_entries: bool = True
 ) -> list[str]:
     """`option_lines` with the stage's defaults, and its own names for options: grpo.* in `rlhf grpo`."""
-    text = "\n".join(option_lines(fields, default_values(stage), with_entries))
+    text = "\n".join(option_lines(fields, default_values(stage), with_entries, stage.stage))
     return re.sub(r"\b\w+(?=\.[a-z])", lambda section: aliased(stage, section[0]), text).splitlines()
 
 
@@ -203,7 +204,10 @@ def _section_headings(stage: StageInfo) -> dict[str, str]:
 
 
 def option_lines(
-    fields: Mapping[str, dataclasses.Field[Any]], defaults: Mapping[str, Any], with_entries: bool = True
+    fields: Mapping[str, dataclasses.Field[Any]],
+    defaults: Mapping[str, Any],
+    with_entries: bool = True,
+    stage: str = "",
 ) -> list[str]:
     """Format options with their type, default and help text.
 
@@ -211,13 +215,14 @@ def option_lines(
         fields: The options by full key.
         defaults: Defaults by full key, where they differ from the schema's.
         with_entries: For a list of sections, such as `reward.sources`, also show the options of an entry.
+        stage: The stage whose automatic values are described.
     """
     lines: list[str] = []
     for key, field in fields.items():
         item = item_class(field.type)
         allowed = "a list" if item else describe_type(field.type, field.metadata["limits"])
         lines.append(f"  {key}  ({allowed}, default {default_text(field, defaults.get(key))})")
-        lines += _wrapped(field.metadata["help"], indent=6)
+        lines += _wrapped(help_of(stage, key, field.metadata["help"]), indent=6)
         if item and with_entries:
             lines += option_lines(known_keys(item, f"{key}[]."), {})
     return lines

@@ -19,6 +19,9 @@ from typing import Any, Literal, NamedTuple
 
 import yaml
 
+from rlhf_cli.automatic.models import MEMORY_OPTIONS
+from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.automatic.table import MODES, RULES, help_of
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import conf_dir, default_choices, default_values, group_config, options, recipes
 from rlhf_cli.help import default_text
@@ -87,7 +90,7 @@ def pages() -> dict[Path, str]:
         commands = [name for name in (*STAGES, CHAT) if name in used]
         rows.append([f"[{section}](options/{section}.md)", str(len(keys)), command_list(commands)])
     sections = f"## Sections\n\n{table(['section', 'options', 'commands'], rows)}"
-    return {TARGET: "\n".join([HEAD, sections, *group_sections(), *recipe_sections()])} | texts
+    return {TARGET: "\n".join([HEAD, sections, *automatic_sections(), *group_sections(), *recipe_sections()])} | texts
 
 
 def options_by_section() -> dict[str, Options]:
@@ -96,9 +99,9 @@ def options_by_section() -> dict[str, Options]:
         defaults = default_values(stage)
         for key, field in with_entries(applicable_options(stage)):
             section = key.partition(".")[0] if "." in key else TOP_LEVEL
-            sections[section][key][variant_of(field, defaults.get(key))].append(stage.name)
+            sections[section][key][variant_of(stage.stage, key, field, defaults.get(key))].append(stage.name)
     for key, field in known_keys(ChatConfig).items():
-        sections[CHAT][key][variant_of(field, None)].append(CHAT)
+        sections[CHAT][key][variant_of(CHAT, key, field, None)].append(CHAT)
     return sections
 
 
@@ -130,6 +133,24 @@ def with_entries(fields: Mapping[str, dataclasses.Field[Any]]) -> Iterator[tuple
             yield from with_entries(known_keys(item, f"{key}[]."))
 
 
+def automatic_sections() -> Iterator[str]:
+    """A table of the rules of each phase, and the options whose `auto` is not a value."""
+    yield "## Automatic values\n\nA run [shows and keeps](topics/automatic.md) these. `ppo` includes `grpo`.\n"
+    for phase in Phase:
+        rows = []
+        for rule in (rule for rule in RULES if rule.phase is phase):
+            reads = [
+                code(read) if isinstance(read, str) else read.name for read in rule.reads if read not in rule.options
+            ]
+            stages = ", ".join(rule.stages.split())
+            rows += [[code(key), stages, prose(value), ", ".join(reads)] for key, value in rule.options.items()]
+        yield f"### Chosen {phase.value}\n\n{table(['option', 'stages', 'value', 'depends on'], rows)}"
+        if phase is Phase.PLAN:
+            yield f"The [memory plan](topics/gpus.md#the-memory-plan) chooses {', '.join(map(code, MEMORY_OPTIONS))}.\n"
+    rows = [[", ".join(map(code, patterns.split())), reason] for reason, patterns in MODES.items()]
+    yield f"### Where auto is not a single value\n\n{table(['options', 'what auto means'], rows)}"
+
+
 def group_sections() -> Iterator[str]:
     """One table per config group."""
     yield "## Config groups\n\nOne choice sets several options, for example `deepspeed=zero3`.\n"
@@ -152,10 +173,10 @@ def recipe_sections() -> Iterator[str]:
             yield f"### Recipes of rlhf {stage.name}\n\n{table(['recipe', 'purpose'], rows)}"
 
 
-def variant_of(field: dataclasses.Field[Any], default: object) -> Variant:
+def variant_of(stage: str, key: str, field: dataclasses.Field[Any], default: object) -> Variant:
     """`default` is the stage's own, or None for the schema's."""
     values = allowed(field.type, field.metadata["limits"])
-    return Variant(prose(field.metadata["help"]), values, code(default_text(field, default)))
+    return Variant(prose(help_of(stage, key, field.metadata["help"])), values, code(default_text(field, default)))
 
 
 def prose(text: str) -> str:

@@ -1,12 +1,12 @@
 # @package _global_
-# GRPO (arXiv 2402.03300): eight responses per prompt, no critic, no KL penalty, one epoch, and DAPO's clip-higher
-# (arXiv 2503.14476).
+# GRPO (arXiv 2402.03300): eight responses per prompt, no critic, one epoch, and DAPO's clip-higher
+# (arXiv 2503.14476). Only a learned reward gets a KL penalty.
 ppo:
   advantage: grpo
   samples_per_prompt: 8
   ppo_epochs: 1
   num_mini_batches: 4
-  kl_coef: 0.0
+  kl_coef: auto
   clip_range_high: 0.28
 generation:
   max_new_tokens: auto

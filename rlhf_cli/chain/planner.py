@@ -14,6 +14,7 @@ from typing import Any
 from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from rlhf_cli import notices
+from rlhf_cli.automatic.composed import planning
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
 from rlhf_cli.chain.stand_ins import write_stand_in
@@ -50,7 +51,7 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
     """Print a stage's dry run and, if a later stage awaits its result, write a stand-in for it."""
     tell(f"\n--- {link.stage}")
     notices.install(notices.Handler())
-    for note in filter(None, [*link.composed.notes, link.composed.protections]):
+    for note in link.composed.notes:
         tell(with_stage(note))
     if link.reward_from:
         tell(f"its options and files are checked; the rest needs the reward of {link.reward_from}")
@@ -66,7 +67,8 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
     if link.awaited and not stage.trains:  # their dry runs may load weights
         tell("its options and files are checked; the rest needs trained weights")
     else:
-        import_module(stage.module).dry_run(config, sum(layout(getattr(config, "launch", None)).ranks))
+        with planning(link.composed.planned):
+            import_module(stage.module).dry_run(config, sum(layout(getattr(config, "launch", None)).ranks))
         sys.stdout.flush()
     if is_awaited:
         write_stand_in(config, stand_ins[link.run_dir])

@@ -29,8 +29,8 @@ from rlhf_cli.models.lora.stored import WEIGHTS, adapter_shapes
 from rlhf_cli.models.save.model import save_without_weights
 from rlhf_cli.models.save.tokenizer import save_tokenizer
 from rlhf_cli.models.tokenizer import tokenizer_of
+from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
-from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.model.build import model_config, model_start
 from rlhf_cli.run.model.start import Start, find_start, policy_config
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
@@ -57,7 +57,7 @@ def _write_model(config: StageConfig, folder: Path) -> dict[str, Any]:
 
 @_write_model.register
 def _write_supervised(config: SupervisedConfig, folder: Path) -> dict[str, Any]:
-    config = resolve_lengths(config)
+    config, _ = start_dry_run(config)
     folder.mkdir(parents=True)
     bundle = load_tokenizer_bundle(config, folder.parent, None)
     labels = prepare_rows(config.data, bundle, print).labels if config.HAS_SCORE_HEAD else ()

@@ -25,8 +25,13 @@ class OldDefaults(NamedTuple):
     reward_source: dict[str, Any]
 
 
-OPTIONS_0_6: Rows = []
-FILES_0_6: Rows = []
+OPTIONS_0_6: Rows = [
+    ("ppo", "ppo.kl_coef", 0.05),
+    ("ppo distill", "optim.lr", 0.0),
+]
+FILES_0_6: Rows = [
+    ("method/grpo", "ppo.kl_coef", 0.0),
+]
 # An option that is newer than 0.5.0 has the value of its `before`.
 OPTIONS_0_5: Rows = [
     *OPTIONS_0_6,

@@ -17,6 +17,7 @@ from typing import Any, TypeVar
 
 from rlhf_cli import artifacts, schema
 from rlhf_cli.artifacts import Artifact
+from rlhf_cli.automatic.block import repeated_values
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
@@ -392,7 +393,8 @@ def _check_branch(problems: Problems, config: schema.RlConfig, found: Artifact) 
     values = schema.to_dict(config)
     stored = with_current_paths(run_dir, found.manifest, read_stored(run_dir), values)
     ours = dict(schema.flatten(values))
-    for key, value in schema.flatten(stored):
+    theirs = dict(schema.flatten(stored))
+    for key, value in (theirs | repeated_values(theirs, ours, found.manifest)).items():
         is_bound = key == "ppo.critic" or (key.startswith(BOUND_TO_PARENT) and key != "lora.factored_experts")
         if is_bound and ours.get(key) != value:
             problems.add(key, f"must be {value!r}, as in {found.named} ({CONTINUE_FROM}); leave it unset")

@@ -11,12 +11,12 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.automatic.composed import CHOICES, Chosen
 from rlhf_cli.config.recipes import find_recipe, group_config, options
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.schema import STAGES, StageInfo, flatten, known_keys
 
-CHOICES = "choices.json"
 CHOICES_VERSION = 1
 # Groups that only decide how the work is laid out on the hardware.
 LAYOUT_GROUPS = ("deepspeed", "launch")
@@ -29,7 +29,7 @@ class Origin(NamedTuple):
     command: the stage as typed (`grpo` and `ppo` share a schema); recipe: the shipped recipe, if one was named;
     groups: the group choices that the user named; given: the nested values from the command line and the user's files;
     time: that of `${now:...}`, if a value has it; line: the command for a shell, without secrets; repeated: the run
-    whose config.yaml is its conf=.
+    whose config.yaml is its conf=; chosen: the automatic values that the config has already.
     """
 
     command: str
@@ -39,6 +39,7 @@ class Origin(NamedTuple):
     time: datetime | None = None
     line: str = ""
     repeated: Path | None = None
+    chosen: Chosen | None = None
 
 
 def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
@@ -50,7 +51,8 @@ def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
     elif is_new:
         choices = {"command": origin.command, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
         time = origin.time and origin.time.isoformat()
-        write_json(path, {"version": CHOICES_VERSION, **choices, "given": _given_options(origin), "time": time})
+        rest = {"given": _given_options(origin), "time": time, "automatic": origin.chosen and origin.chosen.to_json()}
+        write_json(path, {"version": CHOICES_VERSION, **choices, **rest})
     elif recorded := _read_choices(run_dir):
         given = sorted({*recorded.get("given", []), *_given_options(origin)})
         write_json(path, recorded | {"groups": recorded["groups"] | origin.groups, "given": given})

@@ -14,6 +14,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.automatic.composed import Chosen, PlannedCommand, read_chosen
+from rlhf_cli.automatic.rewards import KL_COEF, is_grpo_preset
+from rlhf_cli.config import automatic
 from rlhf_cli.config.choices import Origin, started_at
 from rlhf_cli.config.deepspeed_file import changes_since
 from rlhf_cli.config.hints.advice import as_text
@@ -29,9 +32,10 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.run.steps import with_sweep_runs
 from rlhf_cli.schema import STAGES, RewardConfig, RlConfig, StageInfo, flatten, to_dict
 from rlhf_cli.schema import written as as_written
+from rlhf_cli.schema.edits import option_in, with_options
 from rlhf_cli.schema.options import collect, nested
-from rlhf_cli.schema.protections import PROTECTED, choose_protections, with_options
 from rlhf_cli.schema.reward import PpoRewardConfig
+from rlhf_cli.schema.upgrade import reset_unread
 
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when
 # nothing would read it; a recipe may keep those that another word switches off.
@@ -78,8 +82,7 @@ class Composed(NamedTuple):
         spelling: The user's names for options.
         fresh: Composes the same request without the values of the stored run, or with those of `stored_run`.
         sources: Where the values came from; None for a config from Python.
-        protections: For the user, about the options that were chosen for a learned reward; empty if there are none.
-        unprotected: The values that `choose_protections` replaced; None if it was not asked, as for a resumed run.
+        resumed: The run whose stored values it has.
         restores: The set-aside run that matches the request, and is to be moved back.
     """
 
@@ -93,9 +96,12 @@ class Composed(NamedTuple):
     spelling: Spelling
     fresh: Callable[..., Composed]
     sources: Sources | None = None
-    protections: str = ""
-    unprotected: dict[str, Any] | None = None
+    resumed: Path | None = None
     restores: Path | None = None
+
+    @property
+    def planned(self) -> PlannedCommand:
+        return PlannedCommand(self.origin.chosen, self.resumed)
 
 
 def compose_stage(
@@ -126,7 +132,6 @@ def compose_stage(
     spelling = Spelling(stage, (*(key for layer in request.own_layers for key in layer.written), *written))
     problems = [*request.words.problems, *request.file_problems]
     notes = list(request.notes)
-    unprotected = None
     try:
         merged = merge_with_defaults(stage, request, now)
         config, unfit, unmet = _typed(spelling, merged, request)
@@ -149,26 +154,15 @@ def compose_stage(
         config, unmet, sweep_notes = _with_sweep_runs(config, unmet)
         notes += sweep_notes
         is_set = partial(is_set_by_user, sources=merged.sources, origin=origin)
-        chosen, line = choose_protections(config, is_set)
-        if parent:
-            requested = config
-            values, kept = restore(to_dict(config), origin, parent, spelling.shown, is_branch=True)
-            config, _, unmet = collect(stage.config, values)
-            notes += [] if resumed else kept
-            chosen, line = _branch_protections(config, requested, parent, is_set)
+        values, chosen, kept = _choose(config, request._replace(origin=origin), merged.sources, spelling)
         if resumed:
-            values, kept = restore(to_dict(config), origin, resumed, spelling.shown)
-            if config.resume == "redo" and values["defaults_of"] != "0.5.0":  # a changed command may choose otherwise
-                unchosen = {key: attrgetter(key)(config) for key in PROTECTED if key in stage.options}
-                values = with_options(values, unchosen | chosen)
-            notes += kept + changes_since(resumed, request.deepspeed_file, values)
-            line = ""
+            values, kept = _resume(values, origin, resumed, spelling, is_set)
+            kept += changes_since(resumed, request.deepspeed_file, values)
+        notes += kept
+        origin = origin._replace(chosen=read_chosen(resumed) if resumed else chosen)
+        if resumed or parent or chosen.replaced:
             config, stored_unfit, unmet = collect(stage.config, values)
-            unfit += [Problem(key, f"{message} (in {resumed / 'config.yaml'})") for key, message in stored_unfit]
-        elif chosen or not parent:
-            unprotected = {key: attrgetter(key)(config) for key in chosen}
-            if chosen:
-                config, _, unmet = collect(stage.config, with_options(to_dict(config), chosen))
+            unfit += [Problem(key, f"{message} (in {resumed or parent}/config.yaml)") for key, message in stored_unfit]
     except ConfigError as error:
         raise ConfigError(problems + error.problems) from None
 
@@ -186,8 +180,39 @@ def compose_stage(
     fresh = partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False)
     values = to_dict(config)
     return Composed(
-        config, values, request.name, problems, unmet, origin, notes, spelling, fresh, merged.sources, line, unprotected
+        config, values, request.name, problems, unmet, origin, notes, spelling, fresh, merged.sources, resumed
     )
+
+
+def _choose(
+    config: Any, request: Request, sources: Sources, spelling: Spelling
+) -> tuple[dict[str, Any], Chosen, list[str]]:
+    """Return the values of a new run or a branch, the automatic ones among them, and notes for the user."""
+    origin = request.origin
+    is_set = partial(is_set_by_user, sources=sources, origin=origin)
+    presets = [layer.values for layer in request.layers if layer.file and layer.file.is_shipped]
+    is_grpo = any(map(is_grpo_preset, presets))
+    if parent := _continued_run(config):
+        values, notes = restore(to_dict(config), origin, parent, spelling.shown, is_branch=True)
+        values, chosen = automatic.choose_for_branch(collect(type(config), values)[0], config, is_set, is_grpo, parent)
+        return reset_unread(type(config), values, origin.given), chosen, notes
+    typed = {canonical(spelling.stage, key) for key in request.words.written}
+    if origin.repeated and KL_COEF in typed and (earlier := read_chosen(origin.repeated)):
+        # The stored config has normalization as a plain value, but the number is on the scale that its run has shown.
+        return *automatic.choose_again(config, earlier, typed.__contains__, origin.repeated), []
+    return *automatic.choose(config, is_set, is_grpo), []
+
+
+def _resume(
+    fresh: dict[str, Any], origin: Origin, run_dir: Path, spelling: Spelling, is_set: Callable[[str], bool]
+) -> tuple[dict[str, Any], list[str]]:
+    """Like `restore`. With resume=redo, the automatic values of the command replace the stored ones."""
+    values, notes = restore(fresh, origin, run_dir, spelling.shown)
+    if fresh["resume"] == "redo" and values["defaults_of"] != "0.5.0":  # that release chose none
+        values = with_options(
+            values, {key: option_in(fresh, key) for key in automatic.composed_options(fresh["stage"])}
+        )
+    return automatic.without_shown_values(values, run_dir, is_set), notes
 
 
 def _typed(spelling: Spelling, merged: Merged, request: Request) -> tuple[Any, list[Problem], list[Problem]]:
@@ -260,7 +285,6 @@ def compose_edited(
     origin = source.origin if source else Origin(stage_name, None, {}, {}, line=f"rlhf {stage_name}")
     origin = origin._replace(line=f"{origin.line}  # from Python, which may have set other options")
     notes = source.notes if source else []
-    protections = ""
     spelling = source.spelling if source else Spelling(STAGES[stage_name])
     edited, unfit, unmet = collect(schema, values)
     if not unfit:
@@ -273,32 +297,29 @@ def compose_edited(
         edited, unfit, unmet = collect(schema, with_reward_of_run(to_dict(edited), origin.given))
     edited, unmet, sweep_notes = _with_sweep_runs(edited, unmet)
     notes = [*notes, *sweep_notes]
-    if not unfit and (resumed := _resumed_run(edited, None) if resumes else stored_run):
+    resumed = _resumed_run(edited, None) if resumes else stored_run
+    is_edited = partial(_is_edited, config, source)
+    if not unfit and resumed:
         values, more_notes = restore(to_dict(edited), origin, resumed, spelling.shown)
-        edited, unfit, unmet = collect(schema, values)
+        edited, unfit, unmet = collect(schema, automatic.without_shown_values(values, resumed, is_edited))
         notes = more_notes or notes
-    elif not unfit and source is not None and source.unprotected is not None:
-        values, protections = _protected_again(config, to_dict(edited), source)
+    elif not unfit and origin.chosen is not None:
+        values, chosen = automatic.choose_again(edited, origin.chosen, is_edited, _continued_run(edited))
+        origin = origin._replace(chosen=chosen)
         edited, unfit, unmet = collect(schema, values)
     fresh = partial(compose_edited, stage_name, config, source, resumes=False)
     unfit = spelling.applied(unfit)
     unmet = spelling.applied(unmet)
     notes = notes if resumes or stored_run else []
-    return Composed(edited, to_dict(edited), None, unfit, unmet, origin, notes, spelling, fresh, None, protections)
+    return Composed(edited, to_dict(edited), None, unfit, unmet, origin, notes, spelling, fresh, None, resumed)
 
 
-def _protected_again(config: Any, values: dict[str, Any], source: Composed) -> tuple[dict[str, Any], str]:
-    """Take back the protections that `source` was composed with, and choose those for the edited config."""
-
-    def is_set(key: str) -> bool:
-        assert source.sources is not None
-        section, name = key.split(".")
-        is_edited = getattr(config, section).is_assigned(name) or values[section][name] != source.values[section][name]
-        return is_edited or is_set_by_user(key, source.sources, source.origin)
-
-    plain = with_options(values, {key: value for key, value in (source.unprotected or {}).items() if not is_set(key)})
-    chosen, line = choose_protections(collect(type(config), plain)[0], is_set)
-    return with_options(plain, chosen), line
+def _is_edited(config: Any, source: Composed | None, key: str) -> bool:
+    """Return whether a program has set an option, if only to the value that it had."""
+    section, _, name = key.rpartition(".")
+    if section and attrgetter(section)(config).is_assigned(name):
+        return True
+    return source is None or option_in(to_dict(config), key) != option_in(source.values, key)
 
 
 def _with_sweep_runs(config: Any, unmet: list[Problem]) -> tuple[Any, list[Problem], list[str]]:
@@ -326,17 +347,6 @@ def _continued_run(config: Any) -> Path | None:
     """The run that this config branches from, if it is there. Its settings stand in for those that are not set."""
     named = config.models.continued_run if isinstance(config, RlConfig) else None
     return Path(named).expanduser() if named and has_progress(Path(named).expanduser()) else None
-
-
-def _branch_protections(
-    config: Any, requested: Any, parent: Path, is_set: Callable[[str], bool]
-) -> tuple[dict[str, Any], str]:
-    """Protect a branch from a learned reward, unless its parent had one too and has thus chosen already."""
-    stored = read_stored(parent)
-    earlier: Any = collect(type(config), stored)[0] if stored["stage"] == config.stage else None
-    if earlier is None or any(source.is_model and source.weight for source in earlier.reward.sources):
-        return {}, ""
-    return choose_protections(config, lambda key: is_set(key) or attrgetter(key)(config) != attrgetter(key)(requested))
 
 
 def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:

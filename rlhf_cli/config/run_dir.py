@@ -13,13 +13,15 @@ from typing import Any, Literal, NamedTuple, TextIO
 import yaml
 
 from rlhf_cli.artifacts import CALL_OPTIONS
+from rlhf_cli.automatic.block import repeated_values
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import notify
 from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
-from rlhf_cli.schema import STAGES, StageInfo, flatten, public, written
+from rlhf_cli.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, written
+from rlhf_cli.schema.options import AUTO
 from rlhf_cli.schema.stages.info import applying
 from rlhf_cli.schema.stages.ppo import LAG_CAP
 from rlhf_cli.store.bases import unmark_base
@@ -272,6 +274,7 @@ def _differences(
     """
     before = _compared(with_derived_values(with_current_paths(run_dir, manifest, stored, new), manifest))
     after = _compared(with_derived_values(new, manifest))
+    before |= repeated_values(before, after, manifest)
     stage = STAGES[new["stage"]]
     may_differ = (*MAY_DIFFER, *applying(stage.may_differ, after))
     problems: list[str] = []
@@ -320,6 +323,8 @@ def _compared(values: dict[str, Any]) -> dict[str, Any]:
     flat = dict(flatten(values))
     if isinstance(sources := flat.get("reward.sources"), list):
         flat["reward.sources"] = [source | dict.fromkeys(CALL_OPTIONS) for source in sources]
+    if flat.get("ppo.kl_coef") == AUTO:  # as releases up to 0.6.0 stored it; reward.normalize tells its scale
+        flat["ppo.kl_coef"] = float(PpoMethodConfig.kl_coef)
     if flat.get("ppo.lag"):
         flat["ppo.importance_cap"] = flat.get("ppo.importance_cap") or LAG_CAP
     return flat

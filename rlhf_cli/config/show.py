@@ -38,11 +38,13 @@ def show_sources(stage: str, words: list[str]) -> int:
     lines.append("values:")
     unstored = dict(flatten(composed.fresh().values))
     shown = dict(flatten(public(composed.values)))
+    chosen = composed.origin.chosen.lines.values() if composed.origin.chosen else ()
+    reasons = {key: line.reason for line in chosen for key in line.values}
     for key, value in flatten(composed.values):
         layer = composed.sources.layer(key)
         source = composed.sources.place(key) or ("command line" if layer and not layer.is_preset else "default")
-        if key in (composed.unprotected or {}):
-            source = "chosen for a learned reward"
+        if key in reasons:
+            source = f"automatic: {reasons[key]}"
         elif key not in unstored or unstored[key] != value:
             source = "the stored run"
         setting = f"{aliased(STAGES[stage], key)}: {json.dumps(shown[key], ensure_ascii=False)}"

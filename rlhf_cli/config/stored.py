@@ -136,7 +136,9 @@ def restore(
     is_complete = values["resume"] == "redo" and not is_branch
     for key in (*PER_START, *newly_chosen(origin, run_dir, stored, is_complete, is_branch)):
         mark_given(given, key)
-    restored = reset_unread(stage.config, _overlay(stage.config, values, stored, given, is_complete), origin.given)
+    restored = reset_unread(
+        stage.config, _overlay(stage.config, values, stored, given, is_complete or is_branch), origin.given
+    )
     if is_complete and "reward" in stored:
         _keep_old_source_defaults(restored, stored, origin.given)
 

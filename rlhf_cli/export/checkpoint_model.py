@@ -21,14 +21,16 @@ import torch.distributed as dist
 from safetensors import safe_open
 from torch import Tensor, nn
 
+from rlhf_cli.automatic.resolver import Record, Resolver
+from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.errors import ModelError, tell_error
 from rlhf_cli.files import digest_tree, read_yaml, write_json
 from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.notices import Notice
 from rlhf_cli.rl.models import AVERAGE, POLICY
+from rlhf_cli.run.automatic import apply_phase, start_facts
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle
 from rlhf_cli.run.data.leakage import TRAINED_ROWS
-from rlhf_cli.run.lengths import resolve_run_lengths
 from rlhf_cli.run.model.build import build_model
 from rlhf_cli.run.model.start import find_start, load_base, make_trainable
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
@@ -133,7 +135,10 @@ def _for_loading(run: Run[Any]) -> Any:
     name = {torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16"}[dtype]
     model = replace(config.model, dtype=name, quantization="none", attn_implementation="auto")
     config = replace(config, model=pinned(model, run.run_dir, run.ranks), deepspeed=DeepspeedConfig())
-    return config if STAGES[config.stage].iterates else resolve_run_lengths(config, run.run_dir, run.say)
+    if STAGES[config.stage].iterates:
+        return config
+    resolver = Resolver(config, resumed=Record.of(read_manifest(run.run_dir)))
+    return apply_phase(resolver, Phase.START, config, start_facts(config))
 
 
 def _checked_base(config: Any, manifest: Manifest) -> str | None:

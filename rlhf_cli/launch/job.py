@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli import notices
 from rlhf_cli.config.checks import check_request, request_warnings
-from rlhf_cli.config.choices import Origin
+from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.redo import aside_path, restore_version, restoring, restoring_extension, set_aside
 from rlhf_cli.config.run_dir import OutdatedRun, RunStatus, acquire, default_run_dir, freeze, run_status
@@ -59,7 +59,7 @@ def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
 def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
     """Check a request. Print its notes, its unused options and, for conf=RUN/config.yaml, the changed inputs."""
     notices.install(notices.Handler())  # a sweep or a notebook starts many runs
-    for note in filter(None, [*composed.notes, composed.protections]):
+    for note in composed.notes:
         tell(with_stage(note))
     config = _checked(composed, run_dir, weights_needed)
     for problem in request_warnings(config, composed.origin.given):
@@ -227,8 +227,9 @@ def dry_run(stage: str, words: list[str]) -> int:
         tell("\n  - ".join([f"{where} would be left as it is", *found.notes]))
         return EXIT_DONE
     with tempfile.TemporaryDirectory() as scratch:
+        record_choices(Path(scratch), composed.origin, is_new=True)
         rank = [sys.executable, "-m", "rlhf_cli.launch.worker", str(freeze(Path(scratch), values))]
-        command = [*rank, "--dry-run", str(sum(layout(_launch(config)).ranks))]
+        command = [*rank, "--dry-run", str(sum(layout(_launch(config)).ranks)), str(composed.resumed or "")]
         return subprocess.run(command, env={**os.environ, "TOKENIZERS_PARALLELISM": "true"}, check=False).returncode
 
 

@@ -1,6 +1,6 @@
 """One rank of a job, from the frozen YAML: `python -m rlhf_cli.launch.worker RUN_DIR/config.yaml`.
 
-With `--dry-run N` it is a single process that estimates steps and memory of a job of N ranks.
+With `--dry-run N [RESUMED_RUN]` it is a single process that estimates steps and memory of a job of N ranks.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import notices
+from rlhf_cli.automatic.composed import PlannedCommand, planning, read_chosen
 from rlhf_cli.errors import tell_error
 from rlhf_cli.files import read_yaml
 from rlhf_cli.schema import STAGES, from_file
@@ -28,7 +29,9 @@ def main(argv: list[str]) -> int:
         logging.disable(logging.WARNING)  # there is no log for what libraries say
         try:
             module = _imported(stage.module)
-            module.dry_run(from_file(stage.config, path), int(argv[2]))
+            resumed = Path(argv[3]) if any(argv[3:]) else None
+            with planning(PlannedCommand(read_chosen(path.parent), resumed)):
+                module.dry_run(from_file(stage.config, path), int(argv[2]))
         except Exception as error:
             return tell_error(error)
         return 0

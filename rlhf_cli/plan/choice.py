@@ -12,14 +12,19 @@ from typing import NamedTuple
 
 import torch
 
+from rlhf_cli.automatic import rule
+from rlhf_cli.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
+from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
 from rlhf_cli.plan.overrides import TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
 from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.run import out_of_memory
+from rlhf_cli.run.automatic import show_block
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.out_of_memory import MAX_RESTARTS, Failures
 from rlhf_cli.run.session import Run, TrainingConfig
@@ -59,10 +64,22 @@ class Choice(NamedTuple):
         return self.search.completed(self.options)
 
     @property
+    def shown(self) -> Overrides:
+        """The options, without those that change nothing."""
+        return {key: value for key, value in self.options.items() if value != AUTO and (value or key != TILED_MLP)}
+
+    @property
     def arguments(self) -> str:
-        """The options for the command line, without those that change nothing."""
-        options = self.options.items()
-        return as_arguments({key: value for key, value in options if value != AUTO and (value or key != TILED_MLP)})
+        return as_arguments(self.shown)
+
+    @property
+    def line(self) -> rule.Choice:
+        """The plan's line among the automatic values."""
+        gpu_bytes = self.search.hardware.gpu_bytes
+        reason = "chosen for a CPU" if gpu_bytes is None else f"chosen for GPUs of {gpu_bytes / 2**30:.0f} GiB"
+        if self.failures.phases:
+            reason += f", after running out of memory in {' and '.join(dict.fromkeys(self.failures.phases))}"
+        return rule.Choice(self.shown, reason)
 
 
 def choose(
@@ -113,14 +130,12 @@ def _nothing_smaller(choice: Choice, requested: TrainingConfig, phase: str) -> s
     return f"{message}. Check that no other program uses the GPUs; otherwise {fit.less_memory(config, phase)}"
 
 
-def report(choice: Choice, say: Callable[[str], None]) -> None:
-    """Print the choice in one line."""
-    if choice.arguments:
-        gpu_bytes = choice.search.hardware.gpu_bytes
-        target = "a CPU" if gpu_bytes is None else f"GPUs of {gpu_bytes / 2**30:.0f} GiB"
-        if choice.failures.phases:
-            target += f", after running out of memory in {' and '.join(dict.fromkeys(choice.failures.phases))}"
-        say(f"chosen for {target}: {with_stage(choice.arguments)}")
+def _plan_facts(line: rule.Choice, dtype: torch.dtype) -> rule.Facts:
+    name = next(name for name, known in DTYPES.items() if known == dtype)
+    return {MEMORY_PLAN: lambda: line, DEVICE_DTYPE: lambda: name}
+
+
+def _warn_of_failed_trial(choice: Choice) -> None:
     if choice.has_failed_trial:
         advice = fit.less_memory(with_overrides(choice.search.config, choice.options), TRAINING)
         notify("memory", f"a pass of the longest sequences does not fit, so the run fails if one occurs; {advice}")
@@ -156,8 +171,8 @@ def _check_disk(choice: Choice, run_dir: Path) -> None:
 # --- a run
 
 
-def plan_run(config: ConfigT, run: Run, open_workload: Callable[[bool], Workload]) -> ConfigT:
-    """Return the config with the run's plan, before any weights are loaded. Must be called on all ranks.
+def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool], Workload]) -> ConfigT:
+    """Resolve `Phase.PLAN` and return the config, before any weights are loaded. Must be called on all ranks.
 
     Args:
         open_workload: Called on rank 0, with whether the ranks have GPUs.
@@ -169,18 +184,18 @@ def plan_run(config: ConfigT, run: Run, open_workload: Callable[[bool], Workload
     requested = run.requested or config
     has_gpu = hardware.gpu_bytes is not None
 
-    def plan() -> tuple[Overrides, Failures, bool]:
+    def plan() -> tuple[Overrides, rule.Choice, Failures, bool]:
         try:
             choice = choose(open_workload(has_gpu), config, requested, hardware, run.run_dir)
         except RunFailed:
             out_of_memory.forget_failures(run.run_dir)  # the next command may find the GPUs free
             raise
-        report(choice, run.say)
+        _warn_of_failed_trial(choice)
         check(choice, requested)
         _check_disk(choice, run.run_dir)
         stored = {"arguments": choice.arguments, "gpu_bytes": hardware.gpu_bytes}
         run.update_manifest(memory_plan=stored | {"out_of_memory": choice.failures.phases})
-        return choice.overrides, choice.failures, has_gpu and not choice.has_failed_trial
+        return choice.overrides, choice.line, choice.failures, has_gpu and not choice.has_failed_trial
 
     planned = fit.plan_on_main(plan, run.ranks)
     if planned is None:
@@ -188,9 +203,12 @@ def plan_run(config: ConfigT, run: Run, open_workload: Callable[[bool], Workload
             notify("memory", "this model's memory cannot be estimated, so no memory options are chosen; see the log")
         tokens = config.train.micro_batch_tokens
         budget = TokenBudget(tokens, round(cost.REDUCE / cost.TOKEN)) if isinstance(tokens, int) else None
-        return with_overrides(config, {TOKENS: budget})
-    options, run.memory_failures, run.tries_largest_pass = planned
-    return with_overrides(config, options)
+        options = {TOKENS: budget}
+        line = rule.Choice({}, "")
+    else:
+        options, line, run.memory_failures, run.tries_largest_pass = planned
+    facts = _plan_facts(line, resolve_dtype("auto", run.ranks.device))
+    return run.resolve(rule.Phase.PLAN, facts, with_overrides(config, options))
 
 
 def _hardware_of(ranks: Ranks) -> Hardware:
@@ -213,9 +231,16 @@ def plan_dry_run(workload: Workload, config: TrainingConfig, requested: Training
     return choose(workload, config, requested, Hardware(fit.planned_gpu_bytes(for_gpu), host_bytes), run_dir)
 
 
-def finish_dry_run(choice: Choice, config: TrainingConfig, requested: TrainingConfig) -> None:
-    """Check the plan against this node's GPUs and disk. Without GPUs, print a line for each usual size of GPU."""
-    report(choice, print)
+def finish_dry_run(
+    choice: Choice, config: TrainingConfig, requested: TrainingConfig, resolver: Resolver, dtype: torch.dtype
+) -> None:
+    """Show the automatic values, and check the plan against this node's GPUs and disk.
+
+    Without GPUs, print a line for each usual size of GPU.
+    """
+    resolver.resolve(rule.Phase.PLAN, _plan_facts(choice.line, dtype))
+    show_block(resolver)
+    _warn_of_failed_trial(choice)
     if fit.gpu_bytes() is not None:
         check(choice, requested)
     elif choice.search.hardware.gpu_bytes is not None:

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from rlhf_cli.bundled import conf_dir
 from rlhf_cli.files import read_yaml
+from rlhf_cli.ops.defaults import micro_batch_size_for
 from rlhf_cli.run.session import TrainingConfig
 from rlhf_cli.schema import DeepspeedConfig, RlConfig
 from rlhf_cli.schema.edits import with_values
@@ -72,6 +73,14 @@ def with_overrides(config: ConfigT, overrides: Mapping[str, Any]) -> ConfigT:
     for key, value in overrides.items():
         config = with_values(config, {key: _with_group(config.deepspeed, value) if key == DEEPSPEED else value})
     return config
+
+
+def with_micro_batch(config: ConfigT, world_size: int) -> ConfigT:
+    """Return the config with the rows per pass from which a plan starts, if train.micro_batch_size is unset."""
+    if not isinstance(config.train.micro_batch_size, Unset):
+        return config
+    # As without sequence parallelism, which would otherwise save no memory.
+    return with_values(config, {ROWS: micro_batch_size_for(config.batch.rows_per_step, world_size)})
 
 
 def own_zero_settings(deepspeed: DeepspeedConfig) -> dict[str, Any]:

@@ -9,12 +9,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import numpy as np
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
 
+from rlhf_cli.automatic.facts import LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
+from rlhf_cli.automatic.rule import Facts, Phase
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
@@ -38,6 +40,7 @@ from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
 from rlhf_cli.plan.search import Needs
 from rlhf_cli.run.advice import few_steps, length_in_epochs
+from rlhf_cli.run.automatic import apply_phase, start_dry_run
 from rlhf_cli.run.data.images import describe_images, for_data, has_images, most_image_tokens
 from rlhf_cli.run.data.inputs import (
     AddRows,
@@ -50,8 +53,6 @@ from rlhf_cli.run.data.inputs import (
 )
 from rlhf_cli.run.data.leakage import eval_rows_seen
 from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text
-from rlhf_cli.run.derived import SupervisedT, resolve_options
-from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.model.build import check_rows, model_config, model_start
 from rlhf_cli.run.model.start import Start, changes_base, describe_adapter, find_start
 from rlhf_cli.run.model.untrained_tokens import describe_check
@@ -65,6 +66,8 @@ from rlhf_cli.schema.sections import ParallelConfig
 EXAMPLE_CHARS = 600  # of each part of the example
 Rows = list[tuple[str, str]]
 
+SupervisedT = TypeVar("SupervisedT", bound=SupervisedConfig)
+
 
 def dry_run(
     config: SupervisedConfig,
@@ -77,7 +80,7 @@ def dry_run(
     Args:
         describe_data: Prints the stage's own lines about the prepared data.
     """
-    config = resolve_lengths(config)
+    config, resolver = start_dry_run(config)
     with tempfile.TemporaryDirectory() as scratch:
         bundle = load_tokenizer_bundle(config, Path(scratch), None)
         data: Dataset = prepare_rows(config.data, bundle, print)
@@ -94,7 +97,8 @@ def dry_run(
         check_split(attention_shell(architecture, config.model))
     num_rows = int(data.train.repeats.sum())
     requested = config
-    unplanned = resolve_options(config, num_rows, hidden_size(architecture), world_size)
+    config = apply_phase(resolver, Phase.DATA, config, data_facts(config, bundle, data, world_size))
+    unplanned = with_rows_per_pass(config, world_size)
     # Several ranks are several GPUs, also when they are planned on a machine without.
     for_gpu = torch.cuda.is_available() or world_size > 1
     workload = SupervisedWorkload(unplanned, data, architecture, world_size, for_gpu)
@@ -108,11 +112,35 @@ def dry_run(
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     display.table("the first row to train on, as the model reads it", first_example(data, partial(shown_text, bundle)))
     few_steps(length_in_epochs(config.train, num_rows, world_size))
-    finish_dry_run(choice, unplanned, requested)
+    finish_dry_run(choice, unplanned, requested, resolver, workload.dtype)
 
 
-def plan_memory(config: SupervisedT, bundle: TokenizerBundle, data: Dataset, run: Run) -> SupervisedT:
+def data_facts(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, world_size: int) -> Facts:
+    """Return the facts of `Phase.DATA`. A ranking is one row, and so is a window of text."""
+    sides = [data.train] if data.eval is None or config.packs_rows else [data.train, data.eval]
+    return {
+        TEMPLATE: lambda: bundle.template.name,
+        WIDTH: lambda: hidden_size(model_config(config, bundle)),
+        NUM_ROWS: lambda: int(data.train.repeats.sum()),
+        LONGEST_ROW: lambda: max(int(rows.lengths.max()) for rows in sides),
+        NUM_RANKS: lambda: world_size,
+    }
+
+
+def with_rows_per_pass(config: SupervisedT, world_size: int) -> SupervisedT:
+    """Return the config from which a plan starts. Only an unset micro-batch size leaves the tokens to the plan."""
+    train = config.train
+    if isinstance(train.micro_batch_size, Unset):
+        return overrides.with_micro_batch(config, world_size)
+    tokens = None if train.micro_batch_tokens == AUTO else train.micro_batch_tokens
+    rows_per_rank = math.ceil(train.global_batch_size / train.data_size(world_size))  # fewer with an automatic batch
+    rows = min(train.micro_batch_size, rows_per_rank)
+    return overrides.with_overrides(config, {overrides.TOKENS: tokens, overrides.ROWS: rows})
+
+
+def plan_memory(config: SupervisedT, bundle: TokenizerBundle, data: Dataset, run: Run[SupervisedT]) -> SupervisedT:
     """Return the config with its memory plan, and name missing GPU kernels; see `plan_run`."""
+    config = with_rows_per_pass(config, run.ranks.world_size)
 
     def open_workload(has_gpu: bool) -> SupervisedWorkload:
         labels = data.labels or None if isinstance(data, PreparedComparisons) else None

@@ -21,7 +21,7 @@ from rlhf_cli.report.ranking import labeled_settings, rank_settings, ranking_cha
 from rlhf_cli.report.responses import answers, compare_responses
 from rlhf_cli.report.results import duration, phases, provenance, results, time_and_memory, utc_words
 from rlhf_cli.report.runs import RunRecord, entries, find_runs, read_runs
-from rlhf_cli.report.settings import differences, settings
+from rlhf_cli.report.settings import automatic_values, differences, settings
 from rlhf_cli.runtime.output import plots
 from rlhf_cli.runtime.output.score_tables import best_of_n_charts, judge_remarks, score_remarks
 from rlhf_cli.schema import STAGES
@@ -107,6 +107,7 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
         time=time_and_memory(runs),
         duration=duration,
         settings=[settings(stage, those) for stage, those in by_stage if those],
+        automatic=list(filter(None, map(automatic_values, runs))),
         provenance=provenance(runs),
         as_number=plots.as_number,
     )

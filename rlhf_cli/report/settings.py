@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from rlhf_cli.automatic import block
 from rlhf_cli.config.recipes import default_values
 from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import RunRecord
@@ -80,6 +81,13 @@ def settings(stage: str, runs: Sequence[RunRecord]) -> Table:
         if any(changed) and key not in ("stage", "run_dir", "resume"):
             rows.append([key, as_typed(default) if key in options else "not an option of this version", *changed])
     return Table(f"rlhf {stage}", ["option", "default", *(run.name for run in runs)], rows, words=len(runs) + 2)
+
+
+def automatic_values(run: RunRecord) -> Table | None:
+    """Return the block of automatic values that the run has printed; None for a run of an earlier release."""
+    lines = block.visible(block.from_json(run.manifest.get("automatic")))
+    rows: list[list[Cell]] = [[block.as_arguments(values) or name, reason] for name, (values, reason) in lines.items()]
+    return Table(f"Automatic values of {run.name}", ["options", "reason"], rows, words=2) if rows else None
 
 
 def _value(values: Any, key: str) -> Any:

@@ -78,6 +78,10 @@ class RunningMoments(NamedTuple):
         return math.sqrt(self.m2 / max(1, self.count)) > LEAST_STD * abs(self.mean)
 
     @property
+    def gives_scale(self) -> bool:
+        return self.count >= MIN_FROZEN_REWARDS and self.has_spread
+
+    @property
     def std(self) -> float:
         """The population's standard deviation; 1 for fewer than two values, and for equal ones."""
         return math.sqrt(self.m2 / self.count) if self.has_spread else 1.0
@@ -100,6 +104,7 @@ class Scores(NamedTuple):
         hits: By rule, True for the responses that match it.
         groups: Equal for the responses that are compared with each other.
         moments: The statistics of running normalization that were applied.
+        measured: The statistics for the next batch. They differ from `moments` if only `scales_margin` needs them.
     """
 
     by_source: dict[str, Tensor]
@@ -112,6 +117,7 @@ class Scores(NamedTuple):
     hits: dict[str, Tensor]
     groups: Tensor
     moments: RunningMoments
+    measured: RunningMoments = NO_MOMENTS
 
     @property
     def has_bonus(self) -> Tensor:
@@ -168,16 +174,21 @@ def shape(
     if plan.clip is not None and not plan.is_running:
         total = total.clamp(-plan.clip, plan.clip)
 
+    measured = _measure(plan, moments, total[~has_crashed], is_held_out)
+    moments = measured if plan.is_running else NO_MOMENTS
+    margin = MARGIN * (measured.std / moments.std)
+
     def ranked(values: Tensor, tiers: Tensor) -> Tensor:
         values = values.fmin(penalty)
-        return values if is_held_out else rank_last(values, tiers, groups, is_unscored=total.isnan())
+        return (
+            values
+            if is_held_out
+            else rank_last(values, tiers, groups, is_unscored=total.isnan(), truncation_margin=margin)
+        )
 
     def with_bonus(values: Tensor) -> Tensor:
         return fixed.where(fixed > 0, values)
 
-    is_frozen = plan.freezes_moments and moments.count >= MIN_FROZEN_REWARDS and moments.has_spread
-    if plan.is_running and not (is_frozen or (is_held_out and moments.count)):
-        moments = moments.updated(total[~has_crashed])
     normalized = (total - moments.mean) / moments.std
     unclipped = ranked(with_bonus(normalized), task_tiers)
     unit = math.nan if plan.is_running and not moments.count else moments.std  # rules have no scale before any reward
@@ -196,7 +207,15 @@ def shape(
         tiers = tiers.maximum((Tier.PENALIZED if float(amount) else Tier.AS_WRONG) * is_truncated)
     score = ranked(score - costs - _overlong_penalty(plan, responses), tiers)
     total = rank_last(total, crash_tiers)
-    return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, hits, groups, moments)
+    return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, hits, groups, moments, measured)
+
+
+def _measure(plan: ScorePlan, moments: RunningMoments, rewards: Tensor, is_held_out: bool) -> RunningMoments:
+    """Return the statistics of the run's rewards, if the plan needs any."""
+    if not (plan.is_running or (plan.scales_margin and plan.ranks_truncated_last)):
+        return NO_MOMENTS
+    is_frozen = (plan.freezes_moments or not plan.is_running) and moments.gives_scale
+    return moments if is_frozen or (is_held_out and moments.count) else moments.updated(rewards)
 
 
 def rank_last(
@@ -205,6 +224,7 @@ def rank_last(
     groups: Tensor | None = None,
     is_peer: Tensor | bool = True,
     is_unscored: Tensor | bool = False,
+    truncation_margin: float = MARGIN,
 ) -> Tensor:
     """Lower penalized and discarded responses below their group's earlier tiers, and crashes to 0 or the lowest score.
 
@@ -215,7 +235,8 @@ def rank_last(
     groups = everyone if groups is None else groups
     for tier in (Tier.AS_WRONG, Tier.PENALIZED, Tier.DISCARDED):
         floor = group_minimum(scores, groups, (tiers < tier) & is_peer)
-        scores = scores.where((tiers != tier) | floor.isinf(), _below(scores, tiers, floor))
+        margin = truncation_margin if tier == Tier.AS_WRONG else MARGIN
+        scores = scores.where((tiers != tier) | floor.isinf(), _below(scores, tiers, floor, margin))
         lowest = group_minimum(scores, groups, (tiers == tier) & is_peer)
         scores = torch.where((tiers == tier) & is_unscored, scores.minimum(lowest), scores)
     has_crashed = tiers == Tier.CRASHED
@@ -223,10 +244,10 @@ def rank_last(
     return scores.where(~has_crashed, scores.fmin(lowest))
 
 
-def _below(scores: Tensor, tiers: Tensor, peers: Tensor) -> Tensor:
+def _below(scores: Tensor, tiers: Tensor, peers: Tensor, margin: float) -> Tensor:
     """Cap the scores of responses by those of peers from an earlier tier."""
     may_tie = (tiers == Tier.AS_WRONG) & (peers == 0)
-    return scores.fmin(peers.where(may_tie, peers - MARGIN))
+    return scores.fmin(peers.where(may_tie, peers - margin))
 
 
 def weighted_sum(plan: ScorePlan, by_source: Mapping[str, Tensor], count: int) -> Tensor:

@@ -23,13 +23,11 @@ ENOUGH_ITERATIONS = 3
 ENOUGH_RESPONSES = 128
 
 
-def find_symptoms(
-    config: RewardMaximizingConfig, samples: Sequence[Sample], scores: Scores, template: str
-) -> dict[str, str]:
+def find_symptoms(config: RewardMaximizingConfig, samples: Sequence[Sample], scores: Scores) -> dict[str, str]:
     """Return a message for each thing that keeps one iteration from learning, by ALARM or ALARM/SOURCE."""
     found = {}
     truncated = sum(not sample.is_finished for sample in samples) / len(samples)
-    limit = config.alarms.truncation_limit(template)
+    limit = config.alarms.truncated
     # With a length sampler, truncation is the intended way to end a response.
     if limit and truncated >= limit and config.generation.length_sampler is None:
         advice = f"If this is intended, set {config.stage}.alarms.truncated=0"

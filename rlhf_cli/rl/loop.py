@@ -14,6 +14,8 @@ from typing import Any, Generic, TypeVar
 
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
+from rlhf_cli.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
+from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.agent.terms import Terms
@@ -28,9 +30,10 @@ from rlhf_cli.plan.fit import check_on_all_ranks
 from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.dry_run import longest_context, plan_memory
 from rlhf_cli.plan.rl.engine_advice import suggest_vllm
+from rlhf_cli.plan.rl.facts import model_facts
 from rlhf_cli.plan.rl.memory import largest_pass
 from rlhf_cli.reward.model.verdicts import stored_verdicts
-from rlhf_cli.reward.shaping import Scores
+from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.reward.source import TrainerState
 from rlhf_cli.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
 from rlhf_cli.rl.evaluation.held_out import (
@@ -89,7 +92,7 @@ def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle,
 class IterationLoop(Generic[StateT]):
     """Runs the iterations of a stage, and holds what they work with. All ranks create it together.
 
-    It loads the models, adds the memory plan and the measured options to `run.config`, and resumes from a checkpoint.
+    It loads the models, completes the automatic values in `run.config`, and resumes from a checkpoint.
 
     Args:
         state: That of a new run. A checkpoint's state replaces its content.
@@ -112,8 +115,8 @@ class IterationLoop(Generic[StateT]):
         self.checkpointer = Checkpointer(run, state)
         checkpoint = self.checkpointer.restore()
         longest = longest_context(config, prompts)
+        config = run.resolve(Phase.DATA, model_facts(config, bundle.template.name, bundle))
         config = plan_memory(config, bundle, longest, run)
-        run.config = config
         self.run = run
         self.state = state
         few_steps(length_in_iterations(config))
@@ -136,7 +139,10 @@ class IterationLoop(Generic[StateT]):
         try_largest_pass(models.trained, size, run, per_token=True)
         num_responses = config.iterations.num_iterations * config.iterations.num_responses
         measure_limit(run, bundle.template.name, num_responses, self.generator.try_policy)
-        self.config = models.config = config = run.config
+        config = run.config
+        self.config = config
+        models.config = config
+        self._has_reward_scale = False
         expect_lengths(config.reward, longest, config.generation.max_new_tokens, models.rewards.sources)
         self._suggest_vllm = partial(suggest_vllm, config, bundle, longest)
         self.monitor = Monitor(config, state)
@@ -271,6 +277,7 @@ class IterationLoop(Generic[StateT]):
         state.steps += steps
         state.episodes += len(samples)
         state.tokens += num_tokens
+        self._resolve_reward_scale()
         clock = self.clock
         clock.lap("other")
         state.seconds += clock.total
@@ -281,6 +288,14 @@ class IterationLoop(Generic[StateT]):
             "perf/peak_memory_gb": peak_memory_gb(self.run.ranks.device),
             **episode_metrics(samples),
         }
+
+    def _resolve_reward_scale(self) -> None:
+        """Show the values that depend on the first rewards, as soon as these have given a scale."""
+        moments = RunningMoments(**self.state.moments or {})
+        if self._has_reward_scale or (self.config.scoring.is_running and not moments.gives_scale):
+            return
+        self._has_reward_scale = True
+        self.run.resolve(Phase.REWARD, {REWARD_STD: lambda: moments.std, SOURCE_WEIGHTS: self.models.source_weights})
 
     def report(self, line: dict[str, Any], shown: dict[str, str], warnings: Mapping[str, str] = {}) -> None:
         """Check a finished iteration for alarms, and print its row.

@@ -65,6 +65,7 @@ from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtyp
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.runtime.zero_state import Ema
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
+from rlhf_cli.schema.reward import source_names
 
 # Directories in a checkpoint, and in a run beside model/.
 POLICY = "policy"
@@ -181,6 +182,15 @@ class Models:
                 if is_held_out or not source.held_out_only:
                     stack.enter_context(model.gathered())
             yield self.rewards
+
+    def source_weights(self) -> dict[str, float]:
+        """Return the weight of each source's raw score, after any normalization by a model's stored statistics."""
+        settings = self.config.reward.sources
+        weights = {}
+        for name, options, source in zip(source_names(settings), settings, self.rewards.sources, strict=True):
+            moments = source.info.moments if isinstance(source, ModelSource) else None
+            weights[name] = options.weight / (moments[1] if moments else 1.0)
+        return weights
 
     @property
     def value_scale(self) -> ScoreScale:

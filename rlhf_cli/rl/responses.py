@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli import schema
+from rlhf_cli.automatic.lengths import NUM_TRIALS, RESPONSE, SHORT_LIMIT
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, with_columns
@@ -49,13 +50,11 @@ from rlhf_cli.rollout.storage import (
 )
 from rlhf_cli.rollout.vllm.client import open_vllm
 from rlhf_cli.run.data import images
-from rlhf_cli.run.lengths import SHORT_LIMIT
-from rlhf_cli.run.model.response_limit import NUM_TRIALS, measure_limit
+from rlhf_cli.run.model.response_limit import measure_limit
 from rlhf_cli.run.partial import Progress, code_key, input_digest, open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main, gather_objects, long_work
 from rlhf_cli.schema.options import Unset
-from rlhf_cli.store.manifest import read_manifest
 
 # A rank holds only this many prompts at a time. They far outnumber an engine's batch, so it seldom runs empty.
 PROMPTS_AT_ONCE = 8192
@@ -223,12 +222,11 @@ def measure_responses(
             shutil.rmtree(folder)
         return samples
 
-    def forget_other_inputs() -> None:
-        inputs = [input_digest(run, policy.settings.path) or policy.settings.path, questions.digest]
-        if read_manifest(run.run_dir).get("derived", {}).get("measured_on") != inputs:
-            run.update_manifest(derived={"measured_on": inputs})
-
-    from_main(forget_other_inputs)
+    inputs = from_main(lambda: [input_digest(run, policy.settings.path) or policy.settings.path, questions.digest])
+    stored = run.automatic.record.values
+    is_too_long = stored["derived"].get(RESPONSE, 0) > sampling.max_new_tokens  # for an added policy with less context
+    if stored["derived"].get("measured_on") != inputs or is_too_long:
+        stored["derived"] = {"measured_on": inputs}
     num_responses = num_prompts * run.config.responses.samples_per_prompt
     measure_limit(run, questions.format.template.name, num_responses, try_policy)
     return replace(sampling, max_new_tokens=run.config.generation.max_new_tokens)

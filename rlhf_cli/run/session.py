@@ -6,6 +6,7 @@ import shutil
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Generic
 
@@ -13,17 +14,19 @@ import torch.distributed as dist
 from typing_extensions import TypeVar
 
 from rlhf_cli import notices
+from rlhf_cli.automatic.block import Lines, format_block, shown_values
+from rlhf_cli.automatic.composed import read_chosen
+from rlhf_cli.automatic.resolver import Resolver
+from rlhf_cli.automatic.rule import Facts, Phase
+from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.compat.old_alarms import without_old_limits
 from rlhf_cli.data.render.clock import set_template_time
-from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.notices import notify
+from rlhf_cli.run.automatic import TITLE, apply_phase, check_given_length, read_history, start_facts, with_all_rewards
 from rlhf_cli.run.commands import command_name, next_commands
-from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.edited_code import read_code
-from rlhf_cli.run.lengths import resolve_run_lengths
-from rlhf_cli.run.model.branch import inherit_choices
-from rlhf_cli.run.moments import resolve_moments
+from rlhf_cli.run.model.branch import inherit_commits
 from rlhf_cli.run.out_of_memory import Failures, record_failure
 from rlhf_cli.run.revisions import with_commits
 from rlhf_cli.runtime import manifest
@@ -46,6 +49,8 @@ from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, rank_log
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
+from rlhf_cli.schema.edits import frozen, with_options
+from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.user_code.pinned import pin
@@ -59,11 +64,13 @@ class Run(Generic[ConfigT]):
     """A run as one rank sees it.
 
     Attributes:
+        config: Frozen. Only `resolve` replaces it.
         display: The user's terminal; None except on rank 0.
         edited_options: Options whose Python files were edited after the state that the run has resumed from.
         requested: The config before any unset option was replaced.
         memory_failures: Those that the memory plan has taken into account; None without a plan.
         tries_largest_pass: See run/model/trial.py.
+        automatic: Chooses the values of unset options; `open_run` sets it.
     """
 
     config: ConfigT
@@ -75,6 +82,28 @@ class Run(Generic[ConfigT]):
     requested: Any = None
     memory_failures: Failures | None = None
     tries_largest_pass: bool = False
+    automatic: Resolver = field(init=False)
+    _shown: Lines = field(init=False, default_factory=dict)
+
+    def resolve(self, phase: Phase, facts: Facts, planned: Any = None) -> ConfigT:
+        """Choose and store the automatic values of a phase, and return the new `config`. All ranks call it.
+
+        Args:
+            planned: The config with the memory plan, in `Phase.PLAN`.
+        """
+        if phase in (Phase.START, Phase.DATA):  # these facts come from files, which one rank reads for all
+            facts = {fact: partial(from_main, supply) for fact, supply in facts.items()}
+        self.config = frozen(apply_phase(self.automatic, phase, planned or self.config, facts))
+        self.update_manifest(**self.automatic.record.manifest_entries)
+        if phase not in (Phase.START, Phase.DATA):
+            self._show_new_values()
+        return self.config
+
+    def _show_new_values(self) -> None:
+        lines = self.automatic.block()
+        if new := {name: line for name, line in lines.items() if line != self._shown.get(name)}:
+            self.say(format_block("measured values" if self._shown else TITLE, new, with_stage))
+        self._shown = lines
 
     def say(self, text: str) -> None:
         """Print a line on rank 0."""
@@ -108,7 +137,12 @@ class Run(Generic[ConfigT]):
         """Open the trackers and metrics.jsonl, without its lines after `step`. Returns None except on rank 0."""
         if not self.ranks.is_main:
             return None
-        return MetricsLog(self.run_dir, self.config.logging, step, self.run_dir.name, to_dict(self.config))
+        values = to_dict(self.config)
+        shown = shown_values(self.automatic.record.lines)
+        # The restated KL coefficient is not among these, since it does not go with the config's normalization.
+        keys = [key for rule in rules_of(self.config.stage, Phase.DATA) if rule.restates for key in rule.options]
+        restated = {key: shown[key] for key in keys if key in shown}
+        return MetricsLog(self.run_dir, self.config.logging, step, self.run_dir.name, with_options(values, restated))
 
     def stop_requested(self) -> bool:
         """Return whether any rank was asked to stop. All ranks call it."""
@@ -236,20 +270,18 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
         DownloadBar.terminal = process.terminal if config.logging.progress != "none" else None
         manifest.begin(run_dir, to_dict(config), ranks.world_size)
         if isinstance(config, RlConfig) and config.models.continued_run is not None:
-            inherit_choices(run_dir, Path(config.models.continued_run).expanduser())
+            inherit_commits(run_dir, Path(config.models.continued_run).expanduser())
         notices.install(manifest.notice_handler(run_dir, display.say))
     else:
         notices.install(notices.Handler(None, run_dir))
     pin(from_main(lambda: read_code(run_dir)))
     template_time = broadcast_object(read_manifest(run_dir)["template_time"] if ranks.is_main else "")
     set_template_time(datetime.fromisoformat(template_time))
-    run = Run(with_commits(config, run_dir, ranks), run_dir, ranks, process.watch, display, requested=config)
-    run.config = resolve_run_lengths(run.config, run_dir, run.say)
-    if isinstance(config, RlConfig):  # a supervised stage has to wait for its data
-        run.config = with_micro_batch(run.config, ranks.world_size)
-    if hasattr(config, "environment") and hasattr(config, "reward"):
-        run.config = with_environment_reward(run.config)
+    prepared = with_all_rewards(with_commits(config, run_dir, ranks))
     if isinstance(config, RlConfig):
-        run.config = resolve_moments(run.config, run.say, run_dir if ranks.is_main else None)
-        run.config = without_old_limits(run.config, run_dir)
+        prepared = without_old_limits(prepared, run_dir)
+    from_main(lambda: check_given_length(prepared))
+    run = Run(prepared, run_dir, ranks, process.watch, display, requested=config)
+    run.automatic = Resolver(config, **from_main(lambda: read_history(config, read_chosen(run_dir), run_dir)))
+    run.resolve(Phase.START, start_facts(prepared))
     return run

@@ -69,8 +69,9 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "base_model": config.get("model", {}).get("path") if adapter is None else adapter.base,
         "base_digest": _base_digest(config, found) if adapter is None else _adapter_base_digest(adapter),
         "commits": old.get("commits", {}),  # of models on the hub, see run/revisions.py
-        "lengths": old.get("lengths", {}),  # chosen for "auto", see run/lengths.py
-        "derived": old.get("derived", {}),  # likewise, see run/derived.py
+        "lengths": old.get("lengths", {}),
+        "derived": old.get("derived", {}),
+        "automatic": old.get("automatic", []),
         "template": None,
         "parents": found,
         "inputs": inputs(config, found),

@@ -96,8 +96,7 @@ class AlarmConfig(Options):
     )
     truncated: FloatOrAuto = opt(
         UnsetFloat(0.25),
-        "warn if at least this fraction of the responses is truncated from the start; auto = 0.25, or 0.95 without a"
-        " chat template; 0 = off",
+        "warn if at least this fraction of the responses is truncated from the start; 0 = off",
         before=0.95,
         ge=0,
         le=1,
@@ -107,7 +106,3 @@ class AlarmConfig(Options):
     def has_gain_limit(self) -> bool:
         """Whether the user has set one of the two options that replace the automatic limit on the KL."""
         return not (isinstance(self.kl_budget, Unset) and isinstance(self.reward_gain, Unset))
-
-    def truncation_limit(self, template: str) -> float:
-        """Plain text is usually meant to be continued up to the length limit."""
-        return 0.95 if template == "none" and isinstance(self.truncated, Unset) else self.truncated

@@ -92,8 +92,7 @@ class SourceConfig(Options):
 class TemplatedSourceConfig(SourceConfig):
     template: TemplateName = opt(
         "auto",
-        "chat template: a built-in name, tokenizer, or a .jinja file; auto = that of the model's run, else the"
-        " tokenizer's, else none",
+        "chat template: a built-in name, tokenizer, or a .jinja file",
     )
     chat_template_kwargs: dict[str, Any] = opt(
         {},
@@ -150,8 +149,7 @@ class TokenSourceConfig(SourceConfig):
     weights: list[float] | None = opt(None, WEIGHTS_HELP, gt=0)
     max_length: Length = opt(
         "auto",
-        f"maximum sequence length in tokens; auto = the longest row, up to the model's context length or"
-        f" {MAX_SEQUENCE_LENGTH}",
+        "maximum sequence length in tokens",
         ge=2,
     )
     deduplicate: bool = opt(False, "drop exact duplicates of a row")
@@ -213,8 +211,7 @@ class DataConfig(TextDataConfig, TrainingSourceConfig):
 class PromptSourceConfig(TemplatedSourceConfig):
     max_prompt_length: Length = opt(
         "auto",
-        "maximum prompt length in tokens; auto = the longest prompt, up to what the context length leaves after the"
-        f" response or {MAX_PROMPT_LENGTH}",
+        "maximum prompt length in tokens",
         ge=1,
     )
     overlong: Literal["drop", "truncate"] = opt(

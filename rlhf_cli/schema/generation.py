@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.data import MAX_RESPONSE_LENGTH
 from rlhf_cli.schema.options import MeasuredLength, Options, ResponseLength, known_length, opt, section, unread
 
 # Arguments of vllm.LLM that generation.vllm.arguments must not set.
@@ -111,8 +110,7 @@ class RolloutVllmConfig(VllmConfig):
 class WritingConfig(SamplingConfig):
     max_new_tokens: ResponseLength = opt(
         MeasuredLength(128),
-        f"maximum response length in tokens; auto = {MAX_RESPONSE_LENGTH}, or less if the context length requires it;"
-        " measured = up to that, by the initial policy's responses, or 128 if it seldom ends one",
+        "maximum response length in tokens",
         ge=1,
     )
     engine: Literal["own", "vllm", "auto"] = opt(

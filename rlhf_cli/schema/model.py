@@ -79,9 +79,7 @@ class ModelPlaceConfig(Options):
 
 @dataclass
 class ModelLoadingConfig(Options):
-    dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt(
-        "auto", "precision of weights and matrix products; auto = bf16 on a GPU (fp16 where it lacks that), fp32 on CPU"
-    )
+    dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt("auto", "precision of weights and matrix products")
     attn_implementation: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = opt(
         "auto", "attention kernel; auto = transformers' default"
     )

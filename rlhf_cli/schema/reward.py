@@ -15,8 +15,7 @@ from rlhf_cli.schema.options import IntOrAuto, Options, UnsetInt, distinct, opt,
 OWN_MOMENTS = ("initial", "running")
 MOMENTS_HELP = (
     "statistics for normalize: manifest = the mean and std that `rlhf rm` stored with each reward model; initial ="
-    " those of the total reward in the first iteration; running = the same over all responses so far; auto = manifest,"
-    " but initial for a lone reward model that has none, and in PPO running without a reward model"
+    " those of the total reward in the first iteration; running = the same over all responses so far"
 )
 
 
@@ -325,6 +324,8 @@ class ScorePlan(NamedTuple):
         is_running: The total is normalized by the statistics of the run's own rewards.
         compares_groups: A response's peers are the responses to its prompt, and not the whole batch.
         freezes_moments: Those statistics stay as the first rewards give them.
+        scales_margin: The margin of missing_eos=last is in standard deviations of the first rewards, although they are
+            not normalized. So a run on a reward model's raw scale ranks as a normalized one does.
     """
 
     sources: Sequence[RewardSourceConfig]
@@ -336,6 +337,7 @@ class ScorePlan(NamedTuple):
     max_new_tokens: int = 0
     compares_groups: bool = False
     freezes_moments: bool = False
+    scales_margin: bool = False
 
     @property
     def penalizes_length(self) -> bool:

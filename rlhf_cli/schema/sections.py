@@ -38,8 +38,7 @@ class OptimConfig(Options):
 class SupervisedOptimConfig(OptimConfig):
     lr: FloatOrAuto = opt(
         UnsetFloat(2e-5),
-        "peak learning rate; auto = 2e-5 (rm on many rows: down to 5e-6 at a hidden size of 4096), or up to 1e-4 for a"
-        " small model on few rows; ten times that with LoRA",
+        "peak learning rate",
         gt=0,
     )
 
@@ -65,15 +64,13 @@ class ParallelConfig(Options):
 
 @dataclass
 class TrainConfig(ParallelConfig):
-    epochs: FloatOrAuto = opt(
-        UnsetFloat(1.0), "passes over the training data; auto = enough for 30 steps, from 1 to 8 (rm: to 4)", gt=0
-    )
+    epochs: FloatOrAuto = opt(UnsetFloat(1.0), "passes over the training data", gt=0)
     max_steps: int | None = opt(
         None, "number of optimizer steps; overrides epochs and repeats the data as needed", ge=1
     )
     global_batch_size: IntOrAuto = opt(
         UnsetInt(64),
-        "rows per optimizer step, over all ranks; auto = 8 to 64, by the number of rows, and at least one micro-batch",
+        "rows per optimizer step, over all ranks",
         ge=1,
     )
     micro_batch_size: IntOrAuto = opt(

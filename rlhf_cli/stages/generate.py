@@ -34,8 +34,8 @@ from rlhf_cli.rl.responses import (
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.storage import Row
+from rlhf_cli.run.automatic import show_block, start_dry_run
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
-from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.output.display import Display
@@ -108,10 +108,11 @@ def join_responses(config: GenerateConfig, questions: Questions, folder: Path, r
 
 def dry_run(config: GenerateConfig, world_size: int) -> None:
     """Read the prompts and the policy's config for a job of `world_size` ranks; print what it would do."""
-    config = resolve_lengths(config)
+    config, resolver = start_dry_run(config)
     toolbox = open_toolbox(config.environment)
     questions = read_questions(config.model, config.data, print, toolbox)
     rows = describe_plan(questions.prompts, config, [config.model], world_size)
     format = questions.format
     rows += try_episode(toolbox, questions.prompts, format.tokenizer, format.template, config)[0]
     Display(sys.stdout, "none", "generate").table("rlhf generate --dry-run: nothing was started", rows)
+    show_block(resolver)

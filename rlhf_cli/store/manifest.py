@@ -80,8 +80,8 @@ def with_derived_values(values: Mapping[str, Any], manifest: Mapping[str, Any]) 
     result = dict(values)
     for key, number in (manifest.get("derived") or {}).items():
         section, _, name = key.partition(".")
-        unset = "measured" if key == "generation.max_new_tokens" else "auto"
-        if isinstance(options := result.get(section), Mapping) and options.get(name) == unset:
+        unset = {"generation.max_new_tokens": ("measured",), "optim.lr": ("auto", 0)}.get(key, ("auto",))
+        if isinstance(options := result.get(section), Mapping) and options.get(name) in unset:
             result[section] = {**options, name: number}
     return result
 

@@ -47,8 +47,9 @@ class Manifest(TypedDict, total=False):
     template: str | None
     template_options: Mapping[str, Any] | None
     template_time: str
-    lengths: dict[str, Any]
-    derived: dict[str, Any]
+    lengths: dict[str, Any]  # the upper limits; see automatic/resolver.py for these three
+    derived: dict[str, Any]  # the other automatic values that a resumed run keeps
+    automatic: list[dict[str, Any]]  # the lines that the run shows; absent up to release 0.6.0
     memory_plan: dict[str, Any]
     compiled: bool
     labels: list[str] | None

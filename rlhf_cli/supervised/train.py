@@ -13,19 +13,19 @@ from typing import Any
 import torch
 from torch import nn
 
+from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.models.architecture import context_length, hidden_size, plain_model
+from rlhf_cli.models.architecture import context_length, plain_model
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.ops.schedule import learning_rate
-from rlhf_cli.plan.supervised import RowSizes, plan_memory
+from rlhf_cli.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
 from rlhf_cli.run.data.tax_text import load_tax_text
-from rlhf_cli.run.derived import SupervisedT, resolve_run_options
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import WEIGHTS, build_model, model_config, model_path
 from rlhf_cli.run.model.expert_adapters import prepare_expert_adapters
@@ -67,8 +67,7 @@ def prepare_run(
     """Load the data, derive the unset options from it, and choose the memory plan. Must be called on all ranks.
 
     Returns:
-        The config with numbers for its unset options, the tokenizer, and the prepared data. `run.config` is set to the
-        same config, so that trackers get the numbers.
+        The config with its automatic values, the tokenizer, and the prepared data.
     """
     bundle, data = load_data(config, run)
     if config.train.early_stopping.patience and data.eval is None:
@@ -76,12 +75,8 @@ def prepare_run(
         raise ConfigError(Problem("train.early_stopping.patience", f"{advice}; set data.validation_split_percentage"))
     bundle = for_data(bundle, data, config)
     data = data if add_rows is None else add_rows(data, bundle)
-    num_rows = int(data.train.repeats.sum())
-    width = hidden_size(model_config(config, bundle))
-    config = resolve_run_options(config, num_rows, width, run.ranks.world_size, run.run_dir, run.say)
-    config = plan_memory(config, bundle, data, run)
-    run.config = config
-    return config, bundle, data
+    config = run.resolve(Phase.DATA, data_facts(config, bundle, data, run.ranks.world_size))
+    return plan_memory(config, bundle, data, run), bundle, data
 
 
 def prepare_tax_text(config: SupervisedConfig, bundle: TokenizerBundle, data: Dataset, run: Run) -> TextReader | None:

@@ -40,7 +40,7 @@ from rlhf_cli.models.layout.varlen import CachedRows
 from rlhf_cli.models.memory.estimate import cache_bytes
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.choice import choose
-from rlhf_cli.plan.overrides import with_overrides
+from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.search import Hardware
 from rlhf_cli.reward.distributed import own_calls
@@ -55,7 +55,6 @@ from rlhf_cli.rollout.builtin import decoder
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.saving.schedule import AUTOSAVE_SECONDS, spacing_seconds
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.update import mini_batches

@@ -3,11 +3,16 @@
 import pytest
 
 from rlhf_cli import api
+from rlhf_cli.automatic.block import format_block
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.run_dir import acquire, run_status
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
 MODEL = "reward.sources=[{path:org/rm}]"
+
+
+def shown(composed):
+    return " ".join(format_block("", composed.origin.chosen.lines).split())
 
 
 def protections(config):
@@ -52,13 +57,13 @@ def test_the_choice(command, expected):
     composed = compose_stage(stage, [*INPUTS, *([] if "sources" in command else [MODEL]), *words])
     assert composed.problems + composed.unmet == []
     assert protections(composed.config) == expected
-    assert ("ppo.kl_coef=0.04 ppo.kl_in=loss ppo.kl_estimator=k3" in composed.protections) == (expected[2] == 0.04)
+    assert ("ppo.kl_coef=0.04 ppo.kl_in=loss ppo.kl_estimator=k3" in shown(composed)) == (expected[2] == 0.04)
 
 
 def test_a_coefficient_on_another_scale_than_the_default_is_pointed_out():
     words = [*INPUTS, MODEL, "ppo.kl_coef=0.1", "data.validation_split_percentage=10"]
-    assert "reward.moments=initial" in compose_stage("ppo", words).protections
-    assert "ppo.kl_in=loss" in compose_stage("grpo", words).protections
+    assert "raw scale because of ppo.kl_coef" in shown(compose_stage("ppo", words))
+    assert "ppo.kl_in=loss" in shown(compose_stage("grpo", words))
 
 
 @pytest.mark.parametrize(("before", "now"), [(["ppo.kl_coef=0"], []), ([], ["ppo.kl_coef=0.04"]), ([], [])])
@@ -97,7 +102,7 @@ def test_a_stored_run_keeps_its_choice(tmp_path, words):
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     for again in [*INPUTS, MODEL], [f"conf={tmp_path}"]:
         resumed = compose_stage("grpo", [*again, f"run_dir={tmp_path}"])
-        assert (resumed.values, resumed.protections) == (started.values, "")
+        assert (resumed.values, shown(resumed)) == (started.values, shown(started))
         assert run_status(tmp_path, resumed.values, "auto").state == "unfinished"
     assert protections(api.compose("grpo", [f"conf={tmp_path}"])) == protections(started.config)
 

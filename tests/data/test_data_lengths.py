@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import io
+
 import numpy as np
 import pytest
 from transformers import LlamaConfig
@@ -11,7 +13,9 @@ from rlhf_cli.data.batches import pack_length
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.run.lengths import resolve_lengths, resolve_run_lengths
+from rlhf_cli.run.automatic import start_dry_run
+from rlhf_cli.run.session import open_run
+from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import DataConfig
 from rlhf_cli.schema.options import AutoLength
 from rlhf_cli.store.manifest import read_manifest, update_manifest
@@ -27,7 +31,7 @@ def model(folder, context):
 
 
 def resolved(stage, *overrides):
-    return resolve_lengths(compose_stage(stage, ["data.path=a.jsonl", *overrides]).config, str)
+    return start_dry_run(compose_stage(stage, ["data.path=a.jsonl", *overrides]).config)[0]
 
 
 @pytest.mark.parametrize("stage", ["sft", "rm", "dpo"])
@@ -80,11 +84,12 @@ def test_a_resumed_run_keeps_its_lengths(ranks, tmp_path):
     if ranks.is_main:
         model(tmp_path, 256)
     config = compose_stage("sft", [f"model.path={tmp_path / '256'}", "data.path=a.jsonl"]).config
-    assert resolve_run_lengths(config, tmp_path, str).data.max_length == 256
+    process = RankProcess(ranks.rank, ranks.world_size, io.StringIO(), StopListener(tmp_path, ranks.rank))
+    assert open_run(config, tmp_path, process, ranks).config.data.max_length == 256
     if ranks.is_main:
         assert read_manifest(tmp_path)["lengths"] == {"data.max_length": 256}
         update_manifest(tmp_path, lengths={"data.max_length": 100})
-    assert resolve_run_lengths(config, tmp_path, str).data.max_length == 100
+    assert open_run(config, tmp_path, process, ranks).config.data.max_length == 100
 
 
 def test_packs_follow_the_longest_row():
@@ -118,12 +123,9 @@ def test_losing_a_large_fraction_is_a_warning(tmp_path, short_rows, prefix):
             assert part in lines[-1]
 
 
-def test_a_length_beyond_the_context_is_rejected_before_the_data_is_read(tmp_path, monkeypatch):
+def test_a_length_beyond_the_context_is_rejected_before_the_data_is_read(tmp_path):
     path = f"model.path={model(tmp_path, 128)}"
     assert resolved("sft", path, "data.max_length=128").data.max_length == 128
     config = compose_stage("sft", [path, "data.path=absent.jsonl", "data.max_length=129"]).config
     with pytest.raises(ModelError, match=r"data\.max_length: 129 .* 128"):
-        resolve_lengths(config, str)
-    monkeypatch.setattr("rlhf_cli.run.lengths.from_main", lambda call: call())
-    with pytest.raises(ModelError, match=r"data\.max_length: 129 .* 128"):
-        resolve_run_lengths(config, tmp_path, str)
+        start_dry_run(config)

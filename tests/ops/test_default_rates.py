@@ -3,9 +3,10 @@
 import pytest
 
 from rlhf_cli import api
+from rlhf_cli.automatic.facts import NUM_ROWS, WIDTH
 from rlhf_cli.ops.defaults import policy_rate
 from rlhf_cli.ops.schedule import learning_rate
-from rlhf_cli.run.derived import derive
+from tests.support.automatic import resolved
 
 
 @pytest.mark.parametrize(
@@ -31,7 +32,8 @@ def test_the_rate_of_a_policy(width, rate):
     ],
 )
 def test_the_rate_of_a_reward_model(words, width, num_rows, rate):
-    assert derive(api.compose("rm", words), num_rows, width, 1, {})["optim.lr"] == pytest.approx(rate)
+    config = resolved(api.compose("rm", words), {NUM_ROWS: num_rows, WIDTH: width}).config
+    assert config.optim.lr == pytest.approx(rate)
 
 
 def test_the_warmup_of_a_short_rl_run_loses_nothing():

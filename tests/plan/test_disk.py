@@ -12,8 +12,8 @@ import pytest
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.plan import disk
+from rlhf_cli.plan.overrides import with_micro_batch
 from rlhf_cli.plan.rl.workload import RlWorkload
-from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.saving import checkpointer
 from rlhf_cli.schema import STAGES
 from rlhf_cli.store.manifest import read_manifest

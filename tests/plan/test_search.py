@@ -22,14 +22,13 @@ from rlhf_cli.models.load import enable_gradient_checkpointing, meta_model
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import check, choose
-from rlhf_cli.plan.overrides import memory_options, with_overrides
+from rlhf_cli.plan.overrides import memory_options, with_micro_batch, with_overrides
 from rlhf_cli.plan.rl.sources import check_lengths
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.search import Hardware
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.rl.micro_batches import Batching, plan_padded
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
-from rlhf_cli.run.derived import with_micro_batch
 from rlhf_cli.run.out_of_memory import MAX_RESTARTS, record_failure
 from rlhf_cli.runtime.distributed import GENERATION, PHASE, REFERENCE, SCORING, TRAINING, VLLM
 from rlhf_cli.runtime.engine import Engine

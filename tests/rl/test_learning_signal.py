@@ -7,11 +7,14 @@ import numpy as np
 import pytest
 import torch
 
+from rlhf_cli.automatic.facts import TEMPLATE
+from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import RuleConfig
+from tests.support.automatic import resolved
 from tests.support.ppo_models import ppo_config
 from tests.support.rl_cases import Runs, function, lines, said
 
@@ -26,7 +29,7 @@ def symptoms(rewards, texts="abcd", ending="eos", rules=(), advantage="grpo", **
     reward = torch.tensor(rewards, dtype=torch.float64)
     by_source = {"math": reward, "rouge": torch.zeros(4)}
     scores = shape(config.scoring._replace(rules=rules), by_source, [Response.of(sample) for sample in samples])
-    return find_symptoms(config, samples, scores, "none")
+    return find_symptoms(config, samples, scores)
 
 
 def test_one_useful_group_is_enough_and_an_unweighted_source_may_be_constant():
@@ -63,7 +66,8 @@ def test_a_quarter_of_truncated_responses_is_reported_for_a_chat_model(template,
     config = ppo_config(Path("policy"), SOURCES[:1], alarms=alarms)
     samples = [replace(EMPTY, ending=ending) for ending in ("eos", "stop", "eos", "length")]
     scores = shape(config.scoring, {"math": torch.arange(4.0).double()}, list(map(Response.of, samples)))
-    assert ("truncated" in find_symptoms(config, samples, scores, template)) == is_reported
+    config = resolved(config, {TEMPLATE: template}, Phase.DATA).config
+    assert ("truncated" in find_symptoms(config, samples, scores)) == is_reported
 
 
 def test_intended_truncation_is_not_reported():
@@ -116,6 +120,6 @@ def test_clipping_is_named_only_if_it_made_the_rewards_equal(raw, is_cause):
     samples = [replace(EMPTY, text=text, ending="length", group=i // 2) for i, text in enumerate("abcd")]
     values = torch.tensor(raw, dtype=torch.float64)
     scores = shape(config.scoring, {"math": values, "rouge": torch.zeros(4)}, [Response.of(s) for s in samples])
-    message = find_symptoms(config, samples, scores, "none")["equal_rewards"]
+    message = find_symptoms(config, samples, scores)["equal_rewards"]
     assert ("reward.clip=5" in message) == is_cause
     assert ("generation.max_new_tokens" in message) != is_cause

@@ -7,15 +7,15 @@ from unittest.mock import Mock
 import pytest
 import torch
 
+from rlhf_cli.automatic.facts import TEMPLATE, TRIALS
+from rlhf_cli.automatic.lengths import Trials, limit_for
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
-from rlhf_cli.run.lengths import with_values
-from rlhf_cli.run.model import response_limit
-from rlhf_cli.run.model.response_limit import choose_limit
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.schema.reward import RuleConfig, ScorePlan
 from rlhf_cli.store.manifest import read_manifest
+from tests.support.automatic import resolved
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.rl_cases import lines, said
 from tests.support.stage_cases import write_prompts
@@ -38,31 +38,30 @@ NEVER = math.inf
     ],
 )
 def test_the_limit_is_twice_the_90th_percentile(lengths, is_plain_text, limit):
-    assert choose_limit(lengths, 2048, is_plain_text) == limit
+    assert limit_for(lengths, 2048, is_plain_text) == limit
 
 
 @pytest.mark.parametrize(
     ("length", "text", "template", "options", "trials", "derived"),
     [
         (900, "", "chatml", [], [512, 2048], (2048, "last")),
-        (9000, "<think>", "chatml", [], [512], (2048, "none")),
+        (9000, "<think>", "chatml", [], [512, 2048], (2048, "none")),
+        (900, "<think>", "chatml", [], [512, 2048], (2048, "last")),
         (9000, "", "chatml", [], [512, 2048], (128, "none")),
         (9000, "", "none", [], [512], (128, "none")),
         (9, "", "chatml", ["environment.factory=my.Game"], [], (2048, "none")),
     ],
 )
-def test_what_a_short_run_measures(monkeypatch, length, text, template, options, trials, derived):
-    monkeypatch.setattr(response_limit, "from_main", lambda work: {})
+def test_what_a_short_run_measures(length, text, template, options, trials, derived):
     words = ["model.path=a", "data.path=a.jsonl", "reward.sources=[{path: rm}]", *options]
     requested = compose_stage("ppo", words).config
-    run = Mock(requested=requested, config=with_values(requested, {LIMIT: 2048}))
     limits = []
 
     def generate(limit):
         limits.append(limit)
         return [Mock(num_sampled=min(length, limit), is_finished=length <= limit, text=text)] * 32
 
-    response_limit.measure_limit(run, template, 100, generate)
+    run = resolved(requested, {TEMPLATE: template, TRIALS: Trials(generate, 100)})
     assert limits == trials
     assert (run.config.generation.max_new_tokens, run.config.ppo.missing_eos) == derived
 
@@ -120,7 +119,7 @@ def test_a_resumed_run_on_two_ranks_keeps_what_it_measured(tmp_path, run_on_rank
     run_on_ranks(2, "tests.support.rl_cases:run_cut", **case, phase="generate", iteration=1)
     run_on_ranks(2, "tests.support.rl_cases:run", **case)
     assert said(run_dir).count("32 of 32 responses end") == 1
-    assert said(run_dir).count(f"{LIMIT}=256 raft.missing_eos=last") == 2
+    assert said(run_dir).count(f"{LIMIT}=256") == said(run_dir).count("raft.missing_eos=last") == 2
     scored = compose_stage("evaluate", ["evaluate.policies=[a]", "data.path=a.jsonl", f"reward.run={run_dir}"]).config
     assert (scored.generation.max_new_tokens, scored.reward.missing_eos) == (256, "none"), "it acts only in training"
 
@@ -148,7 +147,7 @@ def test_truncation_is_penalized_only_if_most_responses_end(
     ]
     run_on_ranks(1, "tests.support.rl_cases:run", stage="ppo", run_dir=str(run_dir), words=overrides)
     manifest = read_manifest(run_dir)
-    assert manifest["derived"] == derived
+    assert manifest["derived"].items() >= derived.items()
     assert ("short_responses" in [notice["name"] for notice in manifest["alarms"]]) == (LIMIT in derived)
     if LIMIT in derived:
         assert lines(run_dir)[-1]["text/length"] == 128

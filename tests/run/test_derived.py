@@ -10,17 +10,20 @@ import pytest
 import yaml
 
 from rlhf_cli import api
+from rlhf_cli.automatic.composed import planning
+from rlhf_cli.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.plan.supervised import dry_run
+from rlhf_cli.plan.overrides import with_micro_batch
+from rlhf_cli.plan.supervised import dry_run, with_rows_per_pass
 from rlhf_cli.report.runs import read_run
-from rlhf_cli.run.derived import derive, resolve_options, with_micro_batch
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES, flatten, to_dict
 from rlhf_cli.store.manifest import read_manifest
+from tests.support import automatic
 from tests.support.stage_cases import write_pairs
 
 RUN = "tests.support.stage_cases:run_sft"
@@ -35,7 +38,8 @@ def config_of(command):
 
 
 def resolved(command, num_rows, hidden_size=576, world_size=1):
-    return resolve_options(config_of(command), num_rows, hidden_size, world_size, str)
+    facts = {NUM_ROWS: num_rows, WIDTH: hidden_size, NUM_RANKS: world_size}
+    return with_rows_per_pass(automatic.resolved(config_of(command), facts).config, world_size)
 
 
 def chosen(*arguments, **options):
@@ -110,8 +114,9 @@ def test_dpo_adds_the_sft_loss_only_with_a_raised_rate(command, num_rows, weight
 
 
 def test_a_resumed_run_keeps_its_sft_loss_when_the_rate_is_typed():
-    stored = derive(config_of("dpo"), 20, 576, 1, {})
-    assert derive(config_of(f"dpo optim.lr={stored['optim.lr']}"), 20, 576, 1, stored)["dpo.sft_coef"] == 1
+    started = automatic.resolved(config_of("dpo"), {NUM_ROWS: 20})
+    typed = config_of(f"dpo optim.lr={started.config.optim.lr}")
+    assert automatic.resolved(typed, resumed=started.record).config.dpo.sft_coef == 1
 
 
 @pytest.mark.parametrize("stage", ["sft", "rm", "dpo"])
@@ -202,8 +207,10 @@ def test_a_run_stores_its_choice_and_keeps_it_when_it_grows(train, words, capsys
             status(option)
 
     longer = [*words, "train.epochs=9", "train.micro_batch_size=16"]  # a new run would have batches of 16
-    dry_run(config_of(" ".join(["sft", *longer, f"run_dir={run_dir}"])), 2)
-    assert f"train.global_batch_size=8 optim.lr={rate:g} (18 steps)" in capsys.readouterr().out
+    composed = compose_stage("sft", [*longer, f"run_dir={run_dir}"])
+    with planning(composed.planned):
+        dry_run(composed.config, 2)
+    assert {"train.global_batch_size=8", f"optim.lr={rate:g}"} <= set(capsys.readouterr().out.split())
     train("run", longer, world_size=2)
     assert read_metrics(run_dir)[-1]["step"] == 18
     assert read_manifest(run_dir)["derived"] == {"train.global_batch_size": 8, "optim.lr": rate}
@@ -212,7 +219,7 @@ def test_a_run_stores_its_choice_and_keeps_it_when_it_grows(train, words, capsys
 def test_the_dry_run_shows_the_choice_and_plans_the_real_micro_batch(words, capsys):
     dry_run(config_of(" ".join(["sft", *words])), 4)
     shown = "".join(capsys.readouterr())
-    assert "10 training rows: train.global_batch_size=8 train.epochs=8 optim.lr=" in shown
+    assert "train.global_batch_size=8 for 10 training rows train.epochs=8" in " ".join(shown.split())
     assert "8 rows per step on 4 ranks, in passes of at most" in shown
     assert "only 16 optimizer steps" in shown
 

@@ -6,9 +6,8 @@ import torch
 from rlhf_cli import api
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.moments import resolve_moments
+from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.stages.raft.selection import select
-from rlhf_cli.store.manifest import read_manifest
 from tests.support.dry_run_inputs import write_model
 from tests.support.tiny_models import tiny_config
 
@@ -25,11 +24,14 @@ def test_only_a_lone_model_without_statistics_gets_the_initial_ones(tmp_path, st
         architecture.reward = {"type": "pairs", **stored}
     path = write_model(tmp_path / "rm", architecture, "ForSequenceClassification")
     config = api.compose(stage, [f"reward.sources=[{{path:{path}}}{more}]", "reward.normalize=true"])
+    config.model.path = str(path)
+    config.data.path = "prompts.jsonl"
+    config.generation.max_new_tokens = 8
 
-    config = resolve_moments(config, run_dir=tmp_path)
+    config, resolver = start_dry_run(config)
 
     assert config.scoring.freezes_moments == is_initial != config.reward.normalizes_models
-    assert read_manifest(tmp_path).get("derived") == ({"reward.moments": "initial"} if is_initial else None)
+    assert resolver.record.values["derived"]["reward.moments"] == ("initial" if is_initial else "manifest")
 
 
 def test_rafts_minimum_is_on_the_normalized_scale():

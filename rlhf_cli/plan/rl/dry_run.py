@@ -13,34 +13,36 @@ from typing import TypeVar
 import torch
 
 from rlhf_cli.analysis.rollout_log import describe_limit
+from rlhf_cli.automatic.resolver import Resolver
+from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.data.prompts.sequence import longest_prompt
 from rlhf_cli.environment.dry_run import try_episode
-from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
+from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.layout.sequence_shard import check_split
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.plan.disk import describe_disk
-from rlhf_cli.plan.overrides import with_overrides
+from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.plan.reward_models import expect_lengths
+from rlhf_cli.plan.rl.facts import model_facts
 from rlhf_cli.plan.rl.memory import with_engine
+from rlhf_cli.plan.rl.models import comparable_bundle
 from rlhf_cli.plan.rl.workload import RlWorkload
-from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks
+from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
 from rlhf_cli.reward.dry_run import Workload, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rollout.engine import agree_on_engine, choose_engine
 from rlhf_cli.run.advice import few_steps, length_in_iterations
+from rlhf_cli.run.automatic import apply_phase
 from rlhf_cli.run.commands import command_name
 from rlhf_cli.run.data.images import describe_images, for_data, load_text
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
 from rlhf_cli.run.data.leakage import record_prompts
 from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
-from rlhf_cli.run.derived import with_micro_batch
-from rlhf_cli.run.lengths import resolve_lengths
-from rlhf_cli.run.moments import resolve_moments
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DataConfig, RlConfig
@@ -55,6 +57,7 @@ ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
 def show_plan(
     requested: ConfigT,
+    resolver: Resolver,
     world_size: int,
     describe: Callable[[ConfigT, PreparedPrompts], Rows],
     bundle: TokenizerBundle | None = None,
@@ -63,13 +66,13 @@ def show_plan(
     """Print what a job of `world_size` ranks would do.
 
     Args:
+        requested, resolver: The results of `start_dry_run`.
         describe: Returns the lines about the stage's own algorithm.
         bundle, prompts: Read here, unless the stage has read them.
 
     Raises:
         ConfigError: The run cannot fit on this node's GPUs.
     """
-    requested = resolve_moments(with_environment_reward(resolve_lengths(requested)))
     bundle = bundle or pretrained_tokenizer_bundle(requested.model, requested.data)
     config = with_micro_batch(requested, world_size)
     toolbox = open_toolbox(config.environment)
@@ -81,6 +84,8 @@ def show_plan(
         with TemporaryDirectory() as scratch:
             record_prompts(Path(scratch), prompts.train, prompts.eval)
     bundle = for_data(bundle, prompts, config)
+    facts = model_facts(config, bundle.template.name, comparable_bundle(config, bundle))
+    config = apply_phase(resolver, Phase.DATA, config, facts)
     tools, episode = try_episode(toolbox, prompts.train, *bundle[:2], config)
     longest = longest_context(config, prompts)
     expect_lengths(config.reward, longest, config.generation.max_new_tokens)
@@ -135,7 +140,7 @@ def show_plan(
     command = command_name(config)
     Display(sys.stdout, "none", command).table(f"rlhf {command} --dry-run: nothing was started", rows)
     few_steps(length_in_iterations(config))
-    finish_dry_run(choice, unplanned, requested)
+    finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu))
 
 
 def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
@@ -143,12 +148,13 @@ def longest_context(config: RlConfig, prompts: PreparedPrompts) -> int:
     return prompts.longest(config.generation.max_new_tokens) + config.environment.num_extra_tokens
 
 
-def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run) -> ConfigT:
+def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run[ConfigT]) -> ConfigT:
     """Return the config with its generation engine and its memory plan; see `plan_run`.
 
     Args:
         longest: The result of `longest_context`.
     """
+    config = with_micro_batch(config, run.ranks.world_size)
     open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size)
     lines: list[str] = []
     engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])

@@ -66,11 +66,15 @@ class PlannedModels(NamedTuple):
         return {model.name: model.config for model in self.trained} | {self.reference.name: self.reference.config}
 
 
+def comparable_bundle(config: RlConfig, bundle: TokenizerBundle) -> TokenizerBundle | None:
+    """Return None without the reward models' tokenizers, which decide on the critic. Configs suffice to plan."""
+    needed = [s.path for s in config.reward.sources if config.models.critic is not None and s.type == "model"]
+    return bundle if all(has_tokenizer(Path(locate(str(path), "path").path)) for path in needed) else None
+
+
 def find_models(config: RlConfig, bundle: TokenizerBundle, dtype: torch.dtype) -> PlannedModels:
     """The models of a run whose policy has this precision. Raises ModelError as loading them would."""
-    # Without the tokenizers of reward models, which decide on the critic, an estimate can do with configs alone.
-    needed = [s.path for s in config.reward.sources if config.models.critic is not None and s.type == "model"]
-    known = bundle if all(has_tokenizer(Path(locate(str(path), "path").path)) for path in needed) else None
+    known = comparable_bundle(config, bundle)
     path, reference_path = find_paths(config, known)
     start = find_start(config.model.path, config.model.revision)
     policy = policy_config(start, config.model)

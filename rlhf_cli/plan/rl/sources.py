@@ -119,6 +119,7 @@ class CriticSource(NamedTuple):
         adapter: An adapter on that model whose training continues, if any.
         about: A description for the user.
         scale: Turns the head's output into a value; None for an untrained head.
+        why_not_reward: The reason if `auto` has found no reward model to start from.
     """
 
     path: str
@@ -126,6 +127,7 @@ class CriticSource(NamedTuple):
     adapter: str | None
     about: str
     scale: ScoreScale | None = None
+    why_not_reward: str = ""
 
 
 def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -> CriticSource | None:
@@ -171,7 +173,7 @@ def find_critic(config: RlConfig, bundle: TokenizerBundle | None, policy: str) -
     why_not = "; ".join(reasons) or "there is no reward source of type model"
     if wanted == "reward":
         raise ModelError(f"ppo.critic: reward is not possible: {why_not}. Use ppo.critic=policy or auto")
-    return from_policy._replace(about=f"{from_policy.about} ({why_not})")
+    return from_policy._replace(why_not_reward=why_not)
 
 
 def _continued_critic(run_dir: Path, trust_remote_code: bool) -> CriticSource:

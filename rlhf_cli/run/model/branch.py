@@ -6,25 +6,42 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.artifacts import find
+from rlhf_cli.automatic.facts import EPISODES
+from rlhf_cli.automatic.resolver import Parent, Record, Resolver
+from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
-from rlhf_cli.run.outdated import compare_request
+from rlhf_cli.reward.shaping import RunningMoments
+from rlhf_cli.run.outdated import compare_request, with_current_paths
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.schema import PpoConfig, public, to_dict
-from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.schema import PpoConfig, RlConfig, to_dict
+from rlhf_cli.schema.options import collect, filled
+from rlhf_cli.schema.upgrade import upgraded
+from rlhf_cli.store.manifest import read_manifest, update_manifest, with_derived_values
 from rlhf_cli.stored_heads import read_object
 
 STATISTICS = "reward_statistics.json"  # in a finished run
-SCORING_FIELDS = ("type", "function", "url", "model", "weight", "kwargs", "name")  # of a source, beside its files
+REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values
 
 
-def inherit_choices(run_dir: Path, parent: Path) -> None:
-    """Give a branch the Hub commits of its parent, and the options that were measured on the initial policy."""
-    ours = read_manifest(run_dir)
-    theirs = read_manifest(parent)
-    derived = {key: value for key, value in (theirs.get("derived") or {}).items() if key != "reward.moments"}
-    update_manifest(run_dir, commits=(theirs.get("commits") or {}) | ours["commits"], derived=derived | ours["derived"])
+def inherit_commits(run_dir: Path, parent: Path) -> None:
+    """Give a branch the Hub commits of its parent."""
+    update_manifest(run_dir, commits=(read_manifest(parent).get("commits") or {}) | read_manifest(run_dir)["commits"])
+
+
+def read_parent(config: Any) -> Parent | None:
+    """Return the run that a config branches from, if there is one."""
+    if not isinstance(config, RlConfig) or config.models.continued_run is None:
+        return None
+    run_dir = Path(config.models.continued_run).expanduser()
+    manifest = read_manifest(run_dir)
+    values = to_dict(config)
+    stored = with_reasoning_shown(run_dir, upgraded(type(config), filled(read_yaml(run_dir / "config.yaml"))))
+    changed = [
+        named.option for named, state in compare_request(run_dir, manifest, values, stored) if state == "changed"
+    ]
+    return Parent(with_current_paths(run_dir, manifest, stored, values), Record.of(manifest), changed)
 
 
 def store_statistics(run_dir: Path, state: Any) -> None:
@@ -37,19 +54,20 @@ def store_statistics(run_dir: Path, state: Any) -> None:
         notify("write_failed", f"could not write {STATISTICS} for ppo.continue_from: {error}")
 
 
-def branch_state(config: PpoConfig, num_prompts: int, data_digest: str | None) -> tuple[dict[str, Any], list[str]]:
+def branch_state(resolver: Resolver, num_prompts: int, data_digest: str | None) -> tuple[dict[str, Any], list[str]]:
     """Return the fields of the loop's state that a new run takes from its parent, and lines that describe them.
 
     Args:
         data_digest: That of the new run; None in a dry run.
     """
+    config: PpoConfig = resolver.config
     ppo = config.ppo
-    if ppo.continue_from is None:
+    if ppo.continue_from is None or resolver.parent is None:
         _note_restart(config)
         return {}, []
     parent = Path(ppo.continue_from).expanduser()
     manifest = read_manifest(parent)
-    stored = read_yaml(parent / "config.yaml")
+    stored: PpoConfig = collect(PpoConfig, with_derived_values(resolver.parent.config, manifest))[0]
     logged = [line for line in read_metrics(parent) if line["step"]]
     last = logged[-1]["step"]
     delivered = int(manifest["metrics"].get("best_iteration", last))
@@ -59,32 +77,37 @@ def branch_state(config: PpoConfig, num_prompts: int, data_digest: str | None) -
     if ppo.has_critic and delivered != last:
         lines.append(f"the critic is that of iteration {last}, shifted to this policy's mean return")
     lines.append(f"the optimizer is new, and the learning rate's schedule ends with iteration {ppo.num_iterations}")
-    if ppo.kl_controller == "adaptive" and ppo.kl_coef == stored["ppo"]["kl_coef"]:
+    if ppo.kl_controller == "adaptive" and ppo.kl_coef == stored.ppo.kl_coef:
         line = next((line for line in logged if line["step"] > delivered), logged[-1])
-        size = stored["ppo"]["rollout_batch_size"] if delivered == last else 0  # otherwise it is the logged one
+        size = stored.ppo.rollout_batch_size if delivered == last else 0  # otherwise it is the logged one
         fields["kl_coef"] = next_kl_coef(line["objective/kl_coef"], line["objective/kl"], size, ppo)
         lines.append(f"the adaptive KL coefficient continues at {fields['kl_coef']:.4g}")
 
-    statistics = read_object(parent / STATISTICS) if _has_same_reward(config, parent, stored) else {}
-    fields["moments"] = statistics.get("moments")
-    if config.reward.normalize and not statistics:
+    has_same_values = config.reward.normalizes_models == stored.reward.normalizes_models
+    has_same_reward = has_same_values and not resolver.parent.differs(to_dict(config), REWARD)
+    statistics = read_object(parent / STATISTICS) if has_same_reward else {}
+    if config.reward.has_running_moments and not statistics:
         lines.append("running reward statistics start again, since none were stored for this reward")
-    same_prompts = all(stored["eval"].get(name) == getattr(config.eval, name) for name in ("num_prompts", "pick"))
-    if statistics and same_prompts and data_digest in (None, statistics["data_digest"]):
-        fields |= {name: statistics[name] for name in ("eval_moments", "unedited")}
-    elif config.limited_models and config.alarms.has_gain_limit:
+    fields |= _inherited_statistics(config, stored, statistics, data_digest)
+    if "unedited" not in fields and config.limited_models and config.alarms.has_gain_limit:
         lines.append("ppo.alarms.reward_gain counts from this policy, without the earlier run's gain")
     return fields, lines
 
 
-def _has_same_reward(config: PpoConfig, parent: Path, stored: dict[str, Any]) -> bool:
-    values = to_dict(config)
-    ours, theirs = (
-        [[source.get(name) for name in SCORING_FIELDS] for source in public(each["reward"]["sources"])]
-        for each in (values, stored)
-    )
-    compared = compare_request(parent, read_manifest(parent), values, stored)
-    return ours == theirs and not any("reward." in named.option and state == "changed" for named, state in compared)
+def _inherited_statistics(
+    config: PpoConfig, parent: PpoConfig, statistics: dict[str, Any], data_digest: str | None
+) -> dict[str, Any]:
+    """Return the fields of the state that follow from the parent's statistics of the same reward."""
+    fields = {"moments": statistics.get("moments")}
+    if not statistics:
+        return fields
+    was_normalized = parent.reward.has_running_moments
+    if was_normalized != config.reward.has_running_moments:
+        fields["critic_unit"] = RunningMoments(**statistics["moments"] or {}).std if was_normalized else 1.0
+    has_same_prompts = (parent.eval.num_prompts, parent.eval.pick) == (config.eval.num_prompts, config.eval.pick)
+    if has_same_prompts and data_digest in (None, statistics["data_digest"]):
+        fields |= {name: statistics[name] for name in ("eval_moments", "unedited")}
+    return fields
 
 
 def _note_restart(config: PpoConfig) -> None:

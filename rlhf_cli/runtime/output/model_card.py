@@ -19,6 +19,7 @@ import yaml
 from rlhf_cli.analysis.findings import read_findings
 from rlhf_cli.analysis.summary import describe_change, describe_filters, describe_source, publishable, verb
 from rlhf_cli.artifacts import is_hub_id
+from rlhf_cli.automatic.block import as_typed, from_json, shown_values
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.models.heads.pooled_head import POOLED
@@ -190,7 +191,11 @@ def _starts_from(manifest: Mapping[str, Any], parent: Mapping[str, Any]) -> bool
 
 def _settings(run_dir: Path, manifest: Mapping[str, Any]) -> dict[str, Any]:
     with suppress(DataError, TypeError, ValueError):
-        return dict(flatten(with_derived_values(read_yaml(run_dir / "config.yaml"), manifest)))
+        settings = dict(flatten(with_derived_values(read_yaml(run_dir / "config.yaml"), manifest)))
+        shown = shown_values(from_json(manifest.get("automatic")))
+        return settings | {
+            key: float(as_typed(value)) if isinstance(value, float) else value for key, value in shown.items()
+        }
     return {}
 
 

@@ -1,6 +1,6 @@
 """The options of `rlhf dpo`."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -9,7 +9,6 @@ from rlhf_cli.schema.options import (
     FloatOrAuto,
     FunctionName,
     Options,
-    Unset,
     UnsetFloat,
     opt,
     section,
@@ -28,8 +27,6 @@ from rlhf_cli.schema.stages.info import (
 )
 from rlhf_cli.schema.stages.supervised import SFT_TUNING, SHARING_HELP, STRENGTH_HELP, PreferenceConfig, Tuning
 
-SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
-
 
 @dataclass
 class DpoMethodConfig(Options):
@@ -37,7 +34,7 @@ class DpoMethodConfig(Options):
 
     beta: FloatOrAuto = opt(
         UnsetFloat(0.1),
-        f"{STRENGTH_HELP}; simpo: scale of the reward; orpo: weight of the odds-ratio loss; auto = 0.1, or 2 for simpo",
+        f"{STRENGTH_HELP}; simpo: scale of the reward; orpo: weight of the odds-ratio loss",
         gt=0,
     )
     loss: Literal["sigmoid", "ipo", "simpo", "orpo"] | FunctionName = opt(
@@ -51,8 +48,7 @@ class DpoMethodConfig(Options):
     simpo_gamma: float = opt(0.5, "simpo: target margin between the rewards of a pair", ge=0)
     sft_coef: FloatOrAuto = opt(
         UnsetFloat(0.0),
-        "weight of an added SFT loss on the chosen responses (arXiv 2404.19733); auto = up to 1 where optim.lr=auto"
-        " raises the rate for few rows and the loss is sigmoid or your own, otherwise 0",
+        "weight of an added SFT loss on the chosen responses (arXiv 2404.19733)",
         before=0.0,
         ge=0,
     )
@@ -86,29 +82,6 @@ class DpoConfig(PreferenceConfig):
     @property
     def tuning(self) -> Tuning:
         return SFT_TUNING if self.dpo.loss == "orpo" else super().tuning
-
-    def derive_options(self, shortness: float) -> dict[str, float]:
-        derived = {}
-        if isinstance(self.dpo.sft_coef, Unset):
-            # At a short run's rate, the DPO loss alone drifts away from both responses, to text that does not end.
-            # The full weight of 1 is that of Pang et al., arXiv 2404.19733.
-            # A user's loss gets the same rate, and so the same weight.
-            may_drift = self.dpo.loss == "sigmoid" or self.dpo.has_user_loss
-            derived["dpo.sft_coef"] = round(shortness, 1) if may_drift else 0.0
-        if isinstance(self.dpo.beta, Unset):
-            derived["dpo.beta"] = SIMPO_BETA if self.dpo.loss == "simpo" else float(self.dpo.beta)
-        return derived
-
-    def describe_options(self, derived: Mapping[str, float]) -> list[str]:
-        lines = []
-        if "dpo.beta" in derived and self.dpo.beta != DpoMethodConfig.beta:
-            lines.append(f"dpo.beta: {self.dpo.beta:g}, the usual value for dpo.loss={self.dpo.loss}")
-        if self.dpo.has_user_loss and self.dpo.sft_coef:
-            lines.append(
-                f"dpo.sft_coef: an SFT loss of weight {self.dpo.sft_coef:g} on the chosen responses is added to"
-                f" {self.dpo.loss}; set dpo.sft_coef=0 to train on your loss alone"
-            )
-        return lines
 
     @property
     def options_following_rate(self) -> dict[str, float]:

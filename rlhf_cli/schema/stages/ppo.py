@@ -11,9 +11,11 @@ from rlhf_cli.schema.model import (
     LoraConfig,
 )
 from rlhf_cli.schema.options import (
+    FloatOrAuto,
     FunctionName,
     IntOrAuto,
     Unset,
+    UnsetFloat,
     UnsetInt,
     known_length,
     opt,
@@ -81,7 +83,12 @@ class PpoMethodConfig(RlMethodConfig):
         " share its computation",
         before="responses",
     )
-    kl_coef: float = opt(0.05, "weight of the KL penalty; the initial value with the adaptive controller", ge=0)
+    kl_coef: FloatOrAuto = opt(
+        UnsetFloat(0.05),
+        "weight of the KL penalty, on the reward's raw scale unless you set reward.normalize; the initial value with"
+        " the adaptive controller",
+        ge=0,
+    )
     kl_controller: Literal["fixed", "adaptive"] = opt(
         "fixed", "adaptive: adjust kl_coef to reach kl_target (arXiv 1909.08593, section 2.2)"
     )
@@ -150,7 +157,7 @@ class PpoMethodConfig(RlMethodConfig):
     )
     whiten_advantages: Literal["auto", "always", "never"] = opt(
         "auto",
-        "normalize advantages to mean 0 and std 1 over all tokens of the iteration; auto = for gae and reinforce++",
+        "normalize advantages to mean 0 and std 1 over all tokens of the iteration",
     )
     whiten_rewards: bool = opt(
         False, "scale per-token rewards to std 1, keeping their mean; biased when response lengths vary"
@@ -158,8 +165,7 @@ class PpoMethodConfig(RlMethodConfig):
     missing_eos: str = opt(
         "auto",
         "treatment of truncated responses; none; last: rank them below finished ones in training; ignore: mask them"
-        " out of the loss; set:VALUE: like last, and score them at most this; subtract:VALUE lowers the score; auto ="
-        " last if a learned reward is trained on and the initial policy ends most responses",
+        " out of the loss; set:VALUE: like last, and score them at most this; subtract:VALUE lowers the score",
     )
     overlong_tokens: int = opt(
         0,
@@ -168,12 +174,9 @@ class PpoMethodConfig(RlMethodConfig):
     )
     critic: str = opt(
         "auto",
-        "initial critic: reward (the first reward model), policy, or a path; auto = reward if it is compatible,"
-        " otherwise policy, but no critic for your own ppo.advantage",
+        "initial critic: reward (the first reward model), policy, or a path",
     )
-    critic_lr: float | None = opt(
-        None, "peak learning rate of the critic; null = optim.lr, or 0.017 / hidden size if that is 0", gt=0
-    )
+    critic_lr: float | None = opt(None, "peak learning rate of the critic; null = automatic", gt=0)
     importance_cap: float | None = opt(
         None,
         "with vLLM or ppo.lag: weight each token by policy probability / sampling probability, capped at this value"
@@ -353,7 +356,9 @@ class PpoConfig(RewardMaximizingConfig):
 
     @property
     def scoring(self) -> ScorePlan:
+        has_model = any(source.type == "model" and source.weight for source in self.reward.sources)
         return super().scoring._replace(
+            scales_margin=has_model and not self.reward.normalize and self.release_rules.scales_truncation_margin,
             missing_eos=self.ppo.missing_eos,
             overlong_tokens=self.ppo.overlong_tokens,
             max_new_tokens=self.generation.max_new_tokens,

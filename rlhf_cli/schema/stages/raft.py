@@ -61,8 +61,7 @@ class RaftMethodConfig(RlMethodConfig):
     )
     missing_eos: Literal["auto", "none", "last"] = opt(
         "auto",
-        "last: rank truncated responses below finished ones in training; auto = last if a learned reward is trained on"
-        " and the initial policy ends most responses",
+        "last: rank truncated responses below finished ones in training",
         before="none",
     )
     result: Literal["best", "last"] = opt(
@@ -148,7 +147,7 @@ class RaftRewardConfig(RlRewardConfig):
 class RaftOptimConfig(OptimConfig):
     lr: FloatOrAuto = opt(
         UnsetFloat(2e-5),
-        "peak learning rate; auto = 0.02 / hidden size (5e-6 for 4096), ten times that with LoRA",
+        "peak learning rate",
         gt=0,
     )
 

@@ -18,7 +18,7 @@ from rlhf_cli.schema.model import (
     LoadedModelConfig,
     ModelLoadingConfig,
 )
-from rlhf_cli.schema.options import IntOrAuto, Options, Unset, UnsetInt, opt, section, unread
+from rlhf_cli.schema.options import FloatOrAuto, IntOrAuto, Options, Unset, UnsetFloat, UnsetInt, opt, section, unread
 from rlhf_cli.schema.reward import RlRewardConfig, ScorePlan, source_names
 from rlhf_cli.schema.sections import (
     LoggingConfig,
@@ -144,12 +144,7 @@ class RlLoggingConfig(LoggingConfig):
 
 @dataclass
 class PpoOptimConfig(OptimConfig):
-    lr: float = opt(
-        0.0,
-        "peak learning rate; 0 = 3e-5 at a hidden size of 576, falling to 1e-6 at 4096 (distill: 4e-6), and ten times"
-        " that with LoRA",
-        ge=0,
-    )
+    lr: FloatOrAuto = opt(UnsetFloat(0.0), "peak learning rate; 0 = auto", ge=0)
 
 
 class IterationPlan(NamedTuple):

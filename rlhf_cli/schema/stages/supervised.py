@@ -1,6 +1,6 @@
 """The options of the stages that train on a fixed dataset."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import ClassVar, NamedTuple
 
@@ -103,18 +103,6 @@ class SupervisedConfig(TrainingStageConfig, Options):
     def tuning(self) -> Tuning:
         return SFT_TUNING
 
-    def derive_options(self, shortness: float) -> dict[str, float]:
-        """Return a number for each of the stage's own options that is unset, by its key.
-
-        Args:
-            shortness: How far the learning rate was raised for a short run, from 0 (not at all) to 1.
-        """
-        return {}
-
-    def describe_options(self, derived: Mapping[str, float]) -> list[str]:
-        """Return lines to print about the stage's own options, once the numbers in `derived` have been applied."""
-        return []
-
     @property
     def options_against_drift(self) -> dict[str, float]:
         """Values, besides a lower learning rate, that would keep the policy closer to the text of the data."""
@@ -153,8 +141,7 @@ class LanguageModelConfig(SupervisedConfig):
 class DpoOptimConfig(SupervisedOptimConfig):
     lr: FloatOrAuto = opt(
         UnsetFloat(0.0),
-        "peak learning rate; 0 = 0.002 / hidden size (5e-7 for 4096), ten times that with LoRA; auto = the same on"
-        " large datasets, and more on few rows; dpo.loss=orpo gets the rates of SFT",
+        "peak learning rate; 0 = the automatic rate of a large dataset",
         ge=0,
     )
 

@@ -6,16 +6,14 @@ The student is the policy of the RL loop, and the teacher is its reference.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from statistics import fmean
 
 from torch import Tensor
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
-from rlhf_cli.models.architecture import hidden_size, plain_model
-from rlhf_cli.ops.defaults import RL_RATE
-from rlhf_cli.ops.schedule import learning_rate, rate_for_size
+from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
@@ -44,11 +42,9 @@ class DistillState(RlState):
     """What a checkpoint stores beside the loop's own state.
 
     Attributes:
-        lr: The peak learning rate that was chosen for optim.lr=0.
         num_truncated: Truncated responses since the last iteration in which enough of them ended.
     """
 
-    lr: float = 0.0
     num_truncated: int = 0
 
 
@@ -94,16 +90,10 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
         record_rows(text, run)
     check_teacher(config, bundle)
     loop = DistillLoop(config, bundle, prompts, text, run)
-    config = run.config  # with the memory plan
-    width = hidden_size(plain_model(loop.models.policy.module).config)
-    default_lr = rate_for_size(*RL_RATE, width, config.lora.enabled)
-    if config.optim.lr == 0:
-        loop.state.lr = loop.state.lr or default_lr
-        run.say(f"optim.lr: {loop.state.lr:.1e}, chosen for the student's size")
-        config = replace(config, optim=replace(config.optim, lr=loop.state.lr))
+    config = run.config  # with all automatic values
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {loop.state.iteration}")
-    advice = stronger_run(config, length_in_iterations(config), default_lr)
+    advice = stronger_run(config, length_in_iterations(config), run.automatic.default_of("optim.lr"))
     return loop.finish(SUMMARY, advice)
 
 

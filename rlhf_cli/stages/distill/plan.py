@@ -6,9 +6,9 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
 from rlhf_cli.plan.supervised import Rows
+from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import prepare_rows, pretrained_tokenizer_bundle
-from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.model.end_tokens import find_end_tokens
 from rlhf_cli.schema import DistillConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
@@ -17,7 +17,7 @@ from rlhf_cli.stages.distill.teacher import check_teacher
 
 def dry_run(config: DistillConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
-    config = resolve_lengths(config)
+    config, resolver = start_dry_run(config)
     bundle = pretrained_tokenizer_bundle(config.model, config.data)
     check_teacher(config, bundle)
     find_end_tokens(config, bundle, print)
@@ -25,7 +25,7 @@ def dry_run(config: DistillConfig, world_size: int) -> None:
     if config.distill.responses == "data":
         text = prepare_rows(text_settings(config), bundle, print)
         prompts = prompts_of(text, config, for_data(bundle, text, config))
-    show_plan(config, world_size, describe, bundle, prompts)
+    show_plan(config, resolver, world_size, describe, bundle, prompts)
 
 
 def describe(config: DistillConfig, prompts: PreparedPrompts) -> Rows:

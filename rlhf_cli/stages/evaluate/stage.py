@@ -28,7 +28,7 @@ from rlhf_cli.compat.verdicts import import_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
 from rlhf_cli.environment.dry_run import try_episode
-from rlhf_cli.environment.toolbox import open_toolbox, with_environment_reward
+from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.models.policy import open_processor
@@ -66,9 +66,9 @@ from rlhf_cli.rl.responses import (
 from rlhf_cli.rl.samples import show_changes
 from rlhf_cli.rollout.engine import agree_on_engine
 from rlhf_cli.rollout.policy_loader import PolicyLoader
+from rlhf_cli.run.automatic import show_block, start_dry_run
 from rlhf_cli.run.data.leakage import warn_of_trained_prompts
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
-from rlhf_cli.run.lengths import resolve_lengths
 from rlhf_cli.run.partial import Progress, once, open_unfinished, source_keys
 from rlhf_cli.run.revisions import commit_of
 from rlhf_cli.run.session import Run, as_rank
@@ -127,7 +127,7 @@ run = as_rank(evaluate)
 
 def dry_run(config: EvaluateConfig, world_size: int) -> None:
     """Check the prompts and the reward sources, and print what a job of `world_size` ranks would do."""
-    config = with_environment_reward(resolve_lengths(config))
+    config, resolver = start_dry_run(config)
     models = policy_models(config)
     questions = read_common(models, config, print)
     rows = describe_plan(questions[0].prompts, config, models, world_size)
@@ -147,6 +147,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     if config.evaluate.judge.url:
         rows.append(describe_judging(config, questions[0]))
     Display(sys.stdout, "none", "evaluate").table("rlhf evaluate --dry-run: nothing was started", rows)
+    show_block(resolver)
 
 
 def check_rewards(config: EvaluateConfig, questions: Questions) -> Rewards:

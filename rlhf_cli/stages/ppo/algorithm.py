@@ -15,27 +15,22 @@ rl/loop.py runs the iterations, with evaluations and checkpoints in between.
 from __future__ import annotations
 
 from contextlib import closing, nullcontext
-from dataclasses import replace
 from functools import partial
 
 import torch
 
-from rlhf_cli.models.architecture import hidden_size, plain_model
+from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.notices import notify
-from rlhf_cli.ops.defaults import RL_RATE, policy_rate
 from rlhf_cli.ops.kl import next_kl_coef
-from rlhf_cli.ops.schedule import rate_for_size
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
-from rlhf_cli.rl.models import Models
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.run.model.branch import branch_state, store_statistics
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
@@ -79,17 +74,15 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     ptx, ptx_digest = load_ptx(config, bundle, run)
 
     state = PpoState(prompts.digest + ptx_digest, kl_coef=config.ppo.kl_coef)
-    inherited, lines = from_main(lambda: branch_state(run.requested, len(prompts.train), state.data_digest))
+    inherited, lines = from_main(lambda: branch_state(run.automatic, len(prompts.train), state.data_digest))
     vars(state).update(inherited)  # a checkpoint replaces them
     loop = IterationLoop(config, bundle, prompts, state, run)
-    config = run.config  # with the memory plan
+    config = run.config  # with all automatic values
     if ptx is not None and loop.tax_meter is not None:
         warn_of_trained_rows(loop.tax_meter.text.rows, ptx.rows)
     models = loop.models
     if state.value_scale is not None:
         models.value_scale = ScoreScale(*state.value_scale)
-    if config.optim.lr == 0:
-        config = with_learning_rates(config, models, state, run)
     if state.iteration == 0:
         for line in lines:
             run.say(f"ppo.continue_from: {line}")
@@ -116,7 +109,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         if not loop.train(lambda: iterate(config, loop, estimator, updater, flight)):
             return run.interrupted(f"iteration {state.iteration}")
 
-    advice = stronger_run(config, length_in_iterations(config), default_lr(config, models.policy))
+    advice = stronger_run(config, length_in_iterations(config), run.automatic.default_of("optim.lr"))
     if run.ranks.is_main:
         store_statistics(run.run_dir, state)
     return loop.finish(SUMMARY, advice)
@@ -166,7 +159,7 @@ def train_on_rollout(
     )
 
     # Advantages
-    critic_metrics = calibrate_critic(loop.models, batch, rewards, state, ppo)
+    critic_metrics = calibrate_critic(loop.models, batch, rewards, state, ppo, scores.moments.std)
     batch.advantages, batch.returns = estimator(rewards, batch.values, batch.keep_mask, batch.groups)
 
     # Update
@@ -180,7 +173,7 @@ def train_on_rollout(
     # The state of the next iteration
     metrics = objective_metrics(batch, scores, state.kl_coef, rewards) | critic_metrics | update_metrics
     state.cursor = rollout.cursor
-    state.moments = scores.moments._asdict()
+    state.moments = scores.measured._asdict()
     state.kl_coef = next_kl_coef(state.kl_coef, metrics["objective/kl"], len(samples), ppo)
     counters = loop.finish_iteration(samples, num_steps, work)
     report_iteration(config, loop, batch, scores, counters | metrics | rollout.metrics)
@@ -193,25 +186,3 @@ def describe_resumed_rate(config: PpoConfig, state: PpoState, run: Run[PpoConfig
     before = "".join(f" from {line['lr']:.2g}" for line in read_metrics(run.run_dir)[-1:] if "lr" in line)
     schedule = f"{config.optim.schedule} schedule of {ppo.num_iterations} iterations"
     return f"the optimizer's state is restored; the learning rate goes{before} to {rate:.2g} ({schedule})"
-
-
-def default_lr(config: PpoConfig, engine: Engine, is_critic: bool = False) -> float:
-    """The peak learning rate that suits a model's hidden size. A critic's is higher, as in verl and OpenRLHF."""
-    width = hidden_size(plain_model(engine.module).config)
-    if is_critic:
-        return rate_for_size(*RL_RATE, width, config.lora.enabled)
-    return policy_rate(width, config.lora.enabled, config.release_rules.large_policy_rate)
-
-
-def with_learning_rates(config: PpoConfig, models: Models, state: PpoState, run: Run[PpoConfig]) -> PpoConfig:
-    """Replace optim.lr=0 with the default rates, and store them in the state for a resumed run.
-
-    The engines were built with a rate of 0, which does no harm because every step sets its own.
-    """
-    if state.lr == 0:
-        state.lr = default_lr(config, models.policy)
-        state.critic_lr = config.ppo.critic_lr
-        if models.critic is not None and state.critic_lr is None:
-            state.critic_lr = default_lr(config, models.critic, is_critic=True)
-    run.say(f"optim.lr: {state.lr:.1e}, chosen for the policy's size")
-    return replace(config, optim=replace(config.optim, lr=state.lr), ppo=replace(config.ppo, critic_lr=state.critic_lr))

@@ -18,18 +18,28 @@ from rlhf_cli.stages.ppo.state import PpoState
 
 
 def calibrate_critic(
-    models: Models, batch: RolloutBatch, rewards: Tensor, state: PpoState, ppo: PpoMethodConfig
+    models: Models,
+    batch: RolloutBatch,
+    rewards: Tensor,
+    state: PpoState,
+    ppo: PpoMethodConfig,
+    reward_unit: float = 1.0,
 ) -> dict[str, float]:
     """Measure how well the critic has predicted the returns. Returns that metric, or nothing without a critic.
 
     In the first iteration, this also rescales the critic to the returns, in `models`, `state` and `batch.values`.
+
+    Args:
+        reward_unit: The standard deviation by which the rewards were normalized.
     """
     keep_mask = batch.scored_mask
     if batch.values is None or not keep_mask.any():
         return {}
     returns = rewards_to_go(scaled_rewards(rewards, keep_mask, ppo), keep_mask, ppo.gamma)
     if state.iteration == 0:
-        factor, shift = initial_value_scale(batch.values, returns, keep_mask)
+        conversion = state.critic_unit / reward_unit if state.critic_unit else 1.0
+        factor, shift = initial_value_scale(conversion * batch.values, returns, keep_mask)
+        factor *= conversion
         batch.values = factor * batch.values + shift
         old_scale = models.value_scale
         models.value_scale = ScoreScale(factor * old_scale.factor, factor * old_scale.shift + shift)

@@ -39,7 +39,7 @@ def report_iteration(
     critic = {EXPLAINED: line[EXPLAINED]} if EXPLAINED in line else {}
     kl = Mean(line["objective/kl"], line.get("objective/kl_stderr"), int(line["objective/kl_samples"]))
     loop.monitor.watch(watched_metrics(kl, line, samples, scores) | critic, samples)
-    symptoms = find_symptoms(config, samples, scores, loop.models.bundle.template.name)
+    symptoms = find_symptoms(config, samples, scores)
     if config.ppo.has_own_advantage and batch.advantages.any():
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
     alarms = due_alarms(symptoms, loop.state, config.ppo.num_iterations) | find_bonus_alarm(scores)

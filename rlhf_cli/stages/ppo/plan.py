@@ -6,6 +6,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
 from rlhf_cli.plan.supervised import Rows
+from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.run.model.branch import branch_state
 from rlhf_cli.schema import PpoConfig, PpoMethodConfig
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
@@ -16,10 +17,16 @@ def dry_run(config: PpoConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
     AdvantageEstimator(config.ppo)  # tries a user's function
     own_functions = describe_own_functions(config.ppo, PolicyLoss(config.ppo))
-    show_plan(config, world_size, lambda config, prompts: [*describe(config, prompts), *own_functions])
+    config, resolver = start_dry_run(config)
+
+    def describe_all(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
+        inherited = branch_state(resolver, len(prompts.train), None)[1]
+        return [*describe(config), *(("continues", line) for line in inherited), *own_functions]
+
+    show_plan(config, resolver, world_size, describe_all)
 
 
-def describe(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
+def describe(config: PpoConfig) -> Rows:
     """The lines about rollouts and steps."""
     ppo = config.ppo
     size = ppo.rollout_batch_size
@@ -28,7 +35,6 @@ def describe(config: PpoConfig, prompts: PreparedPrompts) -> Rows:
     return [
         ("rollouts", f"{ppo.num_iterations} of {responses}, at most {config.generation.max_new_tokens} tokens each"),
         *_describe_lag(ppo),
-        *(("continues", line) for line in branch_state(config, len(prompts.train), None)[1]),
         ("steps", f"{config.iterations.num_steps} per iteration, {ppo.total_steps} in all, {warm_up} of them warm-up"),
     ]
 

@@ -14,10 +14,9 @@ class PpoState(RlState):
     Attributes:
         kl_coef: The KL coefficient of the next iteration.
         value_scale: The factor and shift of the critic's values, which the first iteration sets.
-        lr, critic_lr: The peak learning rates that were chosen for optim.lr=0.
+        critic_unit: In a branch that turns normalization on or off, the raw reward that a value of 1 stood for.
     """
 
     kl_coef: float = 0.0
     value_scale: list[float] | None = None
-    lr: float = 0.0
-    critic_lr: float | None = None
+    critic_unit: float | None = None

@@ -278,7 +278,7 @@ def learning_rates(config: PpoConfig, step: int) -> dict[str, float]:
     """Return `lr`, and `critic_lr` if there is a critic, for an optimizer step of the run (0 is the first)."""
     ppo = config.ppo
     optim = config.optim
-    assert optim.lr > 0, "see with_learning_rates"
+    assert optim.lr > 0, "see automatic/optimization.py"
     rates = {"lr": learning_rate(optim, step, ppo.total_steps)}
     if ppo.has_critic:
         rates["critic_lr"] = learning_rate(replace(optim, lr=ppo.critic_lr or optim.lr), step, ppo.total_steps)

@@ -27,10 +27,8 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.models import router
-from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.notices import kept_with
-from rlhf_cli.ops.defaults import RAFT_RATE, REFERENCE_WIDTH
-from rlhf_cli.ops.schedule import learning_rate, num_steps, rate_for_size
+from rlhf_cli.ops.schedule import learning_rate, num_steps
 from rlhf_cli.rl.forward import flat_layout
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work
@@ -45,7 +43,6 @@ from rlhf_cli.runtime.distributed import Ranks, from_main
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RaftConfig, RlConfig, TrainConfig
-from rlhf_cli.schema.options import Unset
 from rlhf_cli.stages.raft.metrics import report_iteration
 from rlhf_cli.stages.raft.rollout import produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
@@ -97,20 +94,15 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     if not config.reward.sources:
         run.say("no reward.sources: responses are ranked by their mean token log-probability under the policy itself")
     loop = RaftLoop(config, bundle, prompts, RaftState(prompts.digest), run)
-    config = run.config  # with the memory plan
+    config = run.config  # with all automatic values
     state = loop.state
-    width = hidden_size(plain_model(loop.models.policy.module).config)
-    default_lr = rate_for_size(RAFT_RATE, REFERENCE_WIDTH, width, config.lora.enabled)
-    if isinstance(config.optim.lr, Unset):
-        config = replace(config, optim=replace(config.optim, lr=default_lr))
-        run.say(f"optim.lr: {default_lr:.1e}, chosen for the policy's size")
     if run.edited_options:  # what is stored of later iterations has the scores and tool results of the old code
         from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
     elif not config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it
         from_main(lambda: discard_iterations_after(run.run_dir, state.iteration + 1))
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {state.iteration}")
-    advice = stronger_run(config, length_in_iterations(config), default_lr)
+    advice = stronger_run(config, length_in_iterations(config), run.automatic.default_of("optim.lr"))
     return loop.finish(SUMMARY, advice)
 
 

@@ -43,7 +43,7 @@ def report_iteration(
         "length": f"{line['raft/length']:.0f}",
         "tokens/s": f"{line['perf/rollout_tokens_per_s']:,.0f}",
     }
-    symptoms = find_symptoms(config, samples, scores, loop.models.bundle.template.name)
+    symptoms = find_symptoms(config, samples, scores)
     alarms = due_alarms(symptoms, loop.state, config.raft.num_iterations) | find_bonus_alarm(scores)
     if not len(selection.chosen):
         alarms["no_passing_responses"] = (

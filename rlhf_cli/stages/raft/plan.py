@@ -7,12 +7,14 @@ from rlhf_cli.ops.ranking import best_of_n_kl
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
 from rlhf_cli.plan.supervised import Rows
+from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.schema import RaftConfig
 
 
 def dry_run(config: RaftConfig, world_size: int) -> None:
     """Print what a job of `world_size` ranks would do. Raises ConfigError if it cannot fit on this node's GPUs."""
-    show_plan(config, world_size, describe)
+    config, resolver = start_dry_run(config)
+    show_plan(config, resolver, world_size, describe)
 
 
 def describe(config: RaftConfig, prompts: PreparedPrompts) -> Rows:
