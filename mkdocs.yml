@@ -54,6 +54,7 @@ nav:
       - topics/rewards.md
       - topics/judges.md
       - topics/images.md
+      - topics/automatic.md
       - topics/best-policy.md
       - topics/gpus.md
       - topics/speed.md

@@ -230,7 +230,7 @@ class PromptDataConfig(PromptSourceConfig, LearningSourceConfig):
     num_held_out: int = opt(
         0,
         "without other evaluation data: sample this many prompts for evaluation, but at most 20%, and none of fewer"
-        " than 50; eval.num_prompts by default if a reward model or classifier is trained on",
+        " than 50",
         ge=0,
     )
 

@@ -81,7 +81,7 @@ class Trainer:
         self.outputs = {}
         self.policy = ending_policy(root / "policy")
         letters = function(root / "letters.py", "response.count('e')")
-        prompts = f"data.path={write_prompts(root / 'prompts.jsonl')}"
+        prompts = f"data.path={write_prompts(root / 'prompts.jsonl', rows=60)}"
         rewarded = [prompts, f"reward.sources=[{{path: {reward_model(root / 'rm', 40)}}}, {letters}]"]
         pairs = f"data.path={write_pairs(root / 'pairs.jsonl', rows=4)}"
         self.own = {stage: [pairs, "generation.num_prompts=0"] for stage in ("sft", "dpo", "kto")}

@@ -1,6 +1,6 @@
 # @package _global_
 # A stronger KL penalty. It has its own directory, and reuses the SFT model and the reward model.
-# With the sizes smollm2 and gpus8, setting kl_coef also turns off the default normalization of the reward.
+# With the sizes smollm2 and gpus8 it is on the raw scale of the reward: compare it with the value that PPO has shown.
 stages:
   ppo:
     run_dir: ${vars.runs}/ppo_careful
