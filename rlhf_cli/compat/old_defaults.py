@@ -29,7 +29,24 @@ OPTIONS_0_6: Rows = [
     ("ppo", "ppo.kl_coef", 0.05),
     ("ppo distill", "optim.lr", 0.0),
 ]
+NORMALIZED_RECIPES = "ppo/hh_pairs ppo/hh_rlhf_llama_7b ppo/instructgpt_ptx ppo/quickstart"
+PPO_RECIPES = f"{NORMALIZED_RECIPES} ppo/imdb_sentiment ppo/shakespeare_happy"
+GRPO_RECIPES = (
+    "grpo/calculator grpo/gsm8k_gemma4 grpo/gsm8k_qwen3 grpo/gsm8k_qwen3_5 grpo/qwen3_32b_lora grpo/qwen3_8b"
+    " grpo/qwen3_8b_lora grpo/sums_smollm2"
+)
+RAFT_RECIPES = "raft/hh_pairs raft/hh_rlhf_llama_7b raft/quickstart raft/shakespeare_happy raft/tldr_rouge"
 FILES_0_6: Rows = [
+    (f"{PPO_RECIPES} {GRPO_RECIPES} {RAFT_RECIPES}", "defaults_of", "0.5.0"),
+    (f"{PPO_RECIPES} {GRPO_RECIPES} {RAFT_RECIPES}", "eval.pick", "first"),
+    (f"{PPO_RECIPES} {GRPO_RECIPES}", "ppo.result", "last"),
+    (RAFT_RECIPES, "raft.alarms.reward_gain", 0.0),
+    (NORMALIZED_RECIPES, "reward.moments", "manifest"),
+    ("ppo/instructgpt_ptx", "optim.betas", [0.9, 0.999]),
+    ("ppo/instructgpt_ptx", "optim.warmup_ratio", 0.0),
+    ("grpo/calculator grpo/sums_smollm2", "ppo.alarms.distinct_2_drop", 0.0),
+    ("grpo/calculator", "train.eval_every", 0),
+    ("grpo/qwen3_32b_lora", "optim.lr", 1e-5),
     ("method/grpo", "ppo.kl_coef", 0.0),
 ]
 # An option that is newer than 0.5.0 has the value of its `before`.

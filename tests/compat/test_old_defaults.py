@@ -1,37 +1,42 @@
-"""`defaults_of=0.5.0` gives the settings that release 0.5.0 itself composed (see releases/settings.py)."""
+"""`defaults_of` gives the settings that a release itself composed (see releases/settings.py)."""
 
+import copy
 import json
 import lzma
+import re
 
 import pytest
 import yaml
 
 from rlhf_cli import api
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import MAY_DIFFER
+from rlhf_cli.config.run_dir import MAY_DIFFER, acquire, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.schema.upgrade import upgraded
 from tests.releases import FOLDER
 
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))
+RELEASED_0_6 = json.loads(lzma.decompress((FOLDER / "0.6.0.settings.xz").read_bytes()))
 OLD = "defaults_of=0.5.0"
 REWARD = "reward.sources=[{path:org/rm}]"
 # The limits that discarded healthy policies, or warned of them, are not restored.
 WITHDRAWN = {"kl_budget": 25, "reward_gain": 2, "distinct_2_drop": 0.5, "separator_drop": 0.5, "ended_drop": 0.5}
+WITHDRAWN |= dict.fromkeys(("repetition_rise", "overlap_rise", "length_drop", "blank_rise"), 0)
+WITHDRAWN_VALUES = [*WITHDRAWN.items(), ("blank_rise", 0.2)]
 
 
-def differences(command, *more):
+def differences(command, *more, released=RELEASED):
     """Option -> (then, now). An option that the release lacked is expected to have the value of its `before`."""
     stage, *words = command.replace("merge_lora", "merge-lora").split()
-    then = dict(flatten(upgraded(STAGES[stage].config, RELEASED[command])))
+    then = dict(flatten(upgraded(STAGES[stage].config, released[command])))
     for source in then.get("reward.sources", []):  # models read the reasoning, whatever was stored
         source["show_reasoning"] |= source["type"] in ("model", "classifier")
     composed = compose_stage(stage, [*words, *more])
     assert composed.problems == []
     now = dict(flatten(upgraded(STAGES[stage].config, composed.values)))  # resets the same unread options
     if not any(word.startswith(("run_dir=", "conf=")) for word in more):  # a stored run keeps even these
-        then |= {key: "auto" for key in then if (key.partition(".alarms.")[2], then[key]) in WITHDRAWN.items()}
+        then |= {key: "auto" for key in then if (key.partition(".alarms.")[2], then[key]) in WITHDRAWN_VALUES}
     return {key: (then.get(key), now.get(key)) for key in then | now if then.get(key) != now.get(key)}
 
 
@@ -50,7 +55,7 @@ def test_released_recipes_keep_their_settings():
     commands = [name for name in RELEASED if "conf=" in name]
     assert len(commands) == 53
     for command in commands:
-        found = differences(command)
+        found = differences(command, *([OLD] if command.startswith(("ppo", "grpo", "raft")) else []))
         if "weight" not in RELEASED[command].get("data", {}).get("columns", {}):
             found.pop("data.row_weights", None)
         if not isinstance(RELEASED[command].get("data", {}).get("path"), list):  # one file is split as it was
@@ -70,8 +75,34 @@ def test_the_users_values_win_in_a_file_and_on_the_command_line(tmp_path):
     assert (config.deepspeed.zero_stage, config.model.gradient_checkpointing) == (1, False)
 
 
-def test_a_recipe_can_be_given_todays_defaults():
-    assert api.compose("raft", ["conf=quickstart", "defaults_of=null"]).raft.min_reward == "auto"
+@pytest.mark.slow
+def test_the_defaults_and_recipes_of_0_6_0_are_restored():
+    is_tried = re.compile(r"[\w-]+$|.*reward\.sources|(ppo|grpo|raft) (conf|method)=").match
+    for command in filter(is_tried, RELEASED_0_6):
+        expected = {} if RELEASED_0_6[command]["defaults_of"] else {"defaults_of": (None, "0.6.0")}
+        assert differences(command, "defaults_of=0.6.0", released=RELEASED_0_6) == expected, command
+
+
+def test_a_recipe_within_a_project_is_restored_for_its_own_stage(tmp_path):
+    (tmp_path / "own.yaml").write_text("defaults: [{recipe/ppo@stages.ppo: quickstart}]\nstages: {raft: {}}")
+    words = [f"conf={tmp_path / 'own.yaml'}", "defaults_of=0.6.0"]
+    assert (api.compose("ppo", words).ppo.result, api.compose("ppo", words).optim.eps) == ("last", 1e-5)
+    assert (api.compose("raft", words).defaults_of, api.compose("raft", words).eval.pick) == ("0.6.0", "proportional")
+
+
+@pytest.mark.parametrize("resume", ["auto", "redo"])
+@pytest.mark.parametrize(
+    "command", ["ppo conf=quickstart", "raft conf=quickstart", "grpo conf=qwen3_8b", "ppo", "grpo"]
+)
+def test_a_run_of_0_6_0_does_not_become_outdated(tmp_path, command, resume):
+    stage, *words = command.split()
+    stored = copy.deepcopy(RELEASED_0_6[command if words else f"{command} {REWARD}"])
+    stored["reward"]["sources"] = (RELEASED if words else RELEASED_0_6)[f"ppo {REWARD}"]["reward"]["sources"]
+    words += [REWARD, f"run_dir={tmp_path}", f"resume={resume}"]
+    acquire(tmp_path, "new", stored, compose_stage(stage, words).origin._replace(chosen=None)).close()
+    (tmp_path / "manifest.json").write_text('{"started_by": "0.6.0"}')
+    (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
+    assert run_status(tmp_path, compose_stage(stage, words).values, resume) == ("unfinished", [])
 
 
 def test_assigning_the_option_after_composing_is_rejected():

@@ -6,17 +6,15 @@ from unittest.mock import Mock
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.recipes import recipes
 from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.held_out import update_stored_values
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.runtime.output import model_card
-from tests.support import ROOT
+from rlhf_cli.schema import STAGES
 from tests.support.monitored import evaluate, monitor_of
-
-RECIPES = [path for stage in ("ppo", "grpo", "raft") for path in (ROOT / "conf/recipe" / stage).glob("*.yaml")]
-RECIPES = [path for path in RECIPES if "defaults_of" in path.read_text()]  # the released ones
 
 
 def evaluated(rewards, unsaved=(), stage="ppo", **options):
@@ -103,16 +101,12 @@ def test_the_card_says_if_the_findings_outlast_the_model(best, tmp_path, monkeyp
     assert ("this model is from iteration" in note) == (best == 3)
 
 
-def test_shipped_recipes_evaluate_the_released_prompts():
-    assert len(RECIPES) == 19
-    for path in RECIPES:
-        assert compose_stage(path.parent.name, [f"conf={path.stem}"]).config.eval.pick == "first", path
-
-
-def test_shipped_recipes_select_among_all_policies():
-    for path in RECIPES:
-        config = compose_stage(path.parent.name, [f"conf={path.stem}"]).config
-        assert not config.selection.chooses or config.alarms.reward_gain == 0, path
+@pytest.mark.parametrize("stage", ["ppo", "grpo", "raft"])
+def test_shipped_recipes_follow_todays_defaults(stage):
+    for recipe in recipes(STAGES[stage]):
+        config = compose_stage(stage, [f"conf={recipe.name}"]).config
+        assert (config.defaults_of, config.optim.eps, config.selection.chooses) == (None, 1e-8, True), recipe.name
+        assert config.alarms.reward_gain, recipe.name
 
 
 def test_the_best_weights_survive_if_the_order_of_the_kept_policies_changes():

@@ -4,7 +4,6 @@
 # Override: rlhf grpo conf=calculator ... ppo.num_iterations=20
 defaults:
   - lora: r16
-defaults_of: 0.5.0
 data:
   template: chatml_tools
 environment:
@@ -15,13 +14,7 @@ generation:
 reward:
   sources: [{type: math}]
 ppo:
-  result: last
   num_iterations: 6
   rollout_batch_size: 32
-  alarms:
-    distinct_2_drop: 0.0 # correct responses look alike
 train:
-  eval_every: 0
   save_every: 2
-eval:
-  pick: first

@@ -4,7 +4,6 @@
 # Override: rlhf grpo conf=gsm8k_qwen3_5 ... method=dapo generation.engine=vllm
 defaults:
   - lora: r16
-defaults_of: 0.5.0
 model:
   gradient_checkpointing: true
 data:
@@ -17,7 +16,6 @@ generation:
 reward:
   sources: [{type: math}]
 ppo:
-  result: last
   num_iterations: 200
   rollout_batch_size: 256
 train:
@@ -25,5 +23,4 @@ train:
   eval_every: 20
   save_every: 20
 eval:
-  pick: first
   num_prompts: 128

@@ -6,7 +6,6 @@ defaults:
   - lora: r16
   - deepspeed: zero3
   - launch: gpus8
-defaults_of: 0.5.0
 model:
   gradient_checkpointing: auto
 data:
@@ -20,10 +19,7 @@ generation:
     tensor_parallel: 4
 reward:
   sources: [{type: math}]
-optim:
-  lr: 1.0e-5
 ppo:
-  result: last
   num_iterations: 200
   rollout_batch_size: 1024
   importance_cap: 2.0
@@ -32,5 +28,4 @@ train:
   eval_every: 20
   save_every: 20
 eval:
-  pick: first
   num_prompts: 128

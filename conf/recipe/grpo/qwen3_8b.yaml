@@ -5,7 +5,6 @@
 defaults:
   - deepspeed: zero2
   - launch: gpus8
-defaults_of: 0.5.0
 model:
   gradient_checkpointing: auto
 data:
@@ -22,7 +21,6 @@ reward:
 optim:
   lr: 1.0e-6
 ppo:
-  result: last
   num_iterations: 200
   rollout_batch_size: 1024
   importance_cap: 2.0
@@ -31,5 +29,4 @@ train:
   eval_every: 20
   save_every: 20
 eval:
-  pick: first
   num_prompts: 128

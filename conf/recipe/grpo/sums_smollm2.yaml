@@ -4,7 +4,6 @@
 # Override: rlhf grpo conf=sums_smollm2 ... ppo.num_iterations=40
 defaults:
   - lora: r16
-defaults_of: 0.5.0
 data:
   max_prompt_length: 64
   validation_split_percentage: 5
@@ -13,14 +12,9 @@ generation:
 reward:
   sources: [{type: math}]
 ppo:
-  result: last
   num_iterations: 15
   rollout_batch_size: 64
-  alarms:
-    distinct_2_drop: 0.0 # correct answers look alike
 train:
   micro_batch_size: 16
   eval_every: 5
   save_every: 5
-eval:
-  pick: first

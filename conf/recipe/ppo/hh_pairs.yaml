@@ -5,7 +5,6 @@
 defaults:
   - generation: hh
   - reward: hh
-defaults_of: 0.5.0
 data:
   template: hh
   max_prompt_length: 192
@@ -16,12 +15,10 @@ generation:
   length_sampler: [16, 32]
 reward:
   normalize: true
-  moments: manifest
   clip: 5.0
 optim:
   lr: 3.0e-5
 ppo:
-  result: last
   num_iterations: 60
   rollout_batch_size: 64
   num_mini_batches: 2
@@ -31,5 +28,3 @@ train:
   micro_batch_size: 16
   eval_every: 10
   save_every: 20
-eval:
-  pick: first

@@ -8,7 +8,6 @@ defaults:
   - reward: hh
   - deepspeed: zero2
   - launch: gpus8
-defaults_of: 0.5.0
 model:
   dtype: bf16
 data:
@@ -17,12 +16,10 @@ data:
   validation_split_percentage: 2
 reward:
   normalize: true
-  moments: manifest
   clip: 5.0
 optim:
   lr: 1.0e-5
 ppo:
-  result: last
   sharing: hydra
   critic: reward
   num_iterations: 200
@@ -35,5 +32,4 @@ train:
   eval_every: 20
   save_every: 20
 eval:
-  pick: first
   temperature: 0.3 # same as `rlhf raft conf=hh_rlhf_llama_7b`, so that a report can compare them

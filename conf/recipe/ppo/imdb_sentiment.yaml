@@ -2,7 +2,6 @@
 # Hardware: one GPU with 12 GB (estimated). Prompts are the first 8 tokens of each line of a .txt file of reviews.
 # Run:      rlhf ppo conf=imdb_sentiment model.path=lvwerra/gpt2-imdb data.path=data/imdb/rlhf run_dir=runs/imdb_ppo
 # Override: rlhf ppo conf=imdb_sentiment model.path=gpt2 data.path=data/imdb/rlhf 'reward.sources=[{type: classifier, path: runs/imdb_rm, label: positive}]'
-defaults_of: 0.5.0
 data:
   prompt_tokens: 8
   max_prompt_length: 8
@@ -18,7 +17,6 @@ reward:
 optim:
   lr: 1.4e-5
 ppo:
-  result: last
   num_iterations: 200
   rollout_batch_size: 128
   num_mini_batches: 1
@@ -29,5 +27,3 @@ train:
   micro_batch_size: 16
   eval_every: 20
   save_every: 50
-eval:
-  pick: first

@@ -5,24 +5,24 @@
 defaults:
   - reward: normalized
   - deepspeed: zero3
-defaults_of: 0.5.0
 data:
   max_prompt_length: 512
   validation_split_percentage: 2
 generation:
   max_new_tokens: 256
-reward:
-  moments: manifest
 optim:
   lr: 9.0e-6
+  betas: [0.9, 0.95]
   schedule: constant
+  warmup_ratio: 0.02 # the first 10 iterations
 ppo:
-  result: last
   num_iterations: 500
   rollout_batch_size: 512
   num_mini_batches: 8
   ppo_epochs: 1
   kl_coef: 0.02
+  clip_range: 0.2
+  missing_eos: none
   critic: reward
   ema: 0.992
   ptx:
@@ -32,5 +32,3 @@ train:
   micro_batch_size: 4
   eval_every: 50
   save_every: 50
-eval:
-  pick: first

@@ -2,7 +2,6 @@
 # Hardware: any; two CPU cores are enough.
 # Run:      rlhf ppo conf=quickstart model.path=runs/quickstart/sft 'reward.sources=[{path: runs/quickstart/rm_merged}]'
 # Override: rlhf ppo conf=quickstart model.path=runs/quickstart/sft 'reward.sources=[{path: runs/quickstart/rm_merged}]' ppo.kl_coef=0.2
-defaults_of: 0.5.0
 data:
   path: data/quickstart/prompts.jsonl
   validation_split_percentage: 10 # prompts_held_out.jsonl is for the evaluation alone
@@ -11,11 +10,9 @@ generation:
   stop: ["###Human"]
 reward:
   normalize: true
-  moments: manifest
 optim:
   lr: 3.0e-4
 ppo:
-  result: last
   num_iterations: 30
   rollout_batch_size: 64
   num_mini_batches: 2
@@ -32,5 +29,3 @@ logging:
 launch: # one process even on several GPUs, since the batches are small
   launcher: local
   num_processes: 1
-eval:
-  pick: first

@@ -2,7 +2,6 @@
 # Hardware: any; sized for a CPU and the model of `rlhf sft conf=shakespeare_bpe`.
 # Run:      rlhf ppo conf=shakespeare_happy model.path=runs/plays data.path=plays.txt 'reward.sources=[{type: classifier, path: runs/mood, label: happy}]'
 # Override: rlhf ppo conf=shakespeare_happy ... 'reward.sources=[{type: classifier, path: runs/mood, label: happy}]' -m optim.lr=3e-5,1e-4,3e-4
-defaults_of: 0.5.0
 data:
   format: text_only
   prompt_tokens: 8
@@ -13,7 +12,6 @@ generation:
 optim:
   lr: 1.0e-4
 ppo:
-  result: last
   num_iterations: 60
   rollout_batch_size: 32
   num_mini_batches: 2
@@ -25,5 +23,3 @@ ppo:
 train:
   micro_batch_size: 16
   eval_every: 10
-eval:
-  pick: first

@@ -4,7 +4,6 @@
 # Override: rlhf raft conf=hh_pairs ... 'reward.sources=[{path: runs/hh_rm}]' launch.num_processes=8 raft.strategy=top
 defaults:
   - reward: hh
-defaults_of: 0.5.0
 data:
   template: hh
   max_prompt_length: 192
@@ -22,10 +21,6 @@ raft:
   batch_size: 32
   top_fraction: 0.25
   epochs: 2
-  alarms:
-    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 16
   micro_batch_size: 2
-eval:
-  pick: first

@@ -7,7 +7,6 @@ defaults:
   - optim: raft
   - deepspeed: zero3
   - launch: gpus8
-defaults_of: 0.5.0
 model:
   dtype: bf16
   gradient_checkpointing: true
@@ -30,14 +29,12 @@ raft:
   strategy: local
   epochs: 4
   train_eos: always
+  missing_eos: none
   frozen: offload # 3 GiB of CPU memory per rank, which triples the generation batch on 40 GB
-  alarms:
-    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 64
   micro_batch_size: 4
   keep_checkpoints: 1
 eval:
-  pick: first
   num_prompts: 256
   temperature: 0.3 # LMFlow's example evaluates at a low temperature

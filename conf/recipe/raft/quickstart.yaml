@@ -2,7 +2,6 @@
 # Hardware: any; two CPU cores are enough.
 # Run:      rlhf raft conf=quickstart model.path=runs/quickstart/sft 'reward.sources=[{path: runs/quickstart/rm_merged}]'
 # Override: rlhf raft conf=quickstart model.path=runs/quickstart/sft 'reward.sources=[{path: runs/quickstart/rm_merged}]' raft.strategy=top
-defaults_of: 0.5.0
 data:
   path: data/quickstart/prompts.jsonl
   validation_split_percentage: 10 # prompts_held_out.jsonl is for the evaluation alone
@@ -17,8 +16,6 @@ raft:
   num_iterations: 12
   batch_size: 64
   top_fraction: 0.25
-  alarms:
-    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 32
   micro_batch_size: 16
@@ -26,5 +23,3 @@ train:
 launch: # one process even on several GPUs, since the batches are small
   launcher: local
   num_processes: 1
-eval:
-  pick: first

@@ -2,7 +2,6 @@
 # Hardware: any; sized for a CPU and the model of `rlhf sft conf=shakespeare_bpe`.
 # Run:      rlhf raft conf=shakespeare_happy model.path=runs/plays data.path=plays.txt 'reward.sources=[{type: classifier, path: runs/mood, label: happy}]'
 # Override: rlhf raft conf=shakespeare_happy ... 'reward.sources=[{type: classifier, path: runs/mood, label: happy}]' -m raft.top_fraction=0.5,0.25,0.125
-defaults_of: 0.5.0
 data:
   format: text_only
   prompt_tokens: 8
@@ -18,10 +17,7 @@ raft:
   top_fraction: 0.125
   kl_coef: 0.03
   alarms:
-    reward_gain: 0.0 # the result is the best policy of the whole run
     truncated: 0.0 # continuations of a play have no natural end
 train:
   global_batch_size: 16
   micro_batch_size: 16
-eval:
-  pick: first

@@ -2,7 +2,6 @@
 # Hardware: one GPU with 40 GB (estimated) for a 1B model; a CPU for small models.
 # Run:      rlhf raft conf=tldr_rouge model.path=runs/tldr_sft data.path=data/tldr run_dir=runs/tldr_raft
 # Override: rlhf raft conf=tldr_rouge model.path=runs/tldr_sft data.path=data/tldr 'reward.sources=[{type: rouge, weight: 5}, {path: runs/tldr_rm}]'
-defaults_of: 0.5.0
 data:
   max_prompt_length: 512
   overlong: truncate
@@ -22,10 +21,6 @@ raft:
   top_fraction: 0.125
   epochs: 1
   train_eos: ended
-  alarms:
-    reward_gain: 0.0 # the result is the best policy of the whole run
 train:
   global_batch_size: 32
   micro_batch_size: 4
-eval:
-  pick: first

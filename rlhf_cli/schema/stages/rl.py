@@ -393,7 +393,7 @@ class RlConfig(TrainingStageConfig, Options):
             yield Problem("generation.temperature", "must be > 0: training needs sampled responses, not greedy ones")
         hold_out = "data.validation_split_percentage or data.eval_path"
         if not self.has_held_out:
-            # Not eval.pick: the shipped recipes set it, and also run without held-out prompts.
+            # Not eval.pick: the recipes of earlier releases set it, and also run without held-out prompts.
             yield from unread(self.eval, ("num_prompts", "select_by", "temperature"), hold_out, "eval.")
             for number, source in enumerate(self.reward.sources):
                 yield from unread(source, ("held_out_only",), hold_out, f"reward.sources[{number}].")
