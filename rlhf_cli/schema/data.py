@@ -57,8 +57,9 @@ class SourceConfig(Options):
     columns: dict[str, str] = opt({}, "maps standard column names to yours, e.g. {prompt: question, response: answer}")
     cell_types: Literal["auto", "typed", "text", "legacy"] = opt(
         "auto",
-        "extra columns of CSV and Excel files, for rewards and environments: auto = booleans and numbers where nothing"
-        " is lost, with a warning; typed = also reference answers, 1.10 and JSON; text; legacy = text, with a warning",
+        "extra columns of CSV and Excel files, for rewards and environments: auto = numbers and booleans act as both"
+        " text and values; typed = a column of one kind is converted, also reference answers and JSON; text;"
+        " legacy = text, with a warning",
         before="legacy",
     )
     limit: int | None = opt(None, "read only this many rows", ge=1)

@@ -25,8 +25,10 @@ TABLE = [
 
 def functions(release, suffix):
     """The functions that suit the types which the release passes."""
-    has_values = suffix == ".jsonl" or release == "0.6.0"
-    prefixes = ("value_", "text_mixed") if has_values else "text_"
+    version = tuple(map(int, release.split(".")))
+    prefixes = ("text_",) if version < (0, 6, 0) else ("text_", "value_")
+    if suffix == ".jsonl" or version == (0, 6, 0):
+        prefixes = ("value_", "text_mixed")
     return [name for name in vars(cell_rewards) if name.startswith(prefixes)]
 
 

@@ -74,6 +74,6 @@ def _with_cells(text: ScoredText, convert: Convert, takes: Callable[[str], bool]
     return replace(text, columns=columns, episode=episode)
 
 
-def as_columns(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
+def as_columns(columns: dict[str, list[Any]]) -> dict[str, Any]:
     """Return the function's columns, with a `CellList` for each that has numbers or booleans from a table."""
     return {name: CellList(values) if ValueCell in map(type, values) else values for name, values in columns.items()}
