@@ -171,7 +171,10 @@ def test_a_mistyped_image_is_not_taken_for_other_text(read, images, monkeypatch)
     with pytest.raises(DataError, match=r"rows.jsonl:3: a missing image: .*IMG_2"):
         read(*rows)
     with pytest.raises(DataError, match="a missing image"):
-        read(QA | {"image": '["0.png",\xa0"1.png"]'})
+        read(QA | {"image": '["0.png"; "1.png"]'})
+    for printed in ('["0.png",\xa0"1.png"]', "['0.png' '1.png']"):
+        (row,) = read(QA | {"image": printed})
+        assert len(row.messages[0].images) == 2
 
 
 def test_the_pixel_limit_is_ours_alone(read, images, monkeypatch):

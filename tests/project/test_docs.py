@@ -174,7 +174,17 @@ def test_the_pages_show_what_is_tested_here() -> None:
     assert {"README.md", "sft.md", "data.md", "help of sft", *(p.name for p in RECIPES)} <= shown
     assert {page for page, _ in batch_jobs()} == {"hh_rlhf_llama_7b.sh", "instructgpt.sh", "clusters.md"}
     claimed = {example.format for example in examples()}
-    assert claimed == {"text_only", "text2text", "conversation", "paired", "ranked", "labelled", "prompts", "hh"}
+    assert claimed == {
+        "text_only",
+        "text2text",
+        "conversation",
+        "paired",
+        "ranked",
+        "labelled",
+        "prompts",
+        "hh",
+        "tokenized",
+    }
     assert {settings["template"] for example in examples() for settings, _ in example.rendered} == set(TEMPLATES)
 
 
