@@ -39,6 +39,7 @@ nav:
       - guides/ppo.md
       - guides/tools.md
       - guides/agent.md
+      - guides/environments.md
       - guides/distill.md
       - guides/objectives.md
       - guides/inspect.md
