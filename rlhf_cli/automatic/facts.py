@@ -52,6 +52,7 @@ TUNING = Fact("the usual rates of the loss", (*RELEASE.options, "dpo.loss", "mod
 LENGTH_SAMPLER = Fact("sampled length limits", ("generation.length_sampler",), _sampled_lengths)
 GIVEN_RESPONSES = Fact("whether the data has the responses", ("distill.responses",), _trains_on_given_responses)
 HAS_EPISODES = Fact("whether there is an environment", EPISODES, attrgetter("environment.is_enabled"))
+MAY_ADD_REWARD = Fact("whether an environment may add a reward", EPISODES, attrgetter("environment.may_have_reward"))
 HAS_LEARNED_REWARD = Fact("whether the reward is learned", ("reward.sources",), attrgetter("has_learned_reward"))
 HAS_CRITIC = Fact("whether there is a critic", ("ppo.advantage", "ppo.critic"), attrgetter("ppo.has_critic"))
 OVERLONG_TOKENS = Fact("the length penalty", ("ppo.overlong_tokens",), attrgetter("scoring.overlong_tokens"))

@@ -171,7 +171,9 @@ class Resolver:
         if rule.options and not unset:
             return None
         choice = self.record.choice_of(rule, unset) or self._inherit(rule, unset)
-        choice = choice or rule.choose(Inputs(rule, self.config, self._facts, self._is_unset, pending))
+        if choice is None or not choice.values.keys() >= set(unset):  # earlier releases stored only some options
+            new = rule.choose(Inputs(rule, self.config, self._facts, self._is_unset, pending))
+            choice = choice._replace(values=new.values | choice.values) if choice and new else choice or new
         if choice is None or not rule.options:
             return choice
         values = {key: value for key, value in choice.values.items() if self._is_unset(key)}

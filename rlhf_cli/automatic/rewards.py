@@ -8,6 +8,7 @@ from rlhf_cli.automatic.facts import (
     HAS_RUNNING_MOMENTS,
     IS_GRPO,
     LACKS_MOMENTS,
+    MAY_ADD_REWARD,
     PARENT,
     RELEASE,
     REWARD_STD,
@@ -46,9 +47,9 @@ SCALE_DEPENDENT = (
 )
 
 
-def is_grpo_preset(values: dict[str, Any]) -> bool:
-    """Return whether a shipped file selects GRPO or a variant. `ppo.advantage=grpo` alone keeps PPO's penalty."""
-    return bool(option_in(values, ADVANTAGE) == "grpo")
+def is_grpo_preset(values: dict[str, Any], is_shipped: bool) -> bool:
+    """Return whether a file is a preset of GRPO, or a copy of one. `ppo.advantage=grpo` alone keeps PPO's penalty."""
+    return bool(option_in(values, ADVANTAGE) == "grpo" and (is_shipped or option_in(values, KL_COEF) == "auto"))
 
 
 def _learned_types(inputs: Inputs) -> set[str]:
@@ -118,8 +119,8 @@ def choose_grpo_penalty(inputs: Inputs) -> Choice | None:
             return Choice({KL_IN: inputs[KL_IN]}, f"you set {KL_COEF}; the default penalty has {KL_IN}=loss")
         return None
     is_grpo = inputs[IS_GRPO] if isinstance(inputs[KL_COEF], Unset) else inputs[KL_COEF] == 0
-    if not is_grpo:
-        return None
+    if not is_grpo:  # with `auto`, this run's config.yaml would look like a preset of GRPO
+        return choose_kl_coef(inputs) if inputs[ADVANTAGE] == "grpo" else None
     needs_scale = not _is_standardized(inputs)
     scale = NORMALIZED if needs_scale and _normalizes_by_default(inputs) else {}
     if not _learned_types(inputs):
@@ -145,7 +146,7 @@ def restate_kl_coef(inputs: Inputs) -> Choice | None:
         return None
     ignores_scale = inputs[WHITEN] == "always" or _is_standardized(inputs)
     ignores_mean = inputs["ppo.gamma"] == 1 and not inputs["ppo.whiten_rewards"]
-    if not (ignores_scale and ignores_mean):
+    if not (ignores_scale and ignores_mean) or _on_raw_scale(inputs):  # a branch may have such an option
         return None
     std = inputs[REWARD_STD]
     reason = f"{inputs[KL_COEF]:g} times the standard deviation of the first rewards, {std:.3g}"
@@ -168,7 +169,8 @@ def choose_whitening(inputs: Inputs) -> Choice:
 
 
 def describe_weights(inputs: Inputs) -> Choice | None:
-    if not inputs[NORMALIZE] or sum(source.weight != 0 for source in inputs[SOURCES]) < 2:
+    num_sources = sum(source.weight != 0 for source in inputs[SOURCES]) + inputs[MAY_ADD_REWARD]
+    if not inputs[NORMALIZE] or num_sources < 2:
         return None
     std = inputs[REWARD_STD] if inputs[HAS_RUNNING_MOMENTS] else 1.0
     weights = ", ".join(f"{name} {weight / std:.3g}" for name, weight in inputs[SOURCE_WEIGHTS].items() if weight)
@@ -233,7 +235,17 @@ RAW_KL_COEF = Rule(
     "ppo",
     Phase.REWARD,
     {KL_COEF: "in PPO under a reward model, 0.05 times the standard deviation of the first rewards"},
-    reads=(KL_COEF, KL_IN, WHITEN, "ppo.gamma", "ppo.whiten_rewards", *STANDARDIZING, *NORMALIZED, REWARD_STD),
+    reads=(
+        SOURCES,
+        KL_IN,
+        WHITEN,
+        "ppo.gamma",
+        "ppo.whiten_rewards",
+        "ppo.group_std",
+        *SCALE_DEPENDENT,
+        *NORMALIZED,
+        REWARD_STD,
+    ),
     choose=restate_kl_coef,
     stored_in=None,
     restates=True,
@@ -259,7 +271,7 @@ WEIGHTS = Rule(
     "ppo raft",
     Phase.REWARD,
     {},
-    reads=(NORMALIZE, SOURCES, HAS_RUNNING_MOMENTS, REWARD_STD, SOURCE_WEIGHTS),
+    reads=(NORMALIZE, SOURCES, MAY_ADD_REWARD, HAS_RUNNING_MOMENTS, REWARD_STD, SOURCE_WEIGHTS),
     choose=describe_weights,
     stored_in=None,
     restates=True,

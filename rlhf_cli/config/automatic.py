@@ -14,6 +14,7 @@ from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZED
 from rlhf_cli.automatic.rule import Phase, is_automatic
 from rlhf_cli.automatic.table import rules_of
+from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
 from rlhf_cli.schema import STAGES, to_dict
@@ -56,10 +57,11 @@ def choose_again(config: Any, earlier: Chosen, is_set: IsSet, parent: Path | Non
 
 
 def choose_for_branch(
-    config: Any, requested: Any, is_set: IsSet, is_grpo: bool, parent: Path
+    config: Any, requested: Any, is_set: IsSet, is_grpo: bool, origin: Origin, parent: Path
 ) -> tuple[dict[str, Any], Chosen]:
     """`config` has the parent's values, and `requested` has the defaults in their place."""
     if earlier := read_chosen(parent):
+        earlier = earlier._replace(is_grpo=is_grpo) if "method" in origin.groups else earlier
         return choose_again(config, earlier, is_set, parent)
     # Without a record, the values of a parent count as set if it had a learned reward, or if they are not the default.
     stored = read_stored(parent)
@@ -71,6 +73,18 @@ def choose_for_branch(
         return has_chosen or is_set(key) or attrgetter(key)(config) != default
 
     return choose(config, was_set, is_grpo)
+
+
+def choose_for_repeat(config: Any, origin: Origin, is_overridden: IsSet) -> tuple[dict[str, Any], Chosen] | None:
+    """For conf=RUN/config.yaml with another KL coefficient, which is on the scale that the run has shown.
+
+    Returns:
+        None for any other command. The stored config then sets every option.
+    """
+    earlier = read_chosen(origin.repeated) if origin.repeated else None
+    if earlier is None or KL_COEF not in composed_options(config.stage) or not is_overridden(KL_COEF):
+        return None
+    return choose_again(config, earlier, is_overridden, origin.repeated)
 
 
 def stored_lines(run_dir: Path) -> Lines:

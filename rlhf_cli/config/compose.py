@@ -14,8 +14,9 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.automatic.block import as_arguments
 from rlhf_cli.automatic.composed import Chosen, PlannedCommand, read_chosen
-from rlhf_cli.automatic.rewards import KL_COEF, is_grpo_preset
+from rlhf_cli.automatic.rewards import is_grpo_preset
 from rlhf_cli.config import automatic
 from rlhf_cli.config.choices import Origin, started_at
 from rlhf_cli.config.deepspeed_file import changes_since
@@ -101,7 +102,7 @@ class Composed(NamedTuple):
 
     @property
     def planned(self) -> PlannedCommand:
-        return PlannedCommand(self.origin.chosen, self.resumed)
+        return PlannedCommand(read_chosen(self.resumed) if self.resumed else self.origin.chosen, self.resumed)
 
 
 def compose_stage(
@@ -159,7 +160,7 @@ def compose_stage(
             values, kept = _resume(values, origin, resumed, spelling, is_set)
             kept += changes_since(resumed, request.deepspeed_file, values)
         notes += kept
-        origin = origin._replace(chosen=read_chosen(resumed) if resumed else chosen)
+        origin = origin._replace(chosen=read_chosen(resumed) if resumed and config.resume != "redo" else chosen)
         if resumed or parent or chosen.replaced:
             config, stored_unfit, unmet = collect(stage.config, values)
             unfit += [Problem(key, f"{message} (in {resumed or parent}/config.yaml)") for key, message in stored_unfit]
@@ -190,17 +191,24 @@ def _choose(
     """Return the values of a new run or a branch, the automatic ones among them, and notes for the user."""
     origin = request.origin
     is_set = partial(is_set_by_user, sources=sources, origin=origin)
-    presets = [layer.values for layer in request.layers if layer.file and layer.file.is_shipped]
-    is_grpo = any(map(is_grpo_preset, presets))
+    is_grpo = any(is_grpo_preset(layer.values, layer.file.is_shipped) for layer in request.layers if layer.file)
     if parent := _continued_run(config):
-        values, notes = restore(to_dict(config), origin, parent, spelling.shown, is_branch=True)
-        values, chosen = automatic.choose_for_branch(collect(type(config), values)[0], config, is_set, is_grpo, parent)
+        inherited, notes = restore(to_dict(config), origin, parent, spelling.shown, is_branch=True)
+        branch = collect(type(config), inherited)[0]
+        values, chosen = automatic.choose_for_branch(branch, config, is_set, is_grpo, origin, parent)
+        options = {key: option_in(values, key) for key in automatic.composed_options(config.stage)}
+        if changed := {key: value for key, value in options.items() if value != option_in(inherited, key)}:
+            notes.append(f"{parent}: the branch has other automatic values: {as_arguments(changed)}")
         return reset_unread(type(config), values, origin.given), chosen, notes
-    typed = {canonical(spelling.stage, key) for key in request.words.written}
-    if origin.repeated and KL_COEF in typed and (earlier := read_chosen(origin.repeated)):
-        # The stored config has normalization as a plain value, but the number is on the scale that its run has shown.
-        return *automatic.choose_again(config, earlier, typed.__contains__, origin.repeated), []
-    return *automatic.choose(config, is_set, is_grpo), []
+    repeated = automatic.choose_for_repeat(config, origin, partial(_is_overridden, sources, origin))
+    return *(repeated or automatic.choose(config, is_set, is_grpo)), []
+
+
+def _is_overridden(sources: Sources, origin: Origin, key: str) -> bool:
+    """Like `is_set_by_user`, but the config.yaml of a repeated run does not count."""
+    layer = sources.layer(key)
+    is_stored = layer is not None and layer.file is not None and layer.file.path.parent == origin.repeated
+    return is_set_by_user(key, sources, origin) and not is_stored
 
 
 def _resume(
@@ -209,9 +217,9 @@ def _resume(
     """Like `restore`. With resume=redo, the automatic values of the command replace the stored ones."""
     values, notes = restore(fresh, origin, run_dir, spelling.shown)
     if fresh["resume"] == "redo" and values["defaults_of"] != "0.5.0":  # that release chose none
-        values = with_options(
-            values, {key: option_in(fresh, key) for key in automatic.composed_options(fresh["stage"])}
-        )
+        # No rule has chosen `manifest`, which the recipes of earlier releases set.
+        keys = [key for key in automatic.composed_options(fresh["stage"]) if option_in(values, key) != "manifest"]
+        values = with_options(values, {key: option_in(fresh, key) for key in keys})
     return automatic.without_shown_values(values, run_dir, is_set), notes
 
 
@@ -304,7 +312,8 @@ def compose_edited(
         edited, unfit, unmet = collect(schema, automatic.without_shown_values(values, resumed, is_edited))
         notes = more_notes or notes
     elif not unfit and origin.chosen is not None:
-        values, chosen = automatic.choose_again(edited, origin.chosen, is_edited, _continued_run(edited))
+        repeated = automatic.choose_for_repeat(edited, origin, is_edited)
+        values, chosen = repeated or automatic.choose_again(edited, origin.chosen, is_edited, _continued_run(edited))
         origin = origin._replace(chosen=chosen)
         edited, unfit, unmet = collect(schema, values)
     fresh = partial(compose_edited, stage_name, config, source, resumes=False)
@@ -315,7 +324,9 @@ def compose_edited(
 
 
 def _is_edited(config: Any, source: Composed | None, key: str) -> bool:
-    """Return whether a program has set an option, if only to the value that it had."""
+    """Return whether a program has passed an option to compose() or assigned it, if only its old value."""
+    if source is not None and source.sources is not None and _is_overridden(source.sources, source.origin, key):
+        return True
     section, _, name = key.rpartition(".")
     if section and attrgetter(section)(config).is_assigned(name):
         return True

@@ -14,6 +14,7 @@ import yaml
 
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.automatic.block import repeated_values
+from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
@@ -274,6 +275,8 @@ def _differences(
     """
     before = _compared(with_derived_values(with_current_paths(run_dir, manifest, stored, new), manifest))
     after = _compared(with_derived_values(new, manifest))
+    for options in (before, after):
+        options["defaults_of"] = release_of_defaults(options["defaults_of"], manifest)
     before |= repeated_values(before, after, manifest)
     stage = STAGES[new["stage"]]
     may_differ = (*MAY_DIFFER, *applying(stage.may_differ, after))

@@ -227,7 +227,7 @@ def dry_run(stage: str, words: list[str]) -> int:
         tell("\n  - ".join([f"{where} would be left as it is", *found.notes]))
         return EXIT_DONE
     with tempfile.TemporaryDirectory() as scratch:
-        record_choices(Path(scratch), composed.origin, is_new=True)
+        record_choices(Path(scratch), composed.origin._replace(chosen=composed.planned.chosen), is_new=True)
         rank = [sys.executable, "-m", "rlhf_cli.launch.worker", str(freeze(Path(scratch), values))]
         command = [*rank, "--dry-run", str(sum(layout(_launch(config)).ranks)), str(composed.resumed or "")]
         return subprocess.run(command, env={**os.environ, "TOKENIZERS_PARALLELISM": "true"}, check=False).returncode

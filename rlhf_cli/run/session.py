@@ -20,6 +20,7 @@ from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.automatic.rule import Facts, Phase
 from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.compat.old_alarms import without_old_limits
+from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.notices import notify
@@ -279,7 +280,7 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     set_template_time(datetime.fromisoformat(template_time))
     prepared = with_all_rewards(with_commits(config, run_dir, ranks))
     if isinstance(config, RlConfig):
-        prepared = without_old_limits(prepared, run_dir)
+        prepared = with_its_release(without_old_limits(prepared, run_dir), from_main(lambda: read_manifest(run_dir)))
     from_main(lambda: check_given_length(prepared))
     run = Run(prepared, run_dir, ranks, process.watch, display, requested=config)
     run.automatic = Resolver(config, **from_main(lambda: read_history(config, read_chosen(run_dir), run_dir)))

@@ -111,6 +111,16 @@ def test_a_branch_chooses_again_if_anything_that_it_reads_has_changed(rule):
         assert not keeps({}, [key]), key
 
 
+@pytest.mark.parametrize("rule", [rule for rule in RULES if rule.stored_in and len(rule.options) > 1], ids=rule_id)
+def test_an_option_that_an_earlier_release_did_not_store_is_chosen(rule):
+    """A DPO run with optim.lr=0 stored only dpo.sft_coef."""
+    started = run_for(rule)
+    for key in started.record.values_of(rule):
+        record = Record.of(started.record.values)
+        del record.values[rule.stored_in][key]
+        assert to_dict(run_for(rule, resumed=record).config) == to_dict(started.config)
+
+
 def test_a_dry_run_names_what_is_measured_later():
     composed = composed_for("ppo")
     resolver = Resolver(composed.config, composed.origin.chosen.lines)

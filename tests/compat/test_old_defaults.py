@@ -9,6 +9,7 @@ import pytest
 import yaml
 
 from rlhf_cli import api
+from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.run_dir import MAY_DIFFER, acquire, run_status
 from rlhf_cli.errors import ConfigError
@@ -102,7 +103,10 @@ def test_a_run_of_0_6_0_does_not_become_outdated(tmp_path, command, resume):
     acquire(tmp_path, "new", stored, compose_stage(stage, words).origin._replace(chosen=None)).close()
     (tmp_path / "manifest.json").write_text('{"started_by": "0.6.0"}')
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
-    assert run_status(tmp_path, compose_stage(stage, words).values, resume) == ("unfinished", [])
+    for more in [], ["defaults_of=0.6.0"]:
+        composed = compose_stage(stage, [*words, *more])
+        assert run_status(tmp_path, composed.values, resume) == ("unfinished", [])
+        assert not with_its_release(composed.config, {"started_by": "0.6.0"}).release_rules.scales_truncation_margin
 
 
 def test_assigning_the_option_after_composing_is_rejected():

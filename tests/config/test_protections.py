@@ -1,11 +1,16 @@
 """What PPO, GRPO and RAFT choose when a learned reward is trained on, and what keeps them from it."""
 
+import shutil
+
 import pytest
 
 from rlhf_cli import api
 from rlhf_cli.automatic.block import format_block
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.run_dir import acquire, run_status
+from rlhf_cli.store.manifest import update_manifest
+from tests.support import ROOT
+from tests.support.automatic import resolved
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
 MODEL = "reward.sources=[{path:org/rm}]"
@@ -127,3 +132,58 @@ def test_a_branch_is_protected_from_a_learned_reward_that_its_parent_lacked(tmp_
     (tmp_path / "branch/checkpoints/step_00000001").mkdir(parents=True)
     for resume in ("auto", "redo"):
         assert protections(compose_stage("grpo", [*words, f"resume={resume}"]).config) == expected
+
+
+def stored_run(run_dir, stage, *words):
+    """A run whose first rewards had a standard deviation of 4."""
+    started = compose_stage(stage, [*INPUTS, *words, f"run_dir={run_dir}"])
+    acquire(run_dir, "new", started.values, started.origin).close()
+    (run_dir / "checkpoints/step_00000001").mkdir(parents=True)
+    update_manifest(run_dir, **resolved(started.config, composed=started.origin.chosen.lines).record.manifest_entries)
+    return run_dir
+
+
+@pytest.mark.parametrize("stage", ["ppo", "grpo"])
+@pytest.mark.parametrize(
+    ("before", "now"),
+    [("", "ppo.kl_coef=0.1"), ("", "reward.normalize=false"), ("", "data.num_held_out=10"), ("ppo.kl_coef=0.1", "")],
+)
+def test_a_program_that_redoes_a_run_gets_the_values_of_a_new_one(tmp_path, stage, before, now):
+    stored_run(tmp_path, stage, MODEL, *before.split())
+    words = [*INPUTS, MODEL, *now.split(), f"run_dir={tmp_path}", "resume=redo"]
+    config = api.compose(stage, words)
+    assert compose_edited(stage, config, config._composed).fresh().values == compose_stage(stage, words).fresh().values
+
+
+@pytest.mark.parametrize(("stage", "moments", "kl_in"), [("ppo", None, "reward"), ("grpo", "initial", "loss")])
+def test_a_repeated_config_takes_a_coefficient_on_the_scale_that_its_run_has_shown(tmp_path, stage, moments, kl_in):
+    repeat = f"conf={stored_run(tmp_path, stage, MODEL)}"
+    typed = api.compose(stage, [repeat, "ppo.kl_coef=0.2"])
+    assigned = api.compose(stage, [repeat])
+    assigned.ppo.kl_coef = 0.2
+    for config in typed, *(compose_edited(stage, each, each._composed).config for each in (typed, assigned)):
+        assert (*protections(config), config.ppo.kl_in) == (64, moments, 0.2, kl_in)
+    assert api.compose(stage, [repeat, "ppo.kl_coef=0.2", "reward=normalized"]).reward.normalize
+
+
+def test_grpo_has_no_penalty_under_a_function_however_it_is_selected(tmp_path):
+    math = "reward.sources=[{type:math}]"
+    parent = stored_run(tmp_path / "ppo", "ppo", math)
+    assert api.compose("ppo", [f"ppo.continue_from={parent}", "method=grpo"]).ppo.kl_coef == 0
+    shutil.copyfile(ROOT / "conf/method/grpo.yaml", tmp_path / "copy.yaml")
+    assert api.compose("ppo", [f"conf={tmp_path}/copy.yaml", math]).ppo.kl_coef == 0
+    with_ppos_penalty = stored_run(tmp_path / "advantage", "ppo", math, "ppo.advantage=grpo")
+    assert api.compose("ppo", [f"conf={with_ppos_penalty}"]).ppo.kl_coef == 0.05
+
+
+def test_a_branch_without_its_learned_reward_chooses_again_and_says_so(tmp_path):
+    parent = stored_run(tmp_path, "grpo", MODEL)
+    branch = compose_stage("grpo", [f"ppo.continue_from={parent}", "reward.sources=[{type:math}]"])
+    assert protections(branch.config) == (64, None, 0)
+    assert "reward.normalize=false reward.moments=auto ppo.kl_coef=0" in branch.notes[-1]
+
+
+def test_a_branch_that_clips_normalized_rewards_shows_the_normalized_coefficient(tmp_path):
+    branch = compose_stage("ppo", [f"ppo.continue_from={stored_run(tmp_path, 'ppo', MODEL)}", "reward.clip=3"])
+    line = resolved(branch.config, composed=branch.origin.chosen.lines).block()["kl_coef"]
+    assert line.values == {"ppo.kl_coef": 0.05, "reward.normalize": True, "reward.moments": "initial"}

@@ -115,7 +115,7 @@ class JudgeSource:
         return self._shown(a) != self._shown(b) or a.images != b.images
 
     def _shown(self, text: ScoredText) -> str:
-        return text.judged(self.config.show_reasoning)
+        return text.judged(bool(self.config.show_reasoning))
 
     def _task(self, text: ScoredText, index: int) -> Task:
         own = column_of(text, self.config.rubric_column)

@@ -91,9 +91,10 @@ def train(config: DistillConfig, run: Run[DistillConfig]) -> dict[str, float]:
     check_teacher(config, bundle)
     loop = DistillLoop(config, bundle, prompts, text, run)
     config = run.config  # with all automatic values
+    default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {loop.state.iteration}")
-    advice = stronger_run(config, length_in_iterations(config), run.automatic.default_of("optim.lr"))
+    advice = stronger_run(config, length_in_iterations(config), default_lr)
     return loop.finish(SUMMARY, advice)
 
 

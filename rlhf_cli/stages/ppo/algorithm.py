@@ -100,6 +100,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     if models.average is not None:
         updater.after_step = models.average.update
 
+    default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
     with closing(Flight(loop.generator, config)) if config.ppo.lag else nullcontext() as flight:
         if flight is not None:
             loop.add_part(IN_FLIGHT, flight.checkpoint_part())
@@ -109,7 +110,7 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
         if not loop.train(lambda: iterate(config, loop, estimator, updater, flight)):
             return run.interrupted(f"iteration {state.iteration}")
 
-    advice = stronger_run(config, length_in_iterations(config), run.automatic.default_of("optim.lr"))
+    advice = stronger_run(config, length_in_iterations(config), default_lr)
     if run.ranks.is_main:
         store_statistics(run.run_dir, state)
     return loop.finish(SUMMARY, advice)

@@ -100,9 +100,10 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
         from_main(lambda: discard_iterations_after(run.run_dir, state.num_scored_steps))
     elif not config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it
         from_main(lambda: discard_iterations_after(run.run_dir, state.iteration + 1))
+    default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
     if not loop.train(lambda: iterate(config, loop)):
         return run.interrupted(f"iteration {state.iteration}")
-    advice = stronger_run(config, length_in_iterations(config), run.automatic.default_of("optim.lr"))
+    advice = stronger_run(config, length_in_iterations(config), default_lr)
     return loop.finish(SUMMARY, advice)
 
 
