@@ -53,6 +53,8 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
     notices.install(notices.Handler())
     for note in link.composed.notes:
         tell(with_stage(note))
+    for warning in link.composed.ignored:
+        notices.notify("ignored_option", warning)
     if link.reward_from:
         tell(f"its options and files are checked; the rest needs the reward of {link.reward_from}")
         return

@@ -29,7 +29,8 @@ class Origin(NamedTuple):
     command: the stage as typed (`grpo` and `ppo` share a schema); recipe: the shipped recipe, if one was named;
     groups: the group choices that the user named; given: the nested values from the command line and the user's files;
     time: that of `${now:...}`, if a value has it; line: the command for a shell, without secrets; repeated: the run
-    whose config.yaml is its conf=; chosen: the automatic values that the config has already.
+    whose config.yaml is its conf=; chosen: the automatic values that the config has already; deepspeed_file: the
+    JSON file that takes the place of that group.
     """
 
     command: str
@@ -40,6 +41,7 @@ class Origin(NamedTuple):
     line: str = ""
     repeated: Path | None = None
     chosen: Chosen | None = None
+    deepspeed_file: Path | None = None
 
 
 def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
@@ -55,7 +57,10 @@ def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
         write_json(path, {"version": CHOICES_VERSION, **choices, **rest})
     elif recorded := _read_choices(run_dir):
         given = sorted({*recorded.get("given", []), *_given_options(origin)})
-        write_json(path, recorded | {"groups": recorded["groups"] | origin.groups, "given": given})
+        groups = recorded["groups"] | origin.groups
+        if origin.deepspeed_file:
+            groups.pop("deepspeed", None)
+        write_json(path, recorded | {"groups": groups, "given": given})
 
 
 def started_at(run_dir: Path) -> datetime | None:

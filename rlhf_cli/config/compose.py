@@ -85,6 +85,7 @@ class Composed(NamedTuple):
         sources: Where the values came from; None for a config from Python.
         resumed: The run whose stored values it has.
         restores: The set-aside run that matches the request, and is to be moved back.
+        ignored: Warnings about the settings of a DeepSpeed file that are not applied.
     """
 
     config: Any
@@ -99,6 +100,7 @@ class Composed(NamedTuple):
     sources: Sources | None = None
     resumed: Path | None = None
     restores: Path | None = None
+    ignored: tuple[str, ...] = ()
 
     @property
     def planned(self) -> PlannedCommand:
@@ -158,7 +160,7 @@ def compose_stage(
         values, chosen, kept = _choose(config, request._replace(origin=origin), merged.sources, spelling)
         if resumed:
             values, kept = _resume(values, origin, resumed, spelling, is_set)
-            kept += changes_since(resumed, request.deepspeed_file, values)
+            kept += changes_since(resumed, origin.deepspeed_file, values)
         notes += kept
         origin = origin._replace(chosen=read_chosen(resumed) if resumed and config.resume != "redo" else chosen)
         if resumed or parent or chosen.replaced:
@@ -181,7 +183,18 @@ def compose_stage(
     fresh = partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False)
     values = to_dict(config)
     return Composed(
-        config, values, request.name, problems, unmet, origin, notes, spelling, fresh, merged.sources, resumed
+        config,
+        values,
+        request.name,
+        problems,
+        unmet,
+        origin,
+        notes,
+        spelling,
+        fresh,
+        merged.sources,
+        resumed,
+        ignored=request.ignored,
     )
 
 
@@ -283,12 +296,7 @@ def compose_edited(
     source: what `config` was composed as before the edits; None if it was built from the schema's defaults.
     """
     schema = STAGES[stage_name].config
-    if source is not None and config.resume == "redo" != source.values["resume"]:
-        reason = "without it, compose() fills in a stored run's values, which would hide what the program has changed"
-        raise ConfigError(Problem("resume", f'pass "resume=redo" among the overrides of compose(); {reason}'))
-    if source is not None and config.defaults_of != source.values["defaults_of"]:
-        advice = f'pass "defaults_of={config.defaults_of or "null"}" among the overrides of compose()'
-        raise ConfigError(Problem("defaults_of", f"{advice}, which fills in the defaults"))
+    _reject_late_edits(config, source)
     values = to_dict(config)
     origin = source.origin if source else Origin(stage_name, None, {}, {}, line=f"rlhf {stage_name}")
     origin = origin._replace(line=f"{origin.line}  # from Python, which may have set other options")
@@ -320,7 +328,24 @@ def compose_edited(
     unfit = spelling.applied(unfit)
     unmet = spelling.applied(unmet)
     notes = notes if resumes or stored_run else []
-    return Composed(edited, to_dict(edited), None, unfit, unmet, origin, notes, spelling, fresh, None, resumed)
+    ignored = source.ignored if source else ()
+    return Composed(
+        edited, to_dict(edited), None, unfit, unmet, origin, notes, spelling, fresh, None, resumed, ignored=ignored
+    )
+
+
+def _reject_late_edits(config: Any, source: Composed | None) -> None:
+    """Raise ConfigError for an assigned value that only compose() can apply."""
+    if source is not None and config.resume == "redo" != source.values["resume"]:
+        reason = "without it, compose() fills in a stored run's values, which would hide what the program has changed"
+        raise ConfigError(Problem("resume", f'pass "resume=redo" among the overrides of compose(); {reason}'))
+    if source is not None and config.defaults_of != source.values["defaults_of"]:
+        advice = f'pass "defaults_of={config.defaults_of or "null"}" among the overrides of compose()'
+        raise ConfigError(Problem("defaults_of", f"{advice}, which fills in the defaults"))
+    section = getattr(config, "deepspeed", None)
+    if isinstance(path := getattr(section, "json", None), str | Path):
+        advice = f'pass "deepspeed.json={path}" among the overrides of compose()'
+        raise ConfigError(Problem("deepspeed.json", f"{advice}, which reads the file"))
 
 
 def _is_edited(config: Any, source: Composed | None, key: str) -> bool:

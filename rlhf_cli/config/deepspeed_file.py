@@ -25,6 +25,8 @@ from rlhf_cli.schema.sections import mapping
 
 SECTION = "deepspeed"
 OPTION = "deepspeed.json"
+WARMUP_RATIO = "optim.warmup_ratio"
+WARMUP_STEPS = "optim.min_warmup_steps"
 
 
 class Expanded(NamedTuple):
@@ -34,16 +36,23 @@ class Expanded(NamedTuple):
     words: Words
     path: Path | None = None
     notes: tuple[str, ...] = ()
+    ignored: tuple[str, ...] = ()
 
 
 def expand_file(
-    stage: StageInfo, layers: list[Layer], words: Words, own_groups: Collection[str], hydra: Mapping[str, str]
+    stage: StageInfo,
+    layers: list[Layer],
+    words: Words,
+    own_groups: Collection[str],
+    hydra: Mapping[str, str],
+    frozen: ConfigFile | None,
 ) -> Expanded:
     """Read the last DeepSpeed file that a request names. Like a choice of the group, it replaces earlier ones.
 
     Args:
         own_groups: The groups whose choice the user named.
         hydra: The values of `${hydra:KEY}`.
+        frozen: The config.yaml of a run that is repeated. Unlike the user's own values, it yields to the file.
 
     Raises:
         ConfigError: The file cannot be read or used.
@@ -54,7 +63,7 @@ def expand_file(
         return Expanded(layers, words)
     position = positions[-1]
     earlier = [_without_section(layer) for layer in layers[: position + 1]]
-    later = layers[position + 1 :]
+    later = [*_own_settings(layers[:position], frozen), *layers[position + 1 :]]
     if any(_group_of(layer) == SECTION for layer in later):
         return Expanded([*earlier, *later], words)
     other_words = replace(words, written=dict(words.written))
@@ -67,10 +76,14 @@ def expand_file(
     # With its folder, a file named deepspeed.json cannot be mistaken for the option in a message.
     file = ConfigFile(Path(name).expanduser().absolute())
     translation = _read(file.path)
-    _drop_unused_options(stage, translation, _own_values(layers, words, own_groups))
+    own = _own_values([*earlier, *later], other_words, own_groups, frozen)
+    _drop_unused_options(stage, translation, own)
+    _note_overridden_settings(translation, own)
     section = Layer({SECTION: {"name": DeepspeedConfig.FILE, "json": translation.json}}, file)
     options = Layer(nested(stage.config, translation.options), file)
-    return Expanded([*earlier, section, *later, options], other_words, file.path, tuple(_notes(file.path, translation)))
+    notes = tuple(_notes(file.path, translation))
+    ignored = tuple(_warnings(file.path, translation))
+    return Expanded([*earlier, section, *later, options], other_words, file.path, notes, ignored)
 
 
 def changes_since(run_dir: Path, path: Path | None, values: Mapping[str, Any]) -> list[str]:
@@ -87,6 +100,14 @@ def changes_since(run_dir: Path, path: Path | None, values: Mapping[str, Any]) -
 def _without_section(layer: Layer) -> Layer:
     values = {name: value for name, value in layer.values.items() if name != SECTION}
     return layer._replace(values=values) if _group_of(layer) != SECTION else Layer(values, is_preset=True)
+
+
+def _own_settings(layers: list[Layer], frozen: ConfigFile | None) -> Iterator[Layer]:
+    """Yield the mappings under `deepspeed.json` in the user's files, other than in a choice of the group."""
+    for layer in layers:
+        settings = mapping(mapping(layer.values.get(SECTION)).get("json"))
+        if settings and layer.is_own(frozen) and layer.package != SECTION:
+            yield layer._replace(values={SECTION: {"json": settings}})
 
 
 def _group_of(layer: Layer) -> str:
@@ -121,17 +142,23 @@ def _without_repeats(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return dict(pairs)
 
 
-def _own_values(layers: list[Layer], words: Words, own_groups: Collection[str]) -> dict[str, Any]:
+def _own_values(
+    layers: list[Layer], words: Words, own_groups: Collection[str], frozen: ConfigFile | None
+) -> dict[str, Any]:
     """Return the values of the command line, of the user's files, and of the presets that the user chose."""
     values: dict[str, Any] = {}
     for layer in layers:
-        if _group_of(layer) in own_groups or (layer.file and not layer.file.is_shipped):
+        if _group_of(layer) in own_groups or layer.is_own(frozen):
             values |= flatten(layer.values)
-    return values | words.written
+    return values | dict(flatten(words.written))
 
 
 def _drop_unused_options(stage: StageInfo, translation: Translation, own: Mapping[str, Any]) -> None:
     """Take out the options that the stage lacks or that the user sets, and name those whose value is lost."""
+    if WARMUP_RATIO in own and WARMUP_STEPS in translation.options:  # together, they stand for one setting
+        translation.options.pop(WARMUP_RATIO, None)
+        steps = translation.options.pop(WARMUP_STEPS)
+        translation.unapplied[f"{WARMUP_STEPS}={steps}"] = f"your own {WARMUP_RATIO} takes precedence"
     for key, value in list(translation.options.items()):
         if key in stage.options and key not in own:
             continue
@@ -142,9 +169,18 @@ def _drop_unused_options(stage: StageInfo, translation: Translation, own: Mappin
             translation.unapplied[f"{key}={value}"] = f"your own value {own[key]} takes precedence"
 
 
+def _note_overridden_settings(translation: Translation, own: Mapping[str, Any]) -> None:
+    for key, value in flatten(translation.json):
+        if not is_same(own_value := own.get(f"{OPTION}.{key}", value), value):
+            translation.unapplied[f"{key}={value}"] = f"your own value {own_value} takes precedence"
+
+
 def _notes(path: Path, translation: Translation) -> Iterator[str]:
     if translation.options:
         yield f"{path} sets {', '.join(f'{key}={value}' for key, value in translation.options.items())}"
+
+
+def _warnings(path: Path, translation: Translation) -> Iterator[str]:
     for reason in dict.fromkeys(translation.unapplied.values()):
         settings = ", ".join(key for key, own in translation.unapplied.items() if own == reason)
         yield f"{path}: not applied: {settings} ({reason})"

@@ -53,6 +53,10 @@ class Layer(NamedTuple):
         """GROUP/CHOICE of a shipped preset."""
         return f"{self.file.path.parent.name}/{self.file.path.stem}" if self.file and self.is_preset else None
 
+    def is_own(self, frozen: ConfigFile | None) -> bool:
+        """Return whether the user wrote the layer's file. `frozen` is the config.yaml of a run that is repeated."""
+        return self.file is not None and not self.file.is_shipped and self.file is not frozen
+
     def place(self, *keys: str) -> str:
         """FILE:LINE of the first of these keys that is in the file, or else of what contains it."""
         assert self.file is not None

@@ -45,6 +45,7 @@ class Request(NamedTuple):
         own_layers: Those that the user wrote, other than a run's config.yaml.
         file_problems: With files that cannot be found or read. Their values are missing from `layers`.
         hydra: The values of `${hydra:KEY}`.
+        ignored: Warnings about the settings of a DeepSpeed file that are not applied.
     """
 
     name: str | None
@@ -56,11 +57,26 @@ class Request(NamedTuple):
     hydra: dict[str, str]
     origin: Origin
     notes: list[str]
-    deepspeed_file: Path | None
+    ignored: tuple[str, ...]
 
 
-def read_request(stage: StageInfo, arguments: list[str]) -> Request:
-    """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list."""
+class Root(NamedTuple):
+    """The file of conf=, and where its defaults list is looked up.
+
+    Attributes:
+        name: The key of the file in `search`.
+        file: None unless exactly one readable file is named.
+        frozen: The same file if it is the config.yaml of a run.
+    """
+
+    name: str
+    file: ConfigFile | None
+    frozen: ConfigFile | None
+    search: SearchPath
+    problems: list[Problem]
+
+
+def _read_root(stage: StageInfo, arguments: list[str]) -> Root:
     confs = [word.removeprefix(CONF) for word in arguments if word.startswith(CONF)]
     named = [Path(word.removeprefix(CONFIG_DIR)).expanduser() for word in arguments if word.startswith(CONFIG_DIR)]
     search = SearchPath(named)
@@ -83,13 +99,32 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
     problems += search.problems
     search = SearchPath(named)
     search.files[root] = primary or ConfigFile(Path(root))
+    return Root(root, primary, primary if is_frozen else None, search, problems)
 
+
+def _read_words(stage: StageInfo, arguments: list[str], search: SearchPath) -> Words:
     words = parse_words(stage, [word for word in arguments if not word.startswith((CONF, CONFIG_DIR))], search)
-    if len(confs) > 1:
+    if (num_confs := sum(word.startswith(CONF) for word in arguments)) > 1:
         advice = "name one recipe, whose defaults list can include others"
-        words.problems.append(Problem("conf", f"is given {len(confs)} times; {advice}"))
+        words.problems.append(Problem("conf", f"is given {num_confs} times; {advice}"))
+    return words
+
+
+def _hydra_values(stage: StageInfo, name: str | None, files: DefaultsList) -> dict[str, str]:
+    values = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
+    return values | {f"runtime.choices.{group}": option for group, option in files.choices.items()}
+
+
+def _shell_line(stage: StageInfo, arguments: list[str]) -> str:
+    return shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
+
+
+def read_request(stage: StageInfo, arguments: list[str]) -> Request:
+    """Raises ConfigError, with all problems so far, if Hydra rejects a defaults list."""
+    root, primary, frozen, search, problems = _read_root(stage, arguments)
+    words = _read_words(stage, arguments, search)
     try:
-        files = defaults_list(stage, search, root, words.groups, is_frozen)
+        files = defaults_list(stage, search, root, words.groups, frozen is not None)
         layers = [layer for entry in files.entries for layer in file_layers(stage, entry, search.problems)]
     except ConfigError as error:
         raise ConfigError(words.problems + problems + search.problems + error.problems) from None
@@ -102,26 +137,34 @@ def read_request(stage: StageInfo, arguments: list[str]) -> Request:
 
     name = None
     if primary:
-        name = primary.path.parent.name if is_frozen else primary.path.stem
-    hydra = {"runtime.cwd": os.getcwd(), "job.name": stage.name, "job.config_name": name or stage.name}
-    hydra |= {f"runtime.choices.{group}": option for group, option in files.choices.items()}
+        name = primary.path.parent.name if frozen else primary.path.stem
+    hydra = _hydra_values(stage, name, files)
     try:
-        layers, words, deepspeed_file, file_notes = expand_file(stage, layers, words, files.own_choices, hydra)
+        expanded = expand_file(stage, layers, words, files.own_choices, hydra, frozen)
     except ConfigError as error:
         raise ConfigError(words.problems + problems + search.problems + error.problems) from None
+    layers = expanded.layers
+    words = expanded.words
 
-    line = shlex.join(["rlhf", stage.name, *(visible(masked(word)) for word in arguments)])
-    origin = _origin(stage, layers, words, files)._replace(line=line)
-    if deepspeed_file:  # a setting that was removed from it is not restored on resume
-        mark_given(origin.given, "deepspeed")
-    own_layers = [layer for layer in layers if layer.file and not layer.file.is_shipped]
-    if primary and is_frozen:
-        origin = origin._replace(repeated=primary.path.parent)
-        own_layers = [layer for layer in own_layers if layer.file is not primary]
-        layers = [_as_stored(stage, layer, files) if layer.file is primary else layer for layer in layers]
+    line = _shell_line(stage, arguments)
+    origin = _with_deepspeed_file(_origin(stage, layers, words, files), expanded.path)._replace(line=line)
+    own_layers = [layer for layer in layers if layer.is_own(frozen)]
+    if frozen:
+        origin = origin._replace(repeated=frozen.path.parent)
+        layers = [_as_stored(stage, layer, files) if layer.file is frozen else layer for layer in layers]
     problems += search.problems
-    notes = [f"{path} hides the shipped preset" for path in search.hiding_files()] + list(file_notes)
-    return Request(name, words, search.directories, layers, own_layers, problems, hydra, origin, notes, deepspeed_file)
+    notes = [f"{path} hides the shipped preset" for path in search.hiding_files()] + list(expanded.notes)
+    return Request(
+        name, words, search.directories, layers, own_layers, problems, hydra, origin, notes, expanded.ignored
+    )
+
+
+def _with_deepspeed_file(origin: Origin, path: Path | None) -> Origin:
+    """Put a file in place of the group. It gives the whole section, so a resume restores nothing that it lacks."""
+    if path is None:
+        return origin
+    groups = {group: choice for group, choice in origin.groups.items() if group != "deepspeed"}
+    return origin._replace(groups=groups, given=origin.given | {"deepspeed": None}, deepspeed_file=path)
 
 
 def owners_in(stage_name: str, arguments: list[str]) -> dict[str, str]:

@@ -21,7 +21,7 @@ from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
 from rlhf_cli.files import MAX_YAML_LEVELS
-from rlhf_cli.schema import STAGES, StageInfo
+from rlhf_cli.schema import STAGES, StageInfo, flatten
 from rlhf_cli.schema.bare_paths import with_quoted_paths
 from rlhf_cli.schema.options import item_class, known_keys, nearest
 from rlhf_cli.stage_prefix import with_stage
@@ -87,7 +87,7 @@ def _read(
         key = dotted
         if is_deletion and key.rpartition(".")[2].lstrip("-").isdecimal():
             return Problem(key, "an entry cannot be deleted, as in Hydra; give the list without it")
-    key = _with_deepspeed_file(key, text, parsed)
+    key = _with_deepspeed_file(stage, key, text, parsed)
     name = canonical(stage, key)
     hint = _type_of(stage, name)
     is_section = name == VARS or _is_section(stage, name)
@@ -117,19 +117,28 @@ def _read(
     if hint.startswith("list[") and isinstance(override.value(), dict):
         return Problem(key, f"got one mapping; allowed: a list of them, in brackets: {key}=[{text}]")
     values = _options_in(stage, key, override.value()) if is_mapping else {key: override.value()}
-    parsed.written |= values
+    parsed.written |= values | _file_with_settings(parsed.written, values)
     if prefix:
         parsed.added |= values.keys()
     return None
 
 
-def _with_deepspeed_file(key: str, text: str, parsed: Words) -> str:
+def _with_deepspeed_file(stage: StageInfo, key: str, text: str, parsed: Words) -> str:
     """Return the key that `deepspeed=FILE.json` stands for. A choice of the group takes back an earlier file."""
-    if key != "deepspeed" or text.startswith("{"):
+    if key != "deepspeed" or text.startswith("{") or "deepspeed.json" not in stage.options:
         return key
     if isinstance(parsed.written.get("deepspeed.json"), str):
         del parsed.written["deepspeed.json"]
     return "deepspeed.json" if is_json_path(text) else key
+
+
+def _file_with_settings(earlier: dict[str, Any], later: dict[str, Any]) -> dict[str, Any]:
+    """If `deepspeed.json` is given both a path and a mapping, return the path, and the mapping's values by full key."""
+    key = "deepspeed.json"
+    match earlier.get(key), later.get(key):
+        case (str(path), dict(settings)) | (dict(settings), str(path)):
+            return {key: path, **dict(flatten(settings, f"{key}."))}
+    return {}
 
 
 def _read_for_stage(

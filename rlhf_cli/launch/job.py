@@ -62,7 +62,7 @@ def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = 
     for note in composed.notes:
         tell(with_stage(note))
     config = _checked(composed, run_dir, weights_needed)
-    for problem in request_warnings(config, composed.origin.given):
+    for problem in (*composed.ignored, *request_warnings(config, composed.origin.given)):
         if state_of(composed, run_dir) != "finished":  # its inputs may have been cleaned since
             notices.notify("ignored_option", str(problem))
     if (original := composed.origin.repeated) is not None:

@@ -5,13 +5,16 @@ from pathlib import Path
 
 import pytest
 import torch
+import yaml
 from safetensors.torch import load_file
 
-from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.choices import record_choices
+from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.hints.flags import explain
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.launch import job
 from rlhf_cli.plan.overrides import unset_options
 from rlhf_cli.runtime.engine import make_engine, param_groups
 from rlhf_cli.schema import STAGES, DeepspeedConfig, OptimConfig, flatten
@@ -40,7 +43,7 @@ def compose(content, line="deepspeed=ds.json", stage="sft"):
 
 
 @pytest.mark.parametrize(
-    ("line", "yaml"),
+    ("line", "text"),
     [
         ("deepspeed.json=ds.json", ""),
         ("deepspeed=zero3 deepspeed=./ds.json", ""),
@@ -52,8 +55,8 @@ def compose(content, line="deepspeed=ds.json", stage="sft"):
         ("vars.name=ds", "{vars: {name: other}, deepspeed: '${vars.name}.json'}"),
     ],
 )
-def test_the_file_replaces_the_group_and_binds_the_plan(line, yaml):
-    Path("mine.yaml").write_text(yaml)
+def test_the_file_replaces_the_group_and_binds_the_plan(line, text):
+    Path("mine.yaml").write_text(text)
     config = compose(ZERO, f"conf=mine.yaml {line}").config
     assert config.deepspeed.json == ZERO
     assert "deepspeed" not in unset_options(config)
@@ -65,6 +68,82 @@ def test_later_words_override_the_file():
         assert compose(ZERO, f"{naming} deepspeed=zero1").config.deepspeed.zero == {"stage": 1}
         changed = compose(ZERO, f"{naming} deepspeed.json.zero_optimization.stage=3").config.deepspeed
         assert changed.zero == ZERO["zero_optimization"] | {"stage": 3}
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "deepspeed=ds.json +deepspeed.json={steps_per_print:5}",
+        "deepspeed.json={steps_per_print:5} deepspeed=ds.json",
+        "deepspeed=ds.json deepspeed={json:{steps_per_print:5}}",
+        "conf=mine.yaml deepspeed=ds.json",
+    ],
+)
+def test_own_settings_are_merged_with_the_file(line):
+    Path("mine.yaml").write_text("deepspeed.json.steps_per_print: 5")
+    composed = compose(ZERO | {"steps_per_print": 9}, line)
+    assert composed.config.deepspeed.json == ZERO | {"steps_per_print": 5}
+    assert "steps_per_print=9" in str(composed.ignored)
+
+
+def test_the_file_replaces_a_choice_that_the_user_wrote():
+    Path("deepspeed").mkdir()
+    Path("deepspeed/mine.yaml").write_text("json: {zero_optimization: {stage: 1}}")
+    composed = compose(ZERO, "--config-dir=. deepspeed=mine deepspeed=ds.json")
+    assert (composed.config.deepspeed.json, composed.ignored) == (ZERO, ())
+
+
+def test_an_own_warmup_ratio_replaces_the_warmup_steps_of_the_file():
+    content = {"scheduler": {"type": "WarmupLR", "params": {"warmup_num_steps": 1000}}}
+    composed = compose(content, "deepspeed=ds.json optim.warmup_ratio=0.01")
+    assert composed.config.optim == compose({}, "optim.schedule=constant optim.warmup_ratio=0.01").config.optim
+    assert "warmup_steps=1000" in str(composed.ignored)
+
+
+def store(composed):
+    """Leave what a start of the run `run` stores about its request."""
+    is_new = not Path("run").exists()
+    Path("run/checkpoints/step_00000001").mkdir(parents=True, exist_ok=True)
+    Path("run/config.yaml").write_text(yaml.safe_dump(json.loads(json.dumps(composed.values))))
+    record_choices(Path("run"), composed.origin, is_new)
+
+
+@pytest.mark.parametrize("line", ["deepspeed=ds.json", "deepspeed=zero1 deepspeed=ds.json"])
+def test_a_run_returns_from_a_file_to_its_first_group(line):
+    first = compose(ZERO, "run_dir=run deepspeed=zero1 optim.lr=0.5")
+    store(first)
+    store(compose(ZERO, f"run_dir=run {line}"))
+    assert compose(ZERO, "run_dir=run deepspeed=zero1").values == first.values
+
+
+def test_the_file_overrides_the_config_of_a_repeated_run():
+    store(compose({}, "deepspeed=zero3"))
+    config = compose(ZERO | {"gradient_clipping": 0.7}, "conf=run/config.yaml deepspeed=ds.json").config
+    assert (config.optim.max_grad_norm, config.deepspeed.json) == (0.7, ZERO)
+
+
+def test_a_path_that_a_program_assigns_is_referred_to_compose():
+    source = compose(ZERO, "")
+    source.config.deepspeed.json = "ds.json"
+    with pytest.raises(ConfigError, match=r"deepspeed\.json=ds\.json.*compose\(\)"):
+        compose_edited("sft", source.config, source)
+
+
+def test_a_stage_without_deepspeed_names_the_stage_that_has_it():
+    Path("mine.yaml").write_text("stages: {sft: {}, score: {}}")
+    with pytest.raises(ConfigError, match=r"stages\.sft\.deepspeed=ds\.json"):
+        compose(ZERO, "conf=mine.yaml deepspeed=ds.json", "score")
+
+
+def test_a_setting_that_is_not_applied_is_a_warning(tmp_path, monkeypatch):
+    seen = []
+    monkeypatch.setattr(job.notices, "notify", lambda code, text: seen.append((code, "loss_scale" in text)))
+    monkeypatch.setattr(job, "start", lambda *arguments: None)
+    options = words(write_dialogues(tmp_path / "rows.jsonl"))
+    composed = compose({"fp16": {"loss_scale": 128}}, " ".join([*options, "deepspeed=ds.json"]))
+    job.run_composed(composed)
+    job.run_composed(compose_edited("sft", composed.config, composed))
+    assert seen == [("ignored_option", True)] * 2
 
 
 def test_the_flag_of_transformers_is_answered_with_the_file():
@@ -97,7 +176,7 @@ def test_numbers_become_options_and_auto_changes_nothing(content, expected):
     defaults = dict(flatten(compose_stage("sft", ["deepspeed=zero0"]).values))
     changed = {key: value for key, value in flatten(composed.values) if value != defaults[key]}
     assert changed == expected | {"deepspeed.name": "file"}
-    assert "not applied" not in str(composed.notes)
+    assert not composed.ignored
 
 
 def test_other_names_of_zero_settings_reach_the_plan():
@@ -117,9 +196,9 @@ def test_every_setting_that_is_not_applied_is_named():
     }
     composed = compose(content, "optim.lr=0.1 deepspeed=ds.json", "grpo")
     assert (composed.config.optim.lr, composed.config.deepspeed.zero) == (0.1, {"stage": 1})
-    notes = " ".join(note for note in composed.notes if "not applied" in note)
+    warnings = " ".join(composed.ignored)
     names = "overlap_comm offload_param warmup_type lr=0.5 loss_scale batch_size=12 accumulation_steps gradient_cliping"
-    assert [name for name in names.split() if name not in notes] == []
+    assert [name for name in names.split() if name not in warnings] == []
 
 
 @pytest.mark.parametrize(
