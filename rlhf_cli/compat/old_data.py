@@ -12,11 +12,21 @@ from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record
+from rlhf_cli.data.prepare.tokenized import TextFirst
 from rlhf_cli.errors import DataError
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import PromptDataConfig
+from rlhf_cli.schema.data import TextDataConfig
 
 COUNTS = {"kept": "rows", "sequences": "sequences", "tokens": "tokens", "trained_tokens": "trained tokens"}
+
+
+def with_text_first(data: Any) -> Any:
+    """Return the data options for a run from before 0.7.0, which read a row's text even beside ids with a loss mask."""
+    if not isinstance(data, TextDataConfig) or data.format != "auto":
+        return data
+    automatic: Any = TextFirst(data.format)
+    return replace(data, format=automatic)
 
 
 def original_entry(run_dir: Path, record: Record | None, data: Any) -> Path | None:

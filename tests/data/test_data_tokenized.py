@@ -1,12 +1,15 @@
 """Rows of token ids: their tokens and masks, their rejections, and the loss of SFT against transformers."""
 
 import random
+import shutil
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 import torch
 
 from rlhf_cli import schema
+from rlhf_cli.compat.old_data import with_text_first
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text, train_texts
@@ -14,9 +17,10 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.plan.supervised import first_example
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 from tests.support.ppo_models import write_policy_run
-from tests.support.stage_cases import words, words_from, write_rows
+from tests.support.stage_cases import run_sft, words, words_from, write_rows
 from tests.support.tiny_models import tiny_model
 
 RUN = "tests.support.stage_cases:run_sft"
@@ -44,7 +48,9 @@ def signed(rows):
     [
         ({}, {}, [[-5, 6, 7, 8]]),
         ({"labels": [5, -100, 7, -100]}, {}, [[-5, -6, 7, -8]]),
-        ({"labels": [5, -100, 7, -100], "completion_mask": [0, 0, 0, 1]}, {}, [[-5, -6, 7, -8]]),
+        ({"labels": [5, -100, 7, -100], "completion_mask": [0, 1, 1, 1]}, {}, [[-5, -6, 7, -8]]),
+        ({"labels": IDS, "completion_mask": [0, 0, 0, 1]}, {}, [[-5, -6, -7, 8]]),
+        ({"labels": [-100, -100, 7, 8], "loss_mask": [0, 0, 1, 1]}, {}, [[-5, -6, 7, 8]]),
         ({"labels": None, "completion_mask": [0, 0, 1, 1], "assistant_masks": [0, 1, 1, 0]}, {}, [[-5, -6, 7, -8]]),
         ({"labels": IDS, "attention_mask": [0, 1, 1, 0]}, {}, [[-6, 7]]),
         ({"input_ids": [IDS], "attention_mask": [[True, True, True, False]]}, {}, [[-5, 6, 7]]),
@@ -81,6 +87,7 @@ def test_tokens_and_masks(prepare, columns, options, expected):
         ({"seq_lengths": [2, 3]}, "'seq_lengths'"),
         ({"position_ids": [0, 1, 9, 10]}, "'position_ids'"),
         ({"loss_mask": [0, 0, 1, 1]}, "data.columns.completion_mask=loss_mask"),
+        ({"labels": IDS, "loss_mask": [0, 0, 1, 1]}, "data.columns.completion_mask=loss_mask"),
         ({"pixel_values": [0.5]}, "images"),
     ],
 )
@@ -91,7 +98,7 @@ def test_a_bad_row_is_named_or_skipped(prepare, columns, problem):
     assert len(prepare(rows, on_bad_row="skip").train) == 1
 
 
-def test_ids_take_precedence_over_their_text_and_are_shown_decoded(prepare):
+def test_masked_ids_take_precedence_over_their_text_and_are_shown_decoded(prepare):
     prompt = TOKENIZER.encode("Q: What is a floor?")
     response = TOKENIZER.encode(" It is the lower side")
     row = {"text": TEXT, "input_ids": prompt + response, "labels": [-100] * len(prompt) + response}
@@ -103,22 +110,68 @@ def test_ids_take_precedence_over_their_text_and_are_shown_decoded(prepare):
     assert signed(prepare([row], format="text_only").train) == signed(prepare([TEXT]).train)
 
 
+@pytest.mark.parametrize(
+    ("row", "options"),
+    [
+        ({"prompt": TEXT, "response": "Yes"}, {}),
+        ({"prompt": TEXT, "response": "Yes"}, {"loss_on": "completion"}),
+        ({"prompt": TEXT, "chosen": "Yes", "rejected": "No"}, {}),
+        ({"text": TEXT * 3}, {}),
+    ],
+)
+def test_text_takes_precedence_over_ids_without_a_mask(prepare, row, options):
+    prepared = prepare([row | {"input_ids": TOKENIZER.encode(TEXT)}], **options)
+    assert signed(prepared.train) == signed(prepare([row], **options).train)
+    assert prepared.info[0]["other_columns"] == ["input_ids"]
+
+
+def test_unusable_labels_beside_text_name_the_format_of_the_text(prepare):
+    with pytest.raises(DataError, match=r"'labels'.*data\.format=text2text"):
+        prepare([{"prompt": TEXT, "response": "Yes", "input_ids": IDS, "labels": [9]}])
+
+
+@pytest.mark.parametrize("column", ["label", "kto_tag"])
+def test_undesirable_responses_are_skipped(prepare, column):
+    rows = [{"input_ids": [5, 6], column: True}, {"input_ids": [5, 7], column: False}]
+    prepared = prepare(rows)
+    assert signed(prepared.train) == [[-5, 6]]
+    assert not prepared.info[0].get("other_columns")
+
+
+def test_a_label_of_zero_needs_a_decision(prepare):
+    rows = [{"input_ids": IDS, "label": 0}]
+    with pytest.raises(DataError, match=r"kto_tag=label.*format=tokenized"):
+        prepare(rows)
+    assert len(prepare(rows, format="tokenized").train) == 1
+
+
+@pytest.mark.parametrize(
+    ("rows", "line"),
+    [
+        ([{"text": TEXT}, {"text": TEXT, "input_ids": IDS, "labels": IDS}], 2),
+        ([{"input_ids": IDS, "labels": IDS}, {"input_ids": IDS}], 2),
+        ([{"input_ids": IDS}, {"input_ids": IDS, "labels": IDS}], 1),
+    ],
+)
+def test_a_mask_in_only_some_rows_is_reported(prepare, rows, line):
+    (warning,) = prepare(rows * 2).info[0]["warnings"]
+    assert f"a.jsonl:{line}: " in warning
+
+
 def test_the_ids_of_another_tokenizer_are_trained_only_on_request(prepare):
     ids = sentencepiece_like().encode(TEXT)
     row = {"text": TEXT, "input_ids": ids}
-    prepared = prepare([row])
-    assert signed(prepared.train) == signed(prepare([TEXT]).train)
-    assert "another tokenizer" in prepared.info[0]["warnings"][0]
-    with pytest.raises(DataError, match="another tokenizer"):
-        prepare([row | {"labels": ids}])
+    for rejected in (row | {"labels": ids}, {"prompt": TEXT, "input_ids": ids}):
+        with pytest.raises(DataError, match="another tokenizer"):
+            prepare([rejected])
     assert prepare([row], format="tokenized").train.input_ids.tolist() == ids
 
 
 def test_trained_prompts_and_padding_are_reported(prepare):
     ids = TOKENIZER.encode(TEXT)
-    row = {"prompt": TEXT[:16], "response": TEXT[16:], "input_ids": ids + [TOKENIZER.pad_token_id] * 3}
+    row = {"prompt": TEXT[:16], "input_ids": ids + [TOKENIZER.pad_token_id] * 3}
     prompts, padding = prepare([row]).info[0]["warnings"]
-    assert "data.format=text2text" in prompts
+    assert "labels" in prompts
     assert "attention_mask" in padding
     assert "warnings" not in prepare([row | {"labels": ids + [-100] * 3}]).info[0]
     with pytest.raises(DataError, match="loss_on=completion"):
@@ -168,3 +221,45 @@ def test_the_loss_equals_that_of_transformers(train, tmp_path, packing, num_rank
     run_dir = train("run", words_from(write_policy_run(tmp_path / "policy", model), options), num_ranks)
     for name in ("loss", "eval_loss"):
         assert next(line[name] for line in read_metrics(run_dir) if name in line) == pytest.approx(expected, abs=1e-5)
+
+
+def test_earlier_runs_share_the_digest_but_not_the_cache_entry(tmp_path):
+    ids = TOKENIZER.encode(TEXT)
+    keys = data_keys(tmp_path, [{"text": TEXT, "input_ids": ids, "labels": ids}])
+    data = schema.DataConfig(cache_dir=str(tmp_path / "cache"), **keys)
+    old, new = (
+        prepare_text(own, TOKENIZER, "digest", TEMPLATES["none"], print) for own in (with_text_first(data), data)
+    )
+    assert old.digest == new.digest
+    assert (old.info[0]["formats"], new.info[0]["formats"]) == (["text_only"], ["tokenized"])
+
+
+def run_without_ids(ranks, **case):
+    """Run SFT with the reader of release 0.6.0."""
+    with (
+        patch("rlhf_cli.data.prepare.examples.trains_on_ids", return_value=False),
+        patch("rlhf_cli.data.prepare.cache.READING", 4),
+    ):
+        run_sft(ranks, **case)
+
+
+def test_a_run_of_an_earlier_release_keeps_reading_text(run_on_ranks, tmp_path):
+    policy = write_policy_run(tmp_path / "policy")
+    rows = [{"text": "the king " * count, "input_ids": IDS, "labels": [9]} for count in range(1, 9)]
+    path = write_rows(tmp_path / "rows.jsonl", rows)
+    options = words(path, train__max_steps=2, train__save_every=1, eval__tax_path=path)
+    run_dir = tmp_path / "run"
+    case = {"run_dir": str(run_dir), "overrides": [*words_from(policy, options), f"data.cache_dir={tmp_path}/cache"]}
+
+    def results():
+        return [(key, line[key]) for line in read_metrics(run_dir) for key in ("loss", "alignment_tax") if key in line]
+
+    run_on_ranks(1, f"{__name__}:run_without_ids", **case)
+    expected = results()
+    update_manifest(run_dir, started_by="0.6.0")
+    for _ in range(2):  # the first resume records today's parser
+        shutil.rmtree(tmp_path / "cache")
+        shutil.rmtree(run_dir / "checkpoints/step_00000002")
+        run_on_ranks(1, RUN, **case)
+        assert results() == expected
+        assert not read_manifest(run_dir)["data_changes"]

@@ -207,7 +207,7 @@ def skip_reason(row: rows.ParsedRow) -> str | None:
 
 def _verdict_column(row: rows.ParsedRow) -> str | None:
     """The column that tells whether the response of a conversation is desirable, as in files for KTO."""
-    if not isinstance(row, rows.DialogueRow) or _is_generated(row):
+    if not isinstance(row, rows.DialogueRow | rows.TokenizedRow) or _is_generated(row):
         return None
     if parse_flag(row.columns.get(KTO_TAG)) is not None:
         return KTO_TAG
@@ -224,7 +224,9 @@ def refuse_misreadings(row: rows.ParsedRow) -> None:
     if not row.columns or _is_generated(row):
         return
     problem = None
-    if isinstance(row, rows.TextRow) and {"role", "parent_id"} <= row.columns.keys():
+    if isinstance(row, rows.TokenizedRow):
+        problem = _doubt_about_label(row, "tokenized")
+    elif isinstance(row, rows.TextRow) and {"role", "parent_id"} <= row.columns.keys():
         problem = (
             'is one message of a tree (as in OASST). Put each conversation into one row, {"messages": [...]}, or train'
             " on each message as plain text with data.format=text_only"
@@ -252,14 +254,19 @@ def unread_prompt(row: rows.TrainingRow) -> str | None:
     return None
 
 
-def _doubt_about_response(row: rows.DialogueRow) -> str | None:
-    others = row.columns
-    if _verdict_column(row) is None and parse_flag(others.get("label")) is False:
+def _doubt_about_label(row: rows.ParsedRow, format: str) -> str | None:
+    if _verdict_column(row) is None and parse_flag(row.columns.get("label")) is False:
         return (
             "'label' is 0, which may mark an undesirable response (as for KTO) or be a class. Skip such rows with"
-            f" data.columns.{KTO_TAG}=label, or train on all with data.format="
-            + ("text2text" if row.num_context else "conversation")
+            f" data.columns.{KTO_TAG}=label, or train on all with data.format={format}"
         )
+    return None
+
+
+def _doubt_about_response(row: rows.DialogueRow) -> str | None:
+    others = row.columns
+    if problem := _doubt_about_label(row, "text2text" if row.num_context else "conversation"):
+        return problem
     if not row.num_context:
         return None
     *_, question, answer = (message.content for message in row.messages)
@@ -315,10 +322,10 @@ def has_columns(values: Mapping[str, Any], name: str) -> bool:
 
 def other_columns(row: rows.Row, format: str, parsed: rows.ParsedRow) -> list[str]:
     """The columns of a row that are no part of what was read."""
-    read = {None if format == "conversation" else input_column(row.values)}
+    read = {None if format == "conversation" else input_column(row.values), _verdict_column(parsed)}
     if isinstance(parsed, rows.DialogueRow | rows.RankedRow | rows.PromptRow) or getattr(parsed, "prompt", None):
         tools, _ = template_inputs(parsed.columns, row.source)
-        read |= {TEMPLATE_ARGUMENTS, THINKING, _verdict_column(parsed)}
+        read |= {TEMPLATE_ARGUMENTS, THINKING}
         if tools or parsed.columns.get(TOOLS) in (None, "", "[]", []):
             read |= {TOOLS, "functions"}
     return [name for name in parsed.columns if name not in read]

@@ -17,7 +17,8 @@ IGNORED_LABEL = -100
 MASKS = ("completion_mask", "assistant_masks")
 LOSS_COLUMNS = ("labels", *MASKS)
 # Tools disagree on whether these are shifted by one token.
-OTHER_LOSS_COLUMNS = ("loss_mask", "loss_masks", "assistant_mask", "response_mask", "label_ids", "shift_labels")
+OTHER_MASKS = ("loss_mask", "loss_masks", "assistant_mask", "response_mask")
+OTHER_LOSS_COLUMNS = (*OTHER_MASKS, "label_ids", "shift_labels")
 COLUMNS = (INPUT_IDS, "attention_mask", "seq_lengths", "position_ids", *LOSS_COLUMNS)
 NUMPY_SCALAR = re.compile(r"np\.\w+\(([^()]*)\)")
 
@@ -52,25 +53,38 @@ def _attention_mask(fields: Fields, length: int) -> np.ndarray:
 
 
 def _loss_mask(fields: Fields, ids: np.ndarray, is_kept: np.ndarray) -> np.ndarray | None:
-    """Return the mask (T,) from `labels`, or else from all other masks together; None if the row has none."""
+    """Return the intersection (T,) of `labels` and all masks, or None if the row has none of them."""
+    masks = [_mask(fields, name, len(ids)) for name in MASKS if name in fields]
     if "labels" in fields:
-        labels = _integers(fields, "labels", len(ids))
-        trained: np.ndarray = labels != IGNORED_LABEL
-        if len(wrong := np.flatnonzero(trained & is_kept & (labels != ids))):
-            index = wrong[0]
-            detail = f"{labels[index]} instead of {ids[index]} at index {index}. A label is the unshifted id, or -100"
-            raise RowError(fields.source, "field 'labels' differs from 'input_ids'", detail)
-        return trained
-    if masks := [_mask(fields, name, len(ids)) for name in MASKS if name in fields]:
-        return np.asarray(np.all(masks, axis=0))
-    for name in fields.values:
-        if name in LOSS_COLUMNS:
-            raise RowError(fields.source, f"field {name!r} is null")
-        if name in OTHER_LOSS_COLUMNS:
-            meant = "labels" if "label" in name else "completion_mask"
-            advice = f"if it is not shifted against input_ids, set data.columns.{meant}={name}"
-            raise RowError(fields.source, f"field {name!r} would be ignored", advice)
-    return None
+        masks.append(_mask_of_labels(fields, ids, is_kept))
+    if not masks:
+        for name in fields.values:
+            if name in LOSS_COLUMNS:
+                raise RowError(fields.source, f"field {name!r} is null")
+            if name in OTHER_LOSS_COLUMNS:
+                raise _would_be_ignored(fields, name)
+        return None
+    trained = np.asarray(np.all(masks, axis=0))
+    for name in OTHER_MASKS:
+        if name in fields and (trained & is_kept & ~_mask(fields, name, len(ids))).any():
+            raise _would_be_ignored(fields, name)
+    return trained
+
+
+def _mask_of_labels(fields: Fields, ids: np.ndarray, is_kept: np.ndarray) -> np.ndarray:
+    labels = _integers(fields, "labels", len(ids))
+    trained: np.ndarray = labels != IGNORED_LABEL
+    if len(wrong := np.flatnonzero(trained & is_kept & (labels != ids))):
+        index = wrong[0]
+        detail = f"{labels[index]} instead of {ids[index]} at index {index}. A label is the unshifted id, or -100"
+        raise RowError(fields.source, "field 'labels' differs from 'input_ids'", detail)
+    return trained
+
+
+def _would_be_ignored(fields: Fields, name: str) -> RowError:
+    meant = "completion_mask" if name in OTHER_MASKS else "labels"
+    advice = f"if it is not shifted against input_ids, set data.columns.{meant}={name}"
+    return RowError(fields.source, f"field {name!r} would be ignored", advice)
 
 
 def _later_starts(fields: Fields, is_kept: np.ndarray) -> list[int]:

@@ -50,7 +50,8 @@ class Record(NamedTuple):
         """Whether two cache entries have the same inputs but for the date (see `cache.entry_path`)."""
         if self.entry is None or other.entry is None:
             return False
-        return self.entry != other.entry and self.entry.partition("-")[0] == other.entry.partition("-")[0]
+        differs = self.entry.split("-")[:-1] != other.entry.split("-")[:-1]
+        return differs and self.entry.partition("-")[0] == other.entry.partition("-")[0]
 
 
 def parser_version() -> str:

@@ -35,7 +35,7 @@ from rlhf_cli.data.prepare.examples import (
 from rlhf_cli.data.prepare.held_out import split_mixture
 from rlhf_cli.data.prepare.parallel import Tokenization, exceeds
 from rlhf_cli.data.prepare.summary import Report, nothing_left, report_mixture, report_stats
-from rlhf_cli.data.prepare.tokenized import TokenCheck
+from rlhf_cli.data.prepare.tokenized import TokenCheck, is_text_first, warn_of_unread_mask
 from rlhf_cli.data.read.sources import Source, eval_paths, open_eval_sources, open_sources, paths_of
 from rlhf_cli.data.render import tokenize
 from rlhf_cli.data.render.images import truncated
@@ -158,15 +158,16 @@ def text_examples(
         return rows.drop_reason(row, data.filters) or Example(source, (row,), sequences=list(row.sequences))
 
     def to_example(source: Source, row: rows.ParsedRow) -> Example | str:
-        if isinstance(row, rows.TokenizedRow):
-            return from_tokens(source, row)
         if data.format == "auto" and data.row_format is None:
             refuse_misreadings(row)
+            warn_of_unread_mask(source, row)
             # Not an error: a corpus may keep the prompts that its documents were generated from.
-            if isinstance(row, rows.TextRow) and (problem := unread_prompt(row)):
+            if type(row) is rows.TextRow and (problem := unread_prompt(row)):
                 source.warn(f"{source.path}: {problem}")
         if data.format != "text2text" and (reason := skip_reason(row)):
             return reason
+        if isinstance(row, rows.TokenizedRow):
+            return from_tokens(source, row)
         text = to_training(row)
         return rows.drop_reason(text, data.filters) or Example(source, (text,))
 
@@ -341,7 +342,7 @@ def _find_or_write(
                 info[name] = [source.as_info(trained=isinstance(data, DataConfig)) for source in side]
         return cache.require_entry(entry)
 
-    entry = cache.entry_path(data.cache_dir, content, template)
+    entry = _entry_path(data, content, template)
     if data.images == "ignore":
         return entry, load_or_write(entry), None
     # An entry without the mark may have been written with the images ignored.
@@ -359,8 +360,14 @@ def _find_or_write(
     content["images"] = survey.digest
     if survey.places:
         content["processor"] = images.require_processor(processor, ", ".join(paths_of(data.path))).digest
-    entry = cache.entry_path(data.cache_dir, content, template)
+    entry = _entry_path(data, content, template)
     return entry, load_or_write(entry, bool(survey.places)), survey
+
+
+def _entry_path(data: TrainingSourceConfig, content: dict[str, Any], template: Template) -> Path:
+    """Return the place of a cache entry. `TextFirst` is a variant of the parser, so it leaves the digest alone."""
+    entry = cache.entry_path(data.cache_dir, content, template)
+    return entry.with_name(f"{entry.name}_text") if is_text_first(data) else entry
 
 
 def write_tokens(

@@ -16,56 +16,77 @@ from rlhf_cli.data.parse.layouts import CONTENT_COLUMNS
 from rlhf_cli.data.parse.tokenized import has_loss_mask, parse_tokenized
 from rlhf_cli.data.read.sources import Source
 from rlhf_cli.data.render.tokenize import Encoder
-from rlhf_cli.data.rows import INPUT_IDS, NO_FILTERS, Row, RowError, TokenizedRow, half_character
+from rlhf_cli.data.rows import INPUT_IDS, NO_FILTERS, ParsedRow, Row, RowError, TokenizedRow, half_character
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema.data import TextDataConfig
+from rlhf_cli.schema.data import SourceConfig, TextDataConfig
 
 MATCHED_CHARS = 16  # too many for the ids of another tokenizer to spell by chance
+
+
+class TextFirst(str):
+    """A `data.format` of "auto" under which a row's text takes precedence over its ids, even if they have a mask."""
+
+
+def is_text_first(data: SourceConfig) -> bool:
+    row_format: str = data.format
+    return isinstance(row_format, TextFirst)
 
 
 def trains_on_ids(source: Source, first: Row, tokenizer: Any | None) -> bool:
     """Return whether a file is read as tokenized, given its first row.
 
-    Ids take precedence over text, unless they do not decode to that text.
+    If the row also has text that SFT can train on, its ids are used only if they have a loss mask.
 
     Args:
-        tokenizer: None if there is none yet, so that only a loss mask gives the ids precedence.
+        tokenizer: Checks the ids against the row's text; None if there is none yet.
 
     Raises:
-        DataError: The ids have a loss mask, but are those of another tokenizer.
+        DataError: The ids would be used, but are invalid or those of another tokenizer.
     """
     if not isinstance(source.data, TextDataConfig) or INPUT_IDS not in Fields(*first):
         return False
-    formats = [name for name in fitting_formats(first.values) if name != "prompts"]
-    if not formats:
-        return True
+    formats = fitting_formats(first.values)
+    text_formats = [name for name in formats if name != "prompts"]
     is_masked = has_loss_mask(first.values)
-    if not is_masked and ("labels" in first.values or "labelled" in formats):  # a dataset for classification
+    if text_formats and (not is_masked or is_text_first(source.data)):
         return False
-    if tokenizer is None:
-        return is_masked or len(formats) > 1
-    as_text = f"data.format={formats[-1]}"
-    if _decodes_to_own_text(first, tokenizer):
-        if not is_masked and formats != ["text_only"] and source.data.loss_on == "auto":
-            problem = "input_ids have no labels, so the prompts are trained too"
-            source.warn(f"{source.path}: {problem}; {as_text} reads the text and trains on the responses only")
-        return True
-    problem = f"{first.source}: input_ids do not decode to the row's text, so they may come from another tokenizer"
-    if is_masked:
-        raise DataError(
-            f"{problem}. Tokenize the data with this model's tokenizer, train on the text without the row's labels or"
-            f" masks ({as_text}), or on the ids as they are (data.format=tokenized)"
-        )
-    source.warn(f"{problem}. The text is read instead; data.format=tokenized reads the ids")
-    return False
+    if formats and tokenizer is not None:
+        _check_against_text(source, first, text_formats, tokenizer)
+    if formats and not is_masked and source.data.loss_on == "auto":
+        source.warn(f"{source.path}: input_ids have no labels or completion_mask, so the prompts are trained too")
+    return True
 
 
-def _decodes_to_own_text(row: Row, tokenizer: Any) -> bool:
-    """Return whether the ids share a passage with the text. They may be truncated, and may include a template."""
+def warn_of_unread_mask(source: Source, row: ParsedRow) -> None:
+    """Report a row that is read as text although it has ids with a loss mask."""
+    if row.columns.get(INPUT_IDS) is None or not has_loss_mask(row.columns):
+        return
+    reason = "the file's first row has none. Put the tokenized rows into a file of their own"
+    if is_text_first(source.data):
+        reason = "a release before 0.7.0 started this run. Start a new run to apply it"
+    source.warn(f"{row.source}: the text is read without the loss mask of input_ids, because {reason}", "unread mask")
+
+
+def _check_against_text(source: Source, row: Row, text_formats: list[str], tokenizer: Any) -> None:
+    """Raise DataError if the ids cannot stand for the row's text."""
+    as_text = (
+        f". To train on the text without the loss mask, set data.format={text_formats[-1]}" if text_formats else ""
+    )
     try:
         parsed = parse_tokenized(Fields(*row))
-    except RowError:  # it is reported when the row is read
-        return True
+    except RowError as error:
+        if text_formats and source.data.on_bad_row == "error":
+            raise DataError(f"{error}{as_text}") from None
+        return  # it is reported when the row is read
+    if not _decodes_to_own_text(row, parsed, tokenizer):
+        raise DataError(
+            f"{row.source}: input_ids do not decode to the row's text, so they may come from another tokenizer. Use"
+            f" this model's tokenizer, or train on the ids as they are with data.format=tokenized{as_text}"
+        )
+
+
+def _decodes_to_own_text(row: Row, parsed: TokenizedRow, tokenizer: Any) -> bool:
+    """Return whether the ids share a passage with the text. They may be truncated, and may include a template."""
     ids = [token for tokens in parsed.sequences for token in tokens.input_ids.tolist()]
     if not set(ids) <= set(tokenizer.get_vocab().values()):
         return False
@@ -99,6 +120,7 @@ class TokenCheck:
         self._data = data
         self._tokenizer = encoder.tokenizer
         self._processor = encoder.processor
+        self._first_places: dict[int, dict[bool, str]] = {}  # by source, of a row with and one without a mask
 
     @cached_property
     def _last_id(self) -> int:
@@ -109,6 +131,8 @@ class TokenCheck:
         loss_on = self._data.loss_on
         if loss_on == "completion" and not row.has_mask:
             raise DataError(f"{row.source}: data.loss_on=completion needs labels or a completion_mask beside input_ids")
+        if loss_on == "auto":
+            self._warn_of_missing_mask(source, row)
         sequences = []
         for ids, mask in row.sequences:
             self._check_ids(ids, row.source)
@@ -120,6 +144,13 @@ class TokenCheck:
             texts = (self._tokenizer.decode(ids.tolist(), skip_special_tokens=True) for ids, _ in sequences)
             row = replace(row, text="\n".join(texts))
         return replace(row, sequences=tuple(sequences))
+
+    def _warn_of_missing_mask(self, source: Source, row: TokenizedRow) -> None:
+        places = self._first_places.setdefault(source.number, {})
+        places.setdefault(row.has_mask, row.source)
+        if len(places) > 1:
+            problem = f"has no loss mask, unlike {places[True]}, so all its tokens are trained"
+            source.warn(f"{places[False]}: {problem}; give every row labels or a completion_mask")
 
     def _check_ids(self, ids: np.ndarray, place: str) -> None:
         if len(unknown := ids[(ids < 0) | (ids > self._last_id)]):

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.artifacts import find
+from rlhf_cli.compat.old_data import with_text_first
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.feedback import prepare_feedback
@@ -167,6 +168,8 @@ def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: 
     def prepare(options: TokenSourceConfig, entry: Path | None) -> Any:
         return prepare_rows(options, bundle, run.say if run.ranks.is_main else print, entry)
 
+    if broadcast_object(started_before(run.run_dir, "0.7.0")):
+        data = with_text_first(data)
     if role is not None:
         return load_on_all_ranks(run, role, data, prepare)
     with local_first(run.ranks):
