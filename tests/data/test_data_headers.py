@@ -12,7 +12,7 @@ TITLES = [
     [["Survey", "Spring"], []],
     [["Exported", "2024-03-01", "Version", "2"]],
     [["Tree survey"], ["Site:", "North"], ["Rows:", "2"], []],
-    [["Sample", "12"], ["Site", "North"], []],
+    [["Survey", "Spring", "Draft"]],
     [["", "Tree survey,\nspring", "Draft 2"]],
 ]
 
@@ -26,13 +26,19 @@ def as_rows(table):
     return [dict(zip(table[0], row, strict=True)) for row in table[1:] if row]
 
 
-@pytest.mark.parametrize("names", ["prompt response id", "prompt target id", "problem solution level"])
+@pytest.mark.parametrize("names", ["prompt response id", "No. prompt target", "problem solution level"])
 @pytest.mark.parametrize("titles", TITLES)
 def test_titles_may_fill_several_cells(tmp_path, suffix, names, titles):
     table = [names.split(), ["Tree?", "Oak", "1"], ["Fern?", "No", "2"]]
     rows, warnings = read(tmp_path / f"a{suffix}", [*titles, *table])
     assert rows == as_rows(table)
     assert "title" in warnings
+
+
+@pytest.mark.parametrize("entry", [["Query", "all tickets"], ["Sample", "12"]])
+def test_metadata_below_a_title_may_have_a_known_name(tmp_path, suffix, entry):
+    table = [["prompt", "response"], ["Tree?", "Oak"]]
+    assert read(tmp_path / f"a{suffix}", [["Export"], entry, ["Date", "2024"], *table])[0] == as_rows(table)
 
 
 def test_a_title_may_be_wider_than_the_table(tmp_path, suffix):
@@ -46,7 +52,7 @@ def test_a_title_may_be_wider_than_the_table(tmp_path, suffix):
         [["prompt", "kind"], ["Tree", "question"], ["input", "output"]],
         [["prompt", "kind"], [], ["Tree", "question"], ["Oak", "noun"]],
         [["prompt", "kind"], ["question", "problem"], ["Oak", "noun"]],
-        [["Spoken words", "kind"], ["Which tree", "question"], ["Oak", "answer"]],
+        [["prompt", "kind", "tone"], ["A", "b", "c"], [], ["Great film", "question", "positive"], ["B", "b", "c"]],
         [["text"], ["A table:\n\nquestion,answer,label\na,b,c"], ["label"]],
         [["prompt", "response"], ["Read:\n\nquestion,answer,label\na,b,c", "Done"]],
     ],
