@@ -130,6 +130,25 @@ def test_a_response_may_be_a_conversation_in_json(tmp_path, suffix):
     assert row.messages[-1].content == json.dumps(CHAT)
 
 
+QUOTED = json.dumps(CHAT)
+ACCOUNTS = json.dumps([{"role": "admin", "value": "a"}, {"role": "user", "value": "b"}])
+
+
+@pytest.mark.parametrize(
+    ("suffix", "stage", "row"),
+    [
+        ("csv", "sft", {"instruction": "Summarize", "input": QUOTED, "output": "Trees"}),
+        ("parquet", "prompts", {"instruction": "Summarize", "input": QUOTED}),
+        ("parquet", "rm", {"prompt": "Write a chat.", "chosen": QUOTED, "rejected": "No"}),
+        ("parquet", "rm", {"prompt": "Write a chat.", "chosen": QUOTED, "rejected": QUOTED[:-3] + "..."}),
+        ("parquet", "sft", {"prompt": QUOTED, "response": "safe"}),
+        ("csv", "sft", {"prompt": "List the accounts.", "response": ACCOUNTS}),
+    ],
+)
+def test_json_inside_one_turn_stays_text(tmp_path, suffix, stage, row):
+    assert tokens(stage, save(tmp_path / f"a.{suffix}", [row])) == tokens(stage, save(tmp_path / "a.jsonl", [row]))
+
+
 def test_rewards_get_the_text_of_a_cell_with_messages(tmp_path):
     (row,) = read(save(tmp_path / "a.csv", [{"prompt": ASKED, "chosen_response": GOOD}]))
     assert (row.columns["chosen_response"], row.columns.row["prompt"]) == (str(GOOD), str(ASKED))

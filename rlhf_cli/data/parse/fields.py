@@ -42,6 +42,7 @@ MESSAGE_FIELDS = ("prompt", "response", "chosen", "rejected", "messages")
 # Anthropic's raw HH layout: "\n\nHuman: ...\n\nAssistant: ..." (arXiv 2204.05862)
 HH_TURN = re.compile(r"\n\n(Human|Assistant):")
 HH_ROLES = {"Human": "user", "Assistant": "assistant"}
+OMITTED_MESSAGES = re.compile(r"\}'?\s+\.\.\.\s+'?\{")
 SPREADSHEET_ERRORS = {"#N/A", "#NAME?", "#VALUE!", "#REF!", "#DIV/0!", "#NUM!", "#NULL!", "#SPILL!"}
 THINKING = "enable_thinking"  # a template argument that some datasets have as a column
 TOOL_KEYS = {"name", "function"}
@@ -118,7 +119,9 @@ class Fields(rows.Row):
         if isinstance(value, str):
             if len(value) < 12 and value.strip() in SPREADSHEET_ERRORS and self.is_in_table:
                 raise self._wrong(name, "a spreadsheet error", value)
-            if name == "messages" or (name in MESSAGE_FIELDS and self.storage != "plain"):
+            # In a Parquet row of plain text, invalid JSON is text too, unless NumPy shortened it.
+            may_be_list = OMITTED_MESSAGES.search(value) if self.storage == "arrow" else self.storage != "plain"
+            if name == "messages" or (name in MESSAGE_FIELDS and may_be_list):
                 messages = messages_in(value, column, self.source, may_be_text=name != "messages")
                 if messages and (name == "messages" or self.is_in_table):  # see `with_nested_values` for Parquet
                     value = messages

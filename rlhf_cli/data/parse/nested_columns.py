@@ -6,10 +6,12 @@ from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
-from rlhf_cli.data.parse.fields import ALIASES, are_ranked, find_column
+from rlhf_cli.data.parse.fields import ALIASES, are_ranked, find_column, input_column
 from rlhf_cli.data.parse.literals import LostContent, parse_literal, without_nulls
 from rlhf_cli.data.parse.nested_text import are_messages, messages_in, nested_value, role_of, unreadable_list
 from rlhf_cli.data.rows import TOOLS, Row, RowError
+
+SIDE_COLUMNS = {*ALIASES["chosen"], *ALIASES["rejected"], "chosen_response", "rejected_response"}
 
 Values = dict[str, Any]
 
@@ -24,6 +26,7 @@ def with_nested_values(row: Row, columns: Collection[str], reads_rankings: bool)
     texts = {column: value for column, value in row.values.items() if _is_bracketed(value)}
     if not texts:
         return row
+    texts.pop(input_column(row.values) or "", None)  # it becomes part of the question's text
     found = _conversations(row, {column: text for column, text in texts.items() if column in columns})
     if reads_rankings:
         found |= _ranking(row, {column: text for column, text in texts.items() if column not in found})
@@ -43,16 +46,29 @@ def _conversations(row: Row, texts: dict[str, str]) -> Values:
     for column, text in texts.items():
         with suppress(RowError, ValueError):
             if messages := messages_in(text, column, row.source, column not in ALIASES["messages"]):
-                # A response that is a whole conversation answers a prompt that asks for one as JSON.
-                if row.storage == "table" or column not in ALIASES["response"] or role_of(messages[0]) == "assistant":
-                    found[column] = messages
+                found[column] = messages
             elif text.lstrip().startswith("{") and isinstance(value := nested_value(text), dict):
                 is_whole = column in ALIASES["messages"] or not find_column(row.values, "prompt")
                 if is_whole and are_messages(value.get("messages")):
                     found[column] = value
                 elif are_messages([value]):
                     single[column] = value
+    if row.storage != "table":  # only a table has no other way to hold a list
+        plain = {column for column, value in row.values.items() if isinstance(value, str)} - {*found, *single}
+        found = {column: value for column, value in found.items() if not _is_quoted(column, value, plain)}
     return found | single if found else {}  # beside plain text, one object is a response in JSON
+
+
+def _is_quoted(column: str, messages: Any, plain_columns: set[str]) -> bool:
+    """Return whether a conversation is the text of one turn, as in a request to judge a chat or to write one."""
+    if not isinstance(messages, list):
+        return False
+    has_plain_side = not plain_columns.isdisjoint(SIDE_COLUMNS)
+    if column in ALIASES["prompt"]:
+        has_plain_response = has_plain_side or not plain_columns.isdisjoint(ALIASES["response"])
+        return has_plain_response and role_of(messages[-1]) == "assistant"
+    is_response = column in ALIASES["response"] or (column in SIDE_COLUMNS and has_plain_side)
+    return is_response and role_of(messages[0]) != "assistant"
 
 
 def _ranking(row: Row, texts: dict[str, str]) -> Values:

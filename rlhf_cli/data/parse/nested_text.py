@@ -78,7 +78,8 @@ def messages_in(text: str, column: str, source: str, may_be_text: bool) -> list[
         if may_be_text and not is_conversation_only and len(text) != EXCEL_CELL_CHARS:
             return None
         raise unreadable_list(text, column, source, error) from None
-    return found if are_messages(found) or not may_be_text else None
+    has_known_roles = are_messages(found) and all(map(role_of, filter(is_message, found)))
+    return found if has_known_roles or not may_be_text else None
 
 
 def unreadable_list(text: str, column: str, source: str, error: ValueError) -> RowError:
