@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 
+import numpy as np
 import pytest
 from transformers import AutoTokenizer
 
@@ -14,7 +15,9 @@ from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import write_json
 from rlhf_cli.run.data.record import _has_other_inputs, read_record
+from rlhf_cli.schema import PromptDataConfig
 from rlhf_cli.store.manifest import update_manifest
+from tests.support.conversations import ASKED, save
 from tests.support.rl_cases import Runs
 from tests.support.stage_cases import words, words_from, write_dialogues
 
@@ -86,11 +89,21 @@ def test_a_run_does_not_resume_on_changed_inputs(run_on_ranks, tmp_path, stage, 
     assert "its files, its tokenizer or its chat template" in error
 
 
-@pytest.mark.parametrize(("name", "is_changed"), [("a.csv", False), ("a.parquet", False), ("a.jsonl", True)])
-def test_prompts_that_an_earlier_release_misread_are_no_change_of_inputs(tmp_path, name, is_changed):
-    (tmp_path / name).write_text("the same")
-    old = Record(**RECORD | {"entry": "a-4", "sources": [{"path": str(tmp_path), "digest": DIGEST, "kept": 8}]})
-    assert _has_other_inputs(old, old._replace(digest="other", entry="b-5"), True, "train") == is_changed
+@pytest.mark.parametrize(
+    ("name", "prompt", "was_misread"),
+    [
+        ("a.csv", "Tree?", False),
+        ("a.parquet", "Tree?", False),
+        ("a.csv", json.dumps(ASKED), False),
+        ("a.jsonl", json.dumps(ASKED), False),
+        ("a.csv", str(np.array(ASKED * 2)), True),
+        ("a.parquet", json.dumps(ASKED), True),
+    ],
+)
+def test_only_misread_prompts_excuse_other_tokens(tmp_path, name, prompt, was_misread):
+    data = PromptDataConfig(path=str(save(tmp_path / name, [{"prompt": prompt, "id": 1}])))
+    old = Record(**RECORD | {"entry": "a-4", "sources": [{"path": data.path, "digest": DIGEST, "kept": 8}]})
+    assert _has_other_inputs(old, old._replace(digest="other", entry="b-5"), True, data) != was_misread
 
 
 @pytest.fixture

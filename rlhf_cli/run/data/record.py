@@ -15,17 +15,17 @@ from pathlib import Path
 from typing import Any, Literal
 
 from rlhf_cli.compat.old_data import changed_counts, open_original, original_entry, parse_leniently
+from rlhf_cli.compat.old_tables import has_misread_rows, report_changed_cells
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, parser_version
-from rlhf_cli.data.read.sources import local_files
-from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.files import write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import from_main, gather_objects, local_first
+from rlhf_cli.schema import RlConfig
 from rlhf_cli.store.layout import has_iterations
 from rlhf_cli.store.manifest import read_manifest, utc_now
 
@@ -67,6 +67,8 @@ def _load(
     elif record.has_current_parser:
         prepared, record = _load_unchanged(run, data, prepare, record, entry)
     elif record.has_comparable_digest:
+        if isinstance(run.config, RlConfig):
+            report_changed_cells(run.config, record)
         prepared, record = _load_comparable(run, data, prepare, record, entry)
     else:
         prepared, record = _migrate(run, data, prepare, record, entry)
@@ -100,7 +102,7 @@ def _load_comparable(
     except DataError:  # a new run would reject these files
         return _migrate(run, data, prepare, old, entry)
     new = _record_of(prepared, old.run_digest, old.options)
-    if _has_other_inputs(old, new, isinstance(prepared, PreparedPrompts), data.split):
+    if _has_other_inputs(old, new, isinstance(prepared, PreparedPrompts), data):
         raise _data_changed(run, _edited_files(old, new))
     is_same = new.digest == old.digest and not any(changed_counts(old, new)) and _entry_parts(old) == _entry_parts(new)
     if entry is not None or not is_same:  # DPO's cached reference belongs to the original entry
@@ -108,7 +110,7 @@ def _load_comparable(
     return prepared, new
 
 
-def _has_other_inputs(old: Record, new: Record, is_prompts: bool, split: str) -> bool:
+def _has_other_inputs(old: Record, new: Record, is_prompts: bool, data: Any) -> bool:
     """Whether files, options, tokenizer or template differ, rather than the parser or the date."""
     if new.digest == old.digest or not is_prompts:
         return new.digest != old.digest
@@ -116,18 +118,8 @@ def _has_other_inputs(old: Record, new: Record, is_prompts: bool, split: str) ->
     sources = list(zip(old.sources, new.sources, strict=False))
     if any(then.get("digest") != now["digest"] for then, now in sources):
         return True
-    if not all(_is_json_or_text(now["path"], split) for _, now in sources):
-        return False  # before 0.7.0, some conversations in tables and Parquet files were read as text
     has_same_rows = all(then.get("kept") == now["kept"] for then, now in sources)
-    return has_same_rows and _entry_parts(old)[:1] != _entry_parts(new)[:1]
-
-
-def _is_json_or_text(path: str, split: str) -> bool:
-    try:
-        files = local_files(path, split)
-    except DataError:  # evaluation data may lack the split
-        return False
-    return bool(files) and all(file_type(file) in (".json", ".jsonl", ".ndjson", ".txt") for file in files)
+    return has_same_rows and _entry_parts(old)[:1] != _entry_parts(new)[:1] and not has_misread_rows(data)
 
 
 def _entry_parts(record: Record) -> list[str]:
