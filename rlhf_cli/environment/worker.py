@@ -84,7 +84,7 @@ class EpisodeProcess:
         self.instance = self.factories[name]()
         self.tools |= {method: getattr(self.instance, method) for method in method_names(type(self.instance))}
         self.has_cells = CELLS in row
-        row = row_for(self.instance, row)
+        row = row_for(self.instance.reset, row)
         if _wants_seed(self.instance.reset) and row.get("seed") in (None, ""):
             row["seed"] = task_seed % 2**32
         observation = self._awaited(self.instance.reset(**row))

@@ -14,7 +14,7 @@ from rlhf_cli.data.read.image_sources import image_source, looks_like_image
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import DataError
 from rlhf_cli.reward.source import ScoredText, describe_text
-from rlhf_cli.user_code.cells import CELLS, ValueCell
+from rlhf_cli.user_code.cells import CELLS, Cell
 
 VERL_REFERENCE = "reward_model.ground_truth"
 # Final answers come before worked solutions.
@@ -160,9 +160,8 @@ def restored_columns(columns: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def as_text(value: Any) -> Any:
     """A number as a string (18.0 becomes "18"); any other value unchanged."""
-    if type(value) is ValueCell:
-        shown = as_text(value.lossless)
-        return shown if shown == value.text else value.chosen(shown, "as a reference")
+    if isinstance(value, Cell):
+        value = value.text if as_text(value.plain) == value.text else value.in_conflict("as a reference")
     if isinstance(value, float) and value.is_integer():
         return str(int(value))
     return str(value) if isinstance(value, int | float) else value

@@ -179,7 +179,7 @@ class Rewards:
         self.context.has_images = has_images
         for settings, source in zip(self.config.sources, self.sources, strict=True):
             if isinstance(source, HttpSource):
-                report_types(infos, source.who, gets_json=True)
+                report_types(infos, source.who)
             elif isinstance(source, FunctionSource):
                 report_types(infos, f"reward source {source.name!r}", source.takes_column)
             elif has_images and isinstance(source, ModelSource):

@@ -61,7 +61,9 @@ def test_every_kind_of_file_gives_the_same_rewards(tmp_path, suffix):
 
 
 def test_a_function_that_expects_text_gets_it(tmp_path):
-    assert score(tmp_path / "a.csv", "textual") == ([0, 1, 0], "")
+    rewards, warning = score(tmp_path / "a.csv", "textual")
+    assert rewards == [0, 1, 0]
+    assert ("'refuse'" in warning, "data.cell_types=text" in warning, "'id'" in warning) == (True, True, False)
     assert score(tmp_path / "a.csv", "textual", cell_types="text") == ([0, 1, 0], "")
     rewards, warning = score(tmp_path / "a.csv", "textual", cell_types="legacy")
     assert (rewards, "'refuse'" in warning) == ([0, 1, 0], True)
@@ -102,8 +104,8 @@ def test_a_spreadsheet_error_is_not_a_reference_answer(tmp_path):
 @pytest.mark.parametrize(("function", "reference"), [("typed", "reference"), ("verl", "refuse")])
 def test_a_column_with_a_conflict_is_named_in_the_closing_lines(tmp_path, function, reference):
     score(tmp_path / "a.xlsx", function, reference)
-    (notice,) = notices.affecting_result(notices.handler.notices)
-    assert "'refuse'" in notice.message
+    found = notices.affecting_result(notices.handler.notices)
+    assert {notice.kind.lifetime for notice in found if "'refuse'" in notice.message} == {notices.CHECK, notices.EVENT}
 
 
 def test_the_types_that_a_server_gets_are_reported(tmp_path):
@@ -111,6 +113,10 @@ def test_the_types_that_a_server_gets_are_reported(tmp_path):
     lines = record_notices()
     rewards.expect_data(prompts(tmp_path, ["4", "5"]).info)
     assert "'x' as numbers." in lines[0]
+
+
+def test_numbers_among_words_are_reported(tmp_path):
+    assert "not as numbers" in prompts(tmp_path, ["4", "ten"]).info[0]["cell_types"]["x"]
 
 
 def test_a_list_that_nothing_reads_is_not_parsed(tmp_path, monkeypatch):

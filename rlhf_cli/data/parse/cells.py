@@ -1,7 +1,7 @@
 """Give the extra columns of a CSV file or a workbook the types that they would have in JSON (`data.cell_types`).
 
-A column has one type in result files and in requests to servers. Under `auto`, a row also keeps the text of its
-numbers, booleans and empty cells, from which Python code gets cells that do not depend on other rows.
+A column has one type, which all its cells decide together. Under `auto`, a row also keeps the text of its
+numbers, booleans and empty cells, from which Python code gets cells that act as both.
 """
 
 from __future__ import annotations
@@ -31,7 +31,6 @@ TEXT = "text"
 TEXT_BOOLEANS = "text, in which 'False' is truthy"
 DOUBTFUL = "text, not as numbers or lists"
 MIXED = "types that differ between its files"
-IN_JSON = " in JSON"  # follows the type of a column whose cells Python code gets as both text and values
 
 
 def read_cell(cell: str, parses_lists: bool = True) -> tuple[str | None, Any]:
@@ -59,20 +58,20 @@ def column_types(table: Iterable[rows.Row | rows.RowError], mode: str) -> dict[s
         for name, cell in row.values.items() if isinstance(row, rows.Row) else ():
             found = kinds[_key(name)]
             found.add(read_cell(str(cell), parses_lists=mode == "typed" and found <= {JSON, None})[0])
-    types = {}
-    for name, found in kinds.items():
-        found.discard(None)
-        is_typed = mode == "typed" or (mode == "auto" and name not in REFERENCES and not found & {DECIMALS, JSON})
-        found = {NUMBERS if kind == DECIMALS else kind for kind in found}
-        if is_typed and found in ({BOOLEANS}, {NUMBERS}, {JSON}):
-            types[name] = str(next(iter(found)))
-        elif BOOLEANS in found:
-            types[name] = TEXT_BOOLEANS
-        elif found and TEXT not in found and mode != "legacy":
-            types[name] = DOUBTFUL
-        if name in types and mode == "auto" and name not in REFERENCES and found & {BOOLEANS, NUMBERS}:
-            types[name] += IN_JSON
-    return types
+    return {name: kind for name, found in kinds.items() if (kind := _column_type(name, found, mode))}
+
+
+def _column_type(name: str, found: set[str | None], mode: str) -> str | None:
+    found.discard(None)
+    has_cells = mode == "auto" and name not in REFERENCES
+    is_typed = mode == "typed" or (has_cells and not found & {DECIMALS, JSON})
+    found = {NUMBERS if kind == DECIMALS else kind for kind in found}
+    if is_typed and found in ({BOOLEANS}, {NUMBERS}, {JSON}):
+        return found.pop()
+    if BOOLEANS in found:
+        return TEXT_BOOLEANS
+    lacks_words = bool(found) and TEXT not in found and mode != "legacy"
+    return DOUBTFUL if lacks_words or (has_cells and NUMBERS in found) else None
 
 
 def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: dict[str, str]) -> rows.ParsedRow:
@@ -89,9 +88,9 @@ def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: d
         if mode == "auto" and _key(name) not in REFERENCES and _is_scalar(cell):
             texts["label" if is_labelled and name == label_or_answer else name] = cell
         kind = types.get(_key(name), "")
-        is_converted = kind.removesuffix(IN_JSON) in (BOOLEANS, NUMBERS, JSON)
+        is_converted = kind in (BOOLEANS, NUMBERS, JSON)
         if kind and not (is_converted and mode == "typed"):
-            seen[name] = _joined(seen.get(name, kind), kind)
+            seen[name] = kind if seen.get(name, kind) == kind else MIXED
         if is_converted:
             original[name] = read_cell(original[name])[1]
             if name in columns:
@@ -103,12 +102,6 @@ def with_types(row: rows.ParsedRow, types: Mapping[str, str], mode: str, seen: d
 
 def _is_scalar(cell: str) -> bool:
     return read_cell(cell, parses_lists=False)[0] in (None, BOOLEANS, NUMBERS, DECIMALS)
-
-
-def _joined(one: str, other: str) -> str:
-    if one == other:
-        return one
-    return MIXED + IN_JSON if one.endswith(IN_JSON) and other.endswith(IN_JSON) else MIXED
 
 
 def with_stored_cells(row: rows.ParsedRow, data: SourceConfig) -> rows.ParsedRow:
@@ -150,18 +143,15 @@ def spreadsheet_errors(row: rows.ParsedRow, mode: str) -> Iterator[tuple[str, st
             yield name, f"{error}. If a reward reads this column, correct or remove such rows"
 
 
-def report_types(
-    infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[str], bool] = bool, gets_json: bool = False
-) -> None:
+def report_types(infos: Iterable[Mapping[str, Any]], who: str, takes: Callable[[str], bool] = bool) -> None:
     """Warn of the columns that user code `takes` from tables, since the types that it expects cannot be known."""
     for info in infos:
-        taken = {name: kind for name, kind in info.get("cell_types", {}).items() if takes(name)}
-        if kinds := {name: kind for name, kind in taken.items() if gets_json or not kind.endswith(IN_JSON)}:
-            columns = [f"{name!r} as {kind.removesuffix(IN_JSON)}" for name, kind in kinds.items()]
+        if kinds := {name: kind for name, kind in info.get("cell_types", {}).items() if takes(name)}:
+            columns = [f"{name!r} as {kind}" for name, kind in kinds.items()]
             notify(
                 "suspect_data" if set(kinds.values()) == {DOUBTFUL} else "cell_types",
                 f"{info['path']}: a table's cells have no types, and {who} gets {'; '.join(columns)}. If the code"
-                ' expects text, as in x == "True", set data.cell_types=text. If it expects typed values, set'
+                " expects text, set data.cell_types=text. If it expects typed values, set"
                 " data.cell_types=typed, and give each column one kind of value",
             )
 

@@ -3,77 +3,113 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
+from functools import cached_property
+from types import CodeType
 from typing import Any
 
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.user_code.cells import CELLS, Cell, CellList, ValueCell, as_value, map_cells, take_conflicts, with_cells
+from rlhf_cli.user_code.cell_uses import needs_plain_booleans
+from rlhf_cli.user_code.cells import (
+    CELLS,
+    BooleanCell,
+    Cell,
+    as_value,
+    make_cell,
+    map_cells,
+    take_conflicts,
+    with_cells,
+)
 
 Call = Callable[[Sequence[ScoredText]], Any]
-Convert = Callable[[Cell], Any]
 
 
-def call_with_cells(call: Call, texts: Sequence[ScoredText], convert: Convert, takes: Callable[[str], bool]) -> Any:
-    """Return the result of the call, and warn once of each column in which text and value conflict.
+class CellCaller:
+    """Passes cells in their column's type, and as text once the function has shown that it needs strings.
 
     Args:
         takes: Tells whether the function gets a column.
     """
-    if not any(CELLS in original_row(text.columns) for text in texts):
-        return call(texts)
-    try:
-        result = _call_until_accepted(call, texts, convert, takes)
-    except RunFailed as error:
-        taken = {name for text in texts for name in original_row(text.columns).get(CELLS, ()) if takes(name)}
-        if not taken or not isinstance(error.__cause__, TypeError | ValueError | AttributeError):
-            raise
-        advice = f"If the cause is the type of a table's cell ({', '.join(sorted(taken))}), set data.cell_types"
-        raise type(error)(f"{error}. {advice}") from error.__cause__
-    finally:
-        conflicts = take_conflicts()
-    for column, warning in conflicts.items():
-        notify("cell_conflict", warning, subject=column)
-    return map_cells(result, as_value)
+
+    def __init__(self, who: str, code: CodeType | None, takes: Callable[[str], bool]):
+        self._who = who
+        self._code = code
+        self._takes = takes
+        self._gets_text = False
+
+    def call(self, call: Call, texts: Sequence[ScoredText]) -> Any:
+        """Return the result of the call, and warn once of each column in which text and value conflict."""
+        if not any(CELLS in original_row(text.columns) for text in texts):
+            return call(texts)
+        try:
+            return self._call_once(call, texts)
+        except RunFailed as error:
+            cause = error.__cause__
+            message = str(error)
+            if not self._gets_text and _may_need_text(cause) and any(map(self._has_values, texts)):
+                try:
+                    return self._switch_to_text(call, texts, cause)
+                except RunFailed as second:
+                    self._gets_text = False
+                    if repr(second.__cause__) != repr(cause):
+                        message += f". With cells as text, it raised {second.__cause__!r:.200}"
+            taken = ", ".join(sorted({name for text in texts for name in self._cells(text)}))
+            if not taken or not isinstance(cause, TypeError | ValueError | AttributeError | KeyError | AssertionError):
+                raise
+            advice = f"If the cause is the type of a table's cell ({taken}), set data.cell_types"
+            raise type(error)(f"{message}. {advice}") from cause
+
+    def _switch_to_text(self, call: Call, texts: Sequence[ScoredText], cause: BaseException | None) -> Any:
+        self._gets_text = True
+        result = self._call_once(call, texts)
+        notify(
+            "cell_conflict",
+            f"{self._who} raised {cause!r:.200}, so it was called again with the table's cells as text, and gets text"
+            " from now on. If it keeps state, it saw these responses twice. To pass text from the start, set"
+            " data.cell_types=text",
+            subject=self._who,
+        )
+        return result
+
+    def _call_once(self, call: Call, texts: Sequence[ScoredText]) -> Any:
+        try:
+            result = call([self._with_cells(text) for text in texts])
+        finally:
+            conflicts = take_conflicts()
+        for column, warning in conflicts.items():
+            notify("cell_conflict", warning, subject=column)
+        return map_cells(result, as_value)
+
+    def _cells(self, text: ScoredText) -> dict[str, str]:
+        return {name: cell for name, cell in original_row(text.columns).get(CELLS, {}).items() if self._takes(name)}
+
+    def _has_values(self, text: ScoredText) -> bool:
+        has_converted_cell = any(not isinstance(text.columns.get(name), str) for name in self._cells(text))
+        return has_converted_cell or text.episode is not None
+
+    def _with_cells(self, text: ScoredText) -> ScoredText:
+        cells = self._cells(text)
+        columns = with_cells(text.columns, cells, self._convert, self._gets_text)
+        row = with_cells(original_row(text.columns), cells, self._convert, self._gets_text)
+        episode = text.episode and text.episode._replace(attributes=map_cells(text.episode.attributes, self._convert))
+        return replace(text, columns=RowColumns(columns, row), episode=episode)
+
+    def _convert(self, cell: Cell) -> Any:
+        if self._gets_text:
+            return make_cell(cell.column, cell.text, is_text=True)
+        return cell.value if type(cell) is BooleanCell and self._gets_plain_booleans else cell
+
+    @cached_property
+    def _gets_plain_booleans(self) -> bool:
+        return needs_plain_booleans(self._code)
 
 
-def _call_until_accepted(
-    call: Call, texts: Sequence[ScoredText], convert: Convert, takes: Callable[[str], bool]
-) -> Any:
-    """Call again with text for a cell that a dict lacks as a key, and with values if a library rejects strings."""
-
-    def text_as_key(cell: Cell) -> Any:
-        return cell.chosen(cell.text, "as a key") if cell.column == key.column else convert(cell)
-
-    def plain_value(cell: Cell) -> Any:
-        given = convert(cell)
-        return cell.chosen(cell.value, "after a TypeError") if type(given) is ValueCell else given
-
-    try:
-        return call([_with_cells(text, convert, takes) for text in texts])
-    except RunFailed as error:
-        cause = error.__cause__
-        key: Any = cause.args[0] if isinstance(cause, KeyError) and cause.args else None
-        take_conflicts()
-        if type(key) is ValueCell and convert(key) is key:
-            return _call_until_accepted(call, texts, text_as_key, takes)
-        if isinstance(cause, TypeError):
-            with suppress(RunFailed):
-                return call([_with_cells(text, plain_value, takes) for text in texts])
-        raise
-
-
-def _with_cells(text: ScoredText, convert: Convert, takes: Callable[[str], bool]) -> ScoredText:
-    row = original_row(text.columns)
-    cells = {name: cell for name, cell in row.get(CELLS, {}).items() if takes(name)}
-    columns = RowColumns(with_cells(text.columns, cells, convert), with_cells(row, cells, convert))
-    episode = text.episode and text.episode._replace(attributes=map_cells(text.episode.attributes, convert))
-    return replace(text, columns=columns, episode=episode)
-
-
-def as_columns(columns: dict[str, list[Any]]) -> dict[str, Any]:
-    """Return the function's columns, with a `CellList` for each that has numbers or booleans from a table."""
-    return {name: CellList(values) if ValueCell in map(type, values) else values for name, values in columns.items()}
+def _may_need_text(error: BaseException | None) -> bool:
+    if isinstance(error, KeyError):
+        return any(isinstance(key, Cell | bool | None) for key in error.args)
+    if isinstance(error, AttributeError):
+        return isinstance(error.obj, bool | None) and hasattr(str, error.name or "")
+    return isinstance(error, TypeError)

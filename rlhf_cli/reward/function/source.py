@@ -32,7 +32,7 @@ from rlhf_cli.reward.columns import (
 )
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.function import arguments, conventions
-from rlhf_cli.reward.function.cells import as_columns, call_with_cells
+from rlhf_cli.reward.function.cells import CellCaller
 from rlhf_cli.reward.function.conventions import TRL_EXTRAS, VERL_ARGUMENTS, VERL_BATCH_ARGUMENTS, Convention
 from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
@@ -40,7 +40,6 @@ from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, chec
 from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.schema import RewardSourceConfig
 from rlhf_cli.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
-from rlhf_cli.user_code.cell_uses import CellUses
 from rlhf_cli.user_code.cells import as_value, map_cells
 from rlhf_cli.user_code.pinned import read_source
 
@@ -79,7 +78,7 @@ class FunctionSource:
             self.function = conventions.call_factory(self.function, kwargs, key)
             kwargs = {}
         self.code = code_of(self.function)
-        self.cell_uses = CellUses(self.function)
+        self.cells = CellCaller(f"reward source {name!r}", self.code, self.takes_column)
         self.parameters = conventions.read_parameters(self.function)
         function = str(config.function).rpartition(".")[2]
         self.convention: Convention = (
@@ -162,7 +161,7 @@ class FunctionSource:
         return rewards
 
     def _call_convention(self, texts: Sequence[ScoredText]) -> Any:
-        return call_with_cells(self._call_once, texts, self.cell_uses, self.takes_column)
+        return self.cells.call(self._call_once, texts)
 
     def _call_once(self, texts: Sequence[ScoredText]) -> Any:
         match self.convention:
@@ -277,7 +276,7 @@ class FunctionSource:
                 columns[name] = [row.get(name, reply) for row, reply in zip(rows, replies, strict=True)]
         for name in {"prompts", "responses", first, second} - set(parameters.by_name):
             columns.pop(name, None)
-        columns = as_columns(columns | self._missing_columns(texts, columns))
+        columns |= self._missing_columns(texts, columns)
         prompts = [text.plain_prompt for text in texts]
         responses = [text.response for text in texts]
         (result,) = self._run([partial(self.function, prompts, responses, **parameters.accepted(columns))])
@@ -292,7 +291,7 @@ class FunctionSource:
         images = ImageArguments(texts) if self._has_images(texts) else None
         if images is not None:
             passed |= images.columns(self.parameters)
-        passed = as_columns(passed | self._missing_columns(texts, passed))
+        passed |= self._missing_columns(texts, passed)
         if self._passes_messages(texts):
             passed["prompts"] = [arguments.prompt_messages(text) for text in texts]
             if images is not None and self.parameters.takes("prompts"):
@@ -468,4 +467,4 @@ class FunctionSource:
             for index, text in enumerate(texts):
                 line = {"reward": self.name, "iteration": step, "source": text.source, "response": text.response}
                 line |= {name: values[index] for name, values in extra.items() if len(values) == len(texts)}
-                file.write(json.dumps(map_cells(line, as_value), default=str) + "\n")
+                file.write(json.dumps(map_cells(line, lambda cell: cell.plain), default=str) + "\n")
