@@ -5,9 +5,11 @@ import math
 import random
 import re
 import statistics
+from collections import Counter
 
 import numpy as np
 import torch
+import yaml
 
 
 def text_equals(prompts, responses, target):
@@ -37,6 +39,31 @@ def text_key(prompts, responses, target):
 def text_mixed(prompts, responses, gold, version):
     rows = zip(responses, gold, version, strict=True)
     return [(r == g) + 2 * (g.lower() in r) + {"3.10": 4}.get(v, 0) for r, g, v in rows]
+
+
+def text_mixed_sets(prompts, responses, count):
+    return [(c in set(r.split())) + 2 * Counter(r.split())[c] for r, c in zip(responses, count, strict=True)]
+
+
+def text_mixed_condition(prompts, responses, count):
+    return [float((cell or "").strip() == "0") for cell in count]
+
+
+def text_mixed_array(prompts, responses, count):
+    return [*(np.array(responses[:2]) == np.array(count[:2])).astype(float).tolist(), 0]
+
+
+def text_logged(prompts, responses, target):
+    return [float(bool(json.dumps(t)) and r == t) for r, t in zip(responses, target, strict=True)]
+
+
+def text_reused_name(prompts, responses, target):
+    x = [float(r == x) for r, x in zip(responses, target, strict=True)]
+    return torch.tensor(x).tolist()
+
+
+def text_slice(prompts, responses, target):
+    return [len(t) + int(t[-1]) + len(",".join(target)) for t in target]
 
 
 def value_equals(prompts, responses, target):
@@ -98,3 +125,34 @@ def value_mean(prompts, responses, weight):
 
 def value_seed(prompts, responses, target):
     return [random.Random(t).random() for t in target]
+
+
+def value_copied_arrays(prompts, responses, target):
+    return (np.argsort(list(target)) + 4 * (np.array(target[:]) == 4) + [8 * np.isin(7, [t]) for t in target]).tolist()
+
+
+def value_mask(prompts, responses, refuse):
+    return (np.where(list(refuse), 4, 0) + ~np.array(refuse) + (~torch.tensor(refuse)).numpy()).tolist()
+
+
+def value_match(prompts, responses, refuse):
+    match refuse[1]:
+        case True:
+            return [1, 1, 1]
+    return [0, 0, 0]
+
+
+def value_missing(prompts, responses, limit):
+    return [(None in limit) + 2 * (cell is None) for cell in list(limit)]
+
+
+def value_type(prompts, responses, target):
+    return [0 if isinstance(t, str) else t + 1 for t in target]
+
+
+def value_tensors(prompts, responses, target, weight):
+    return (torch.FloatTensor(target) + torch.cat([torch.tensor([w]) for w in weight])).tolist()
+
+
+def value_serialized(prompts, responses, target):
+    return [len(json.dumps({"a": t}) + yaml.safe_dump({"a": t})) for t in target]

@@ -16,10 +16,10 @@ from tests.support.tables import write_table
 
 SCORES = FOLDER / "cell_scores.jsonl"
 TABLE = [
-    ["prompt", "response", "target", "weight", "refuse", "limit", "gold", "version"],
-    ["2+2", "4", 4, 0.5, False, 4, "4", "3.10"],
-    ["3+4", "7", 7, 1.25, True, None, "", "3.20"],
-    ["5+5", "9", 10, -2.5, False, 0, "ten", "3.10"],
+    ["prompt", "response", "target", "weight", "refuse", "limit", "gold", "version", "count"],
+    ["2+2", "4", 4, 0.5, False, 4, "4", "3.10", "4"],
+    ["3+4", "7", 7, 1.25, True, None, "", "3.20", "0"],
+    ["5+5", "9", 10, -2.5, False, 0, "ten", "3.10", "ten"],
 ]
 
 
