@@ -18,6 +18,7 @@ from rlhf_cli.automatic.composed import planning
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
 from rlhf_cli.chain.stand_ins import write_stand_in
+from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import is_within, request_warnings
 from rlhf_cli.config.request import owners_in
 from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
@@ -65,6 +66,7 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         raise ConfigError(link.composed.spelling.applied(problems))
     for problem in request_warnings(config, link.composed.origin.given):
         notices.notify("ignored_option", str(problem))
+    warn_of_copied_config(link.composed.values, link.composed.origin.given, link.composed.origin.repeated)
     stage = STAGES[link.stage]
     if link.awaited and not stage.trains:  # their dry runs may load weights
         tell("its options and files are checked; the rest needs trained weights")

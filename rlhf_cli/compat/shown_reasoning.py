@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.compat.release import last_started_before
+from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.errors import ModelError
-from rlhf_cli.schema.source_options import MODELS
+from rlhf_cli.notices import notify
+from rlhf_cli.schema.sections import mapping
+from rlhf_cli.schema.source_options import IN_STORED_CONFIGS, MODELS
+from rlhf_cli.store.layout import MANIFEST
 
 
 def with_reasoning_shown(run_dir: Path, values: dict[str, Any]) -> dict[str, Any]:
@@ -28,3 +32,40 @@ def with_reasoning_shown(run_dir: Path, values: dict[str, Any]) -> dict[str, Any
         for source in reward["sources"]
     ]
     return values | {"reward": reward | {"sources": sources}}
+
+
+def warn_of_copied_config(values: dict[str, Any], given: dict[str, Any], repeated: Path | None) -> None:
+    """Warn of `show_reasoning: false` in a complete config outside its run, whose release is unknown.
+
+    Args:
+        given: The values that the user wrote.
+        repeated: The folder of the config.yaml that the command repeats, if any.
+    """
+    entries = mapping(given.get("reward")).get("sources")
+    if not isinstance(entries, list) or (repeated is not None and (repeated / MANIFEST).is_file()):
+        return
+    for number, (entry, source) in enumerate(zip(entries, values["reward"]["sources"], strict=False)):
+        if mapping(entry).keys() >= IN_STORED_CONFIGS and _hides_reasoning(source):
+            notify(
+                "reward_input",
+                f"reward.sources[{number}].show_reasoning: false hides the reasoning from this reward model. Releases"
+                " before 0.7.0 wrote it into every config and ignored it. If this config is a copy of theirs, change"
+                " it to true to keep its scores",
+            )
+
+
+def explain_conflict(run_dir: Path, stored: dict[str, Any], requested: dict[str, Any]) -> str | None:
+    """Return advice if a source asks to hide the reasoning from a model that read it in an earlier release's run."""
+    if not (_hides_reasoning(requested) and stored.get("show_reasoning")):
+        return None
+    with suppress(ModelError):  # a corrupt manifest
+        if started_before(run_dir, "0.7.0"):
+            return (
+                "releases before 0.7.0 ignored false, so this run's reward model has read the reasoning. Remove the"
+                " option to keep the run, or use another run_dir to repeat it without the reasoning"
+            )
+    return None
+
+
+def _hides_reasoning(source: dict[str, Any]) -> bool:
+    return source.get("type") in MODELS and source.get("show_reasoning") is False

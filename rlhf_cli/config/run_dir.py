@@ -15,6 +15,7 @@ import yaml
 from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.automatic.block import repeated_values
 from rlhf_cli.compat.release import release_of_defaults
+from rlhf_cli.compat.shown_reasoning import explain_conflict
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
@@ -312,6 +313,9 @@ def _describe_change(name: str, was: Any, now: Any, run_dir: Path) -> Iterator[s
         yield f"{name}: the number of entries was {len(was)} in this run, now {len(now)}"
     elif isinstance(was, dict) and isinstance(now, dict):
         for key in was | now:
+            if key == "show_reasoning" and (explanation := explain_conflict(run_dir, was, now)):
+                yield f"{name}.{key}: {explanation}"
+                continue
             yield from _describe_change(f"{name}.{key}", was.get(key, "unset"), now.get(key, "unset"), run_dir)
     elif public(was) == public(now):
         advice = f"If only an access token has changed, update it in {run_dir / 'config.yaml'} too"

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import notices
+from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import check_request, request_warnings
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
@@ -65,6 +66,7 @@ def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = 
     for problem in (*composed.ignored, *request_warnings(config, composed.origin.given)):
         if state_of(composed, run_dir) != "finished":  # its inputs may have been cleaned since
             notices.notify("ignored_option", str(problem))
+    warn_of_copied_config(composed.values, composed.origin.given, composed.origin.repeated)
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
             for named, state in compare_request(original, read_manifest(original), composed.values):

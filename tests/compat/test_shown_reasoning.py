@@ -1,5 +1,6 @@
 """The reward models of stored runs still read the reasoning, although their configs say `show_reasoning: false`."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -8,6 +9,8 @@ from rlhf_cli import __version__
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.config.stored import read_stored
+from rlhf_cli.errors import ConfigError
+from rlhf_cli.launch.job import _announced
 from rlhf_cli.report.conditions import reward_sources
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.store.manifest import update_manifest
@@ -49,3 +52,18 @@ def test_a_config_that_this_release_wrote_again_means_what_it_says(command, show
     update_manifest(RUN, versions={"rlhf-cli": __version__})
     assert shown(read_stored(RUN)) == [show_reasoning, False]
     assert (reward_sources(read_run(RUN, "ppo")) == before) is show_reasoning
+
+
+@pytest.mark.parametrize("place", ["copy.yaml", "config.yaml", None])
+def test_a_config_outside_its_run_warns_that_it_hides_the_reasoning(place, tmp_path, monkeypatch, capsys):
+    unpack("0.6.0", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    file = shutil.copy(RUN / "config.yaml", place) if place else RUN / "config.yaml"
+    _announced(compose_stage("ppo", [f"conf={file}", "run_dir=new"]), None)
+    assert ("reward.sources[0].show_reasoning" in capsys.readouterr().err) is bool(place)
+
+
+def test_a_command_that_set_the_ignored_option_is_told_what_to_do(command):
+    words = [word.replace("reward.sources=[{", "reward.sources=[{show_reasoning: false, ") for word in command]
+    with pytest.raises(ConfigError, match=r"show_reasoning: releases before 0\.7\.0.*Remove the option"):
+        run_status(RUN, compose_stage("ppo", words).values, "auto")
