@@ -67,6 +67,7 @@ KINDS = {
     "unscored": Kind(RESULT, EVENT, "Some responses got no score, or could not be graded."),
     "judge_ties": Kind(RESULT, EVENT, "Most of a judge's verdicts depend on the order of the responses."),
     "agent_failed": Kind(RESULT, EVENT, "Episodes of the agent failed."),
+    "changed_head": Kind(RESULT, CHECK, "A reward model's training does not start from the scores of its stored head."),
     "shifted_scores": Kind(RESULT, CHECK, "Merging has shifted a reward model's scores.", True),
     "rounded_adapter": Kind(RESULT, CHECK, "Merging has rounded away over a tenth of an adapter."),
     "hardly_moved": Kind(RESULT, CHECK, "Training has hardly changed the model.", True),

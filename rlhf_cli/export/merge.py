@@ -27,7 +27,7 @@ from rlhf_cli.models.classes import auto_class, is_classifier
 from rlhf_cli.models.heads.foreign_head import adapter_head_settings, head_tensors, model_head, set_head_settings
 from rlhf_cli.models.heads.pooled_head import is_pooled, pooled_features
 from rlhf_cli.models.heads.reward_head import label_names, load_reward_model, read_reward_config
-from rlhf_cli.models.heads.score_token import find_score_token
+from rlhf_cli.models.heads.score_token import find_score_token, store_score_token
 from rlhf_cli.models.layout.sequence_shard import Columns
 from rlhf_cli.models.load import DTYPES, is_dequantizable, load_policy, read_config
 from rlhf_cli.models.lora import adapted_names, load_adapter
@@ -284,8 +284,9 @@ def find_template(inputs: MergeInputs) -> Template | None:
 def keep_score_token(inputs: MergeInputs, config: PretrainedConfig, template: Template | None) -> None:
     """Change the merged reward model's config and tokenizer so that it is read at the adapter's token."""
     tokenizer = inputs.tokenizer
-    token = find_score_token(Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest), config, tokenizer)
-    vars(config).update(token.settings)
+    adapter = Artifact(str(inputs.adapter), str(inputs.adapter), inputs.manifest, is_adapter=True)
+    token = find_score_token(adapter, config, tokenizer)
+    store_score_token(config, token)
     # Adapters of release 0.1.0 were saved with the plain template.
     if inputs.manifest and template is not None and (template.name != "none" or tokenizer.chat_template):
         scored = token.saved_templates(template, tokenizer.special_tokens_map)

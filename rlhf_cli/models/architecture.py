@@ -95,6 +95,14 @@ def head(model: nn.Module) -> Any:
     return plain_model(model).get_output_embeddings()
 
 
+def is_causal(config: PretrainedConfig) -> bool:
+    """Whether a decoder's text tokens attend only to earlier ones."""
+    settings = config.get_text_config()
+    # Gemma 4's "vision" applies only among the tokens of an image.
+    is_bidirectional = getattr(settings, "use_bidirectional_attention", None) not in (None, False, "vision")
+    return bool(getattr(settings, "is_causal", True)) and not is_bidirectional
+
+
 def has_tied_head(model: nn.Module) -> bool:
     """Whether the config makes the output head and the input embeddings one matrix."""
     plain = plain_model(model)

@@ -65,6 +65,7 @@ def test_a_merge_reports_the_fraction_that_it_keeps(command, is_lost, folder, tm
     assert (kept < 0.6) == is_lost
     assert manifest["metrics"]["kept_fraction"] == pytest.approx(kept, abs=0.05)
     assert ("rounded_adapter" in str(manifest.get("alarms"))) == is_lost
+    assert ("evaluate it again" in str(manifest.get("alarms"))) == is_lost
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float32])

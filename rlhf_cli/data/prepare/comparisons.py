@@ -43,6 +43,7 @@ from rlhf_cli.data.render.score_token import (
     OWN_TOKEN,
     TOKEN,
     ScoreToken,
+    scored_ending,
 )
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Purpose, make_encoder
@@ -133,13 +134,17 @@ def prepare_comparisons(
         tokenization = Tokenization(
             data, [*sources, *eval_sources], encoder, template, report, purpose, score_token=score_token
         )
-        chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless))
+        templated = getattr(first, "prompt", None) is not None
+        num_last = 0
+        if score_token != OWN_TOKEN and data.overlong == "truncate":
+            num_last = max(1, len(scored_ending(encoder, template, score_token))) if templated else 1
+        chunks = tokenization.chunks(examples, partial(fit_sequences, data, _why_useless, num_last=num_last))
         to_columns = partial(comparison_columns, {label: number for number, label in enumerate(labels)}, has_images)
         return {
             "kind": _kind(first),
             "labels": labels,
             "spellings": spellings,
-            "templated": getattr(first, "prompt", None) is not None,
+            "templated": templated,
             "train_rows": write_tokens(folder, chunks, to_columns, data.validation_split_percentage),
         }
 
@@ -159,18 +164,27 @@ def prepare_comparisons(
 
 
 def fit_sequences(
-    data: PreferenceDataConfig, why_useless: Callable[[Example, list[Tokens]], str | None], example: Example
+    data: PreferenceDataConfig,
+    why_useless: Callable[[Example, list[Tokens]], str | None],
+    example: Example,
+    num_last: int = 0,
 ) -> list[Tokens] | str:
     """Return the example's sequences within the maximum length, or the reason to drop it.
 
     Args:
         why_useless: Gives a reason to drop an example with these fitted sequences, or None.
+        num_last: How many final tokens survive truncation, for a head that was trained to read them.
     """
     limit = sequence_limit(data)
     is_long = exceeds(example, limit)
-    if is_long and (data.overlong == "drop" or cuts_images(example, limit)):
+    num_first = limit - num_last
+    if is_long and (data.overlong == "drop" or num_first < 1 or cuts_images(example, num_first)):
         return OVERLONG
-    fitted = [Tokens(ids[:limit], trained[:limit]) for ids, trained in example.sequences]
+
+    def fit(values: np.ndarray) -> np.ndarray:
+        return values if len(values) <= limit else np.delete(values, slice(num_first, len(values) - num_last))
+
+    fitted = [Tokens(fit(ids), fit(trained)) for ids, trained in example.sequences]
     if reason := why_useless(example, fitted):
         return reason
     if is_long:

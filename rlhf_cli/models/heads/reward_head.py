@@ -108,10 +108,15 @@ def check_head_kind(pooled: bool, path: str, revision: str | None, trust_remote_
         )
 
 
+def stored_head(path: str, revision: str | None = None) -> StoredHead | None:
+    """Return the head that another tool has stored at `path`, if there is one."""
+    found = find_readable(path, "policy", "reward", weights=False)
+    return found.head or (None if found.kind == "reward" else foreign_head.model_head(*found.weights(revision)))
+
+
 def describe_stored_head(path: str, revision: str | None = None) -> str | None:
     """What training does with a head that another tool has stored at `path`; None if there is none."""
-    found = find_readable(path, "policy", "reward", weights=False)
-    head = found.head or (None if found.kind == "reward" else foreign_head.model_head(*found.weights(revision)))
+    head = stored_head(path, revision)
     if head is not None and head.is_policy:
         return f"a new head is trained; the policy's stored head ({head.name} in {head.file}) is not used"
     if head is not None and head.layout in foreign_head.SCORE_TOKENS:

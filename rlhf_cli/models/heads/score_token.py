@@ -12,11 +12,13 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import Artifact, find_readable
 from rlhf_cli.data.render.score_token import OWN_TOKEN, SKIPS_PAD, TOKEN, Rule, ScoreToken
-from rlhf_cli.data.render.templates import DIALOGUE
+from rlhf_cli.data.render.templates import DIALOGUE, named_template
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.heads.foreign_head import adapter_head_settings, set_head_settings
+from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.reward_head import continues_head, read_reward_config
+from rlhf_cli.notices import notify
 from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.stored_heads import read_object
 
 
 def read_scoring_config(found: Artifact, revision: str | None, trust_remote_code: bool) -> PretrainedConfig:
@@ -39,11 +41,25 @@ def find_score_token(found: Artifact, config: PretrainedConfig, tokenizer: Any, 
     rule: Any = getattr(config, TOKEN, "rlhf" if is_from_rm else "transformers")
     if rule not in get_args(Rule):
         raise ModelError(f"{found.named} has the {TOKEN} {rule!r}; allowed: {', '.join(get_args(Rule))}")
-    has_own_template = template in ("auto", "tokenizer") and tokenizer.chat_template
-    if rule == "transformers" and not has_own_template:
-        return OWN_TOKEN
+    if rule not in SKIPS_PAD:
+        return ScoreToken(rule)
     pad_id = getattr(config.get_text_config(), "pad_token_id", None)
-    return ScoreToken(rule, pad_id if rule in SKIPS_PAD else None)
+    if pad_id is None and found.is_adapter:
+        # Training with PEFT gives the base the tokenizer's pad id, but only in memory.
+        assumed = tokenizer.pad_token_id if rule == "transformers" else None
+        pad_id = read_object(Path(found.path) / HEAD_CONFIG).get("pad_token_id", assumed)
+    if rule == "before_pad" or _is_own_template(template, tokenizer):
+        return ScoreToken(rule, pad_id)
+    pads_with_eos = pad_id is not None and pad_id == tokenizer.eos_token_id
+    return ScoreToken("before_pad", pad_id) if pads_with_eos and not tokenizer.chat_template else OWN_TOKEN
+
+
+def _is_own_template(choice: str, tokenizer: Any) -> bool:
+    own = tokenizer.chat_template
+    if not own or choice in ("auto", "tokenizer"):
+        return bool(own)
+    jinja: str = own.get("default", "") if isinstance(own, dict) else own
+    return named_template(choice).jinja.removesuffix("\n") == jinja.removesuffix("\n")  # Jinja drops that line break
 
 
 def starting_score_token(model: ReadModelConfig, tokenizer: Any, template: str) -> ScoreToken:
@@ -52,4 +68,18 @@ def starting_score_token(model: ReadModelConfig, tokenizer: Any, template: str) 
         return OWN_TOKEN
     found = find_readable(model.path, "policy", "reward", weights=False)
     config = read_scoring_config(found, model.revision, model.trust_remote_code)
-    return find_score_token(found, config, tokenizer, template)
+    token = find_score_token(found, config, tokenizer, template)
+    if token != find_score_token(found, config, tokenizer):
+        notify(
+            "changed_head",
+            f"data.template: {template} is not the chat template of {model.path}, so its head is read at EOS and its"
+            " scores can change before any training. Leave data.template unset to keep them",
+        )
+    return token
+
+
+def store_score_token(config: PretrainedConfig, token: ScoreToken) -> None:
+    """Write the rule and the skipped token into the config of a full model."""
+    vars(config).update(token.settings)
+    if token.pad_id is not None:
+        config.get_text_config().pad_token_id = token.pad_id

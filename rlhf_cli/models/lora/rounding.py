@@ -44,4 +44,5 @@ def warn_of_lost_change(fraction: float, adapter: str, advice: str) -> None:
     """Warn if a merge has kept too small a fraction of an adapter."""
     if fraction < MIN_KEPT_FRACTION:
         problem = f"the merged weights keep only {fraction:.1%} of the adapter {adapter}, and rounding removes the rest"
-        notify("rounded_adapter", f"{problem}. {advice}", subject=adapter)
+        caveat = "Then evaluate it again, since the adapter can have a stronger effect than in a bf16 run"
+        notify("rounded_adapter", f"{problem}. {advice}. {caveat}", subject=adapter)

@@ -22,6 +22,14 @@ from rlhf_cli.store.layout import CONFIG
 KEYS = ("bos_token_id", "eos_token_id", "pad_token_id")
 
 
+def may_end_text(tokenizer: PreTrainedTokenizerBase, token: int | None) -> bool:
+    """Whether a token is EOS or a part of the chat template."""
+    if token is None or not 0 <= token < len(tokenizer):
+        return False
+    text = str(tokenizer.decode([token])).strip()
+    return token == tokenizer.eos_token_id or text in str(tokenizer.chat_template)
+
+
 class TokenIds:
     """Updates the ids of a base's BOS, EOS and pad tokens. Those that are still right stay as they are.
 
@@ -75,14 +83,8 @@ class TokenIds:
         """The tokenizer's pad token, unless that moves a score that is read at the last token before the padding."""
         tokenizer = self.tokenizer
         stored: int | None = getattr(config.get_text_config(), "pad_token_id", None)
-
-        def may_end_text(token: int | None) -> bool:
-            if token is None or not 0 <= token < len(tokenizer):
-                return False
-            text = str(tokenizer.decode([token])).strip()
-            return token == tokenizer.eos_token_id or text in str(tokenizer.chat_template)
-
-        if getattr(config, TOKEN, None) in SKIPS_PAD and any(map(may_end_text, (stored, tokenizer.pad_token_id))):
+        pads = (stored, tokenizer.pad_token_id)
+        if getattr(config, TOKEN, None) in SKIPS_PAD and any(may_end_text(tokenizer, pad) for pad in pads):
             return stored
         return None if tokenizer.pad_token_id is None else int(tokenizer.pad_token_id)
 

@@ -25,6 +25,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 from rlhf_cli.artifacts import OWN_CLASS, Artifact, at_key, choose_label, locate
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.score_token import (
+    TOKEN,
     ScoreToken,
 )
 from rlhf_cli.data.render.templates import Template, resolve_template
@@ -34,7 +35,7 @@ from rlhf_cli.data.render.tokenize import (
 )
 from rlhf_cli.data.rows import half_character
 from rlhf_cli.errors import DataError, ModelError, RunFailed
-from rlhf_cli.models.architecture import has_varying_rope, plain_model
+from rlhf_cli.models.architecture import has_varying_rope, is_causal, plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads.foreign_head import SCORE_TOKENS
 from rlhf_cli.models.heads.pooled_head import is_pooled
@@ -233,12 +234,8 @@ class ModelSource:
         self.row_tokens = ROW_TOKENS
         multi_label = plain.config.problem_type == "multi_label_classification"
         self.measure = partial(measured, measure=config.measure, multi_label=multi_label)
-        settings = plain.config.get_text_config()
-        # Gemma 4's "vision" applies only among the tokens of an image.
-        is_bidirectional = getattr(settings, "use_bidirectional_attention", None) not in (None, False, "vision")
-        is_causal = getattr(settings, "is_causal", True) and not is_bidirectional
         # load_reward_model has looked at the base of an adapter, whose head is wrapped by now.
-        self.reads_last_token = is_causal and (info.found.base is not None or reads_last_token(plain))
+        self.reads_last_token = is_causal(plain.config) and (info.found.base is not None or reads_last_token(plain))
         self.encode: Callable[..., Inputs]
         self.image_encoder: Encoder | None = None  # once the data is known to have images
         self.pad_id: int | None  # None: each text is a batch of its own
@@ -255,7 +252,7 @@ class ModelSource:
                 is_pooled=is_pooled(plain.config),
             )
             self.pad_id = encoder.eos_id
-        elif self._score_token().rule in SCORE_TOKENS.values():
+        elif getattr(info.architecture, TOKEN, None) in SCORE_TOKENS.values():
             raise ModelError(f"{config.path} is bidirectional; another tool's head is supported on causal models only")
         else:
             self.encode = partial(encoder_inputs, tokenizer, template)

@@ -19,6 +19,7 @@ from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import Start, find_start, load_base, make_trainable, policy_config
+from rlhf_cli.run.model.stored_head import check_start, keep_score_scale
 from rlhf_cli.run.model.untrained_tokens import train_untrained_tokens
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
@@ -41,6 +42,7 @@ def model_config(
             path = str(settings.path)
             reward_head.check_head_kind(config.has_pooled_head, path, settings.revision, settings.trust_remote_code)
             architecture = reward_head.load_reward_config(start.path, start.revision, settings.trust_remote_code)
+            check_start(settings, architecture)
         else:
             architecture = policy_config(start, settings)
         grow_vocab_size(architecture, len(bundle.tokenizer))
@@ -94,6 +96,10 @@ def build_model(
             base = Start("") if settings.init == "scratch" else model_start(config)
             model.config.name_or_path = base.path
             model.config._commit_hash = base.revision
+    if config.HAS_SCORE_HEAD and settings.init != "scratch":
+        if rows is not None:
+            check_start(settings, model.config)  # the files of a Hub model show its head only now
+        keep_score_scale(settings, model.config, run)
     if config.has_pooled_head:
         reward_head.use_pooled_head(model, seed)
     if rows is not None:

@@ -11,10 +11,12 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
+from rlhf_cli.data.render.score_token import SKIPS_PAD
 from rlhf_cli.files import check_space
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.foreign_head import SCALE
-from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, score_scale, with_scaled_head
+from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, ScoreScale, score_scale, set_score_scale, with_scaled_head
+from rlhf_cli.models.heads.score_token import store_score_token
 from rlhf_cli.models.lora import save_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.token_rows import with_rows_written
@@ -47,10 +49,11 @@ class ModelWriter:
         processor = self.bundle.processor
         plain = plain_model(model)
         config = copy.deepcopy(self.config or plain.config)
-        head: dict[str, Any] = self.bundle.score_token.settings
+        if self.is_reward_model and reward and HEAD_FACTOR in reward:
+            scale = score_scale(config)
+            set_score_scale(config, scale._replace(shift=scale.shift * reward[HEAD_FACTOR]))
         if self.base is not None:
-            if shift := score_scale(config).shift:
-                head[SCALE] = [1.0, shift]  # a critic's factor is in its head's weights
+            head = self._adapter_head(score_scale(config))
             # An absolute path is found from anywhere; a hub id stays one.
             base = str(Path(self.base).resolve()) if os.path.isdir(self.base) else self.base
             has_settings = processor is not None and (self.bundle.has_images or processor.adapter is not None)
@@ -58,8 +61,20 @@ class ModelWriter:
             return
         weights = with_rows_written(plain, weights)
         generation = getattr(plain, "generation_config", None)  # a critic cannot generate
-        vars(config).update(head)
+        store_score_token(config, self.bundle.score_token)
         save_model(config, weights, directory, tokenizer, generation, stop, reward=reward, processor=processor)
+
+    def _adapter_head(self, scale: ScoreScale) -> dict[str, Any]:
+        """Return the settings of the head that a full model has in its config."""
+        token = self.bundle.score_token
+        head: dict[str, Any] = token.settings
+        if token.rule in SKIPS_PAD:
+            head["pad_token_id"] = token.pad_id
+        if not self.is_reward_model:
+            scale = scale._replace(factor=1.0)  # a critic's factor is in its head's weights
+        if scale != ScoreScale():
+            head[SCALE] = list(scale)
+        return head
 
     def output(self) -> dict[str, str]:
         """The manifest's entry of a policy or reward model."""
