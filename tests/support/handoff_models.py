@@ -71,10 +71,13 @@ def write_reward_model(folder, variant):
     model = load_classifier(write_model(folder, variant, 0, transformers.LlamaForSequenceClassification))
     if variant.maker == "openrlhf":
         model.config.pad_token_id = TOKENS.index("<pad>")  # it finds the end by the attention mask
-        changes = {"architectures": ["RewardModel"], "value_head_prefix": "score"}
-        file = folder / "config.json"
-        file.write_text(json.dumps(json.loads(file.read_text()) | changes))
+        edit_config(folder, architectures=["RewardModel"], value_head_prefix="score")
     return model
+
+
+def edit_config(folder, **changes):
+    file = folder / "config.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | changes))
 
 
 def load(folder, auto_class=transformers.AutoModelForCausalLM):
