@@ -16,6 +16,7 @@ from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
 from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.environment.agent.terms import Terms
@@ -149,10 +150,12 @@ class IterationLoop(Generic[StateT]):
         self.passes = ForwardPasses(models)
         self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
         self.eval_prompts = self.held_out.prompts
+        version = None
         if checkpoint is not None:
             record = partial(record_evaluation, config, state)
             version = saved_state(checkpoint).get("version", 1)
             upgrade_state(state, version, models, len(self.eval_prompts), record)
+        forget_corrected_scores(state, version, models, prompts.train)
         self.tax_meter = open_tax_meter(models, state)
         begun = state.evaluated >= 0 or state.iteration > 0  # a new run evaluates before iteration 1
         last_written = state.iteration if state.line is None else state.iteration - 1

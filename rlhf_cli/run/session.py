@@ -67,7 +67,7 @@ class Run(Generic[ConfigT]):
     Attributes:
         config: Frozen. Only `resolve` replaces it.
         display: The user's terminal; None except on rank 0.
-        edited_options: Options whose Python files were edited after the state that the run has resumed from.
+        edited_options: Options whose Python files or meaning changed after the state that the run has resumed from.
         requested: The config before any unset option was replaced.
         memory_failures: Those that the memory plan has taken into account; None without a plan.
         tries_largest_pass: See run/model/trial.py.

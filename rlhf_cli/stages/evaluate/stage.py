@@ -22,6 +22,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlhf_cli.compat.corrected_rewards import RELEASE, corrections
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import import_verdicts
@@ -311,18 +312,27 @@ def score_all(run: Run[EvaluateConfig], config: EvaluateConfig, candidates: Sequ
     modes = [source.images for source in config.reward.sources]
     if candidates[0].questions.has_images and "ignore" in modes:  # `result_keys` omits every option of this name
         grading.append(modes)
-    for candidate in candidates:
+    revisions = from_main(lambda: revised_keys(run, candidates))
+    for candidate, revised in zip(candidates, revisions, strict=True):
         score = partial(score_texts, run, rewards, candidate.texts)
         if any(source.type == "judge" for source in config.reward.sources):
             scored = score()  # its verdicts are stored one by one, and the missing ones are requested again
         else:
-            scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading], score)
+            scored = once(run, ["scores", candidate.folder.name, options, inputs, *grading, *revised], score)
         candidate.reward_stats = scored.get("stats", {})
         record_scores(config, candidate, scored["by_source"], candidates[0])
     apply_floor([candidate.evaluation for candidate in candidates if candidate.evaluation])
     totals = torch.cat([candidate.scores.total for candidate in candidates if candidate.scores])
     if count := int(totals.isnan().sum()):  # also among scores that an earlier release has stored
         notify("unscored", f"{count} of {len(totals)} responses are unscored", subject="responses")
+
+
+def revised_keys(run: Run[EvaluateConfig], candidates: Sequence[Candidate]) -> list[list[str]]:
+    """Return for each policy the corrections that outdate the scores that an earlier release has stored."""
+    if not started_before(run.run_dir, RELEASE):
+        return [[] for _ in candidates]
+    rewards = open_rewards(run.config.reward, device=None)
+    return [corrections(run.config, rewards, each.questions.format, each.questions.prompts) for each in candidates]
 
 
 def record_scores(config: EvaluateConfig, candidate: Candidate, by_source: dict[str, Any], first: Candidate) -> None:

@@ -104,8 +104,8 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
     with closing(Flight(loop.generator, config)) if config.ppo.lag else nullcontext() as flight:
         if flight is not None:
             loop.add_part(IN_FLIGHT, flight.checkpoint_part())
-            # Responses in flight have no scores yet, but they hold the results of tools.
-            if any(option.startswith("environment.") for option in run.edited_options):
+            # Responses in flight have no scores yet, but they hold their text and the results of tools.
+            if any(option.startswith(("environment.", "generation.")) for option in run.edited_options):
                 flight.discard()
         if not loop.train(lambda: iterate(config, loop, estimator, updater, flight)):
             return run.interrupted(f"iteration {state.iteration}")

@@ -13,6 +13,8 @@ from typing import Any
 
 import torch
 
+from rlhf_cli.compat.corrected_rewards import RELEASE, has_corrected_model
+from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.files import write_json, write_rows
@@ -70,6 +72,8 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     all_texts = (text for _, texts in scorable_rows(config.data) for text in texts)
     if from_main(lambda: has_misread_inputs(run_dir, rewards.sources, all_texts)):
         revised["model_inputs"] = 2
+    if from_main(lambda: _has_corrected_scores(run, rewards)):
+        revised["model_inputs"] = 3
     parts = broadcast_object(open_unfinished(run, made_from(run, info, images) | revised) if ranks.is_main else Path())
     from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.needs_groups))
 
@@ -117,6 +121,13 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
         for remark in (*score_remarks(summary), *judge_remarks(summary)):
             run.say(remark)
     return metrics
+
+
+def _has_corrected_scores(run: Run[ScoreConfig], rewards: Rewards) -> bool:
+    def has_plain_text() -> bool:
+        return any(isinstance(text.prompt, str) for _, texts in scorable_rows(run.config.data) for text in texts)
+
+    return started_before(run.run_dir, RELEASE) and has_corrected_model(rewards, has_plain_text)
 
 
 def _write_comparisons(run: Run[ScoreConfig], rewards: Rewards) -> int:

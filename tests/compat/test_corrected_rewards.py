@@ -1,0 +1,127 @@
+"""Scores that an earlier release stored are not mixed with those of a corrected reward."""
+
+import json
+from unittest import mock
+
+import pytest
+
+from rlhf_cli.compat.corrected_rewards import has_corrected_model
+from rlhf_cli.files import digest_file
+from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.schema import RewardConfig, RewardSourceConfig
+from rlhf_cli.store.manifest import update_manifest
+from tests.support.family_runs import run_words
+from tests.support.handoff_models import (
+    Variant,
+    edit_config,
+    write_model,
+    write_reward_model,
+)
+from tests.support.handoff_runs import (
+    Project,
+    notices_of,
+    rows_in,
+)
+from tests.support.stage_cases import write_rows
+
+pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
+
+LIKE_QWEN = Variant("transformers", "newline")
+PADS_WITH_EOS = Variant("transformers", "eos", pad="<eos>")
+
+
+@pytest.fixture
+def project(tmp_path, run_on_ranks):
+    return Project(tmp_path, run_on_ranks)
+
+
+@pytest.mark.parametrize(
+    ("variant", "case", "is_corrected"),
+    [
+        (PADS_WITH_EOS, "conversations", False),
+        (PADS_WITH_EOS, "plain text", True),
+        (PADS_WITH_EOS, "response", True),
+        (PADS_WITH_EOS, "no template", True),
+        (PADS_WITH_EOS._replace(maker="peft"), "no pad id", True),
+        (LIKE_QWEN, "plain text", False),
+        (LIKE_QWEN, "no template", False),
+        (LIKE_QWEN, "template file", True),
+        (LIKE_QWEN._replace(maker="peft"), "no pad id", False),
+    ],
+    ids=str,
+)
+def test_only_models_that_read_other_tokens_count_as_corrected(variant, case, is_corrected, tmp_path):
+    path = tmp_path / "rm"
+    write_reward_model(path, variant)
+    if case == "no template":
+        (path / "chat_template.jinja").unlink()
+    if case == "no pad id":
+        edit_config(tmp_path / "rm_base", pad_token_id=None)
+    options = {"response": {"sees": "response"}, "template file": {"template": f"{path}/chat_template.jinja"}}
+    rewards = open_rewards(RewardConfig([RewardSourceConfig(path=str(path), **options.get(case, {}))]), None)
+    assert has_corrected_model(rewards, lambda: case == "plain text") is is_corrected
+
+
+def function_source(project, parameters):
+    file = project.folder / "reward.py"
+    file.write_text(f"def score({parameters}):\n    return [len(set(text)) for text in {parameters.split(', ')[1]}]\n")
+    return f"reward.sources=[{{type: function, path: {file}, function: score}}]"
+
+
+def run_keeping_parts(ranks, **arguments):
+    with mock.patch("shutil.rmtree"):
+        run_words(ranks, **arguments)
+
+
+@pytest.mark.parametrize(("sees", "is_corrected"), [("response", True), ("dialogue", False)])
+def test_score_discards_the_parts_of_a_corrected_model(sees, is_corrected, project):
+    write_reward_model(project.folder / "rm", PADS_WITH_EOS)
+    source = f"reward.sources=[{{path: {project.folder}/rm, sees: {sees}}}]"
+    run_dir = project.run("score", source, function=f"{__name__}:run_keeping_parts")
+    (part,) = run_dir.glob(".parts/*/part_*")
+    write_rows(part, [row | {"score": 99.0} for row in rows_in(part.parent, part.name)])
+    update_manifest(run_dir, started_by="0.6.0", status="running")
+    project.run("score", source)
+    assert (rows_in(run_dir, "scores.jsonl")[0]["score"] != 99) is is_corrected
+
+
+@pytest.mark.parametrize(("parameters", "num_keys"), [("queries, prompts, labels", 2), ("prompts, responses", 1)])
+def test_evaluate_scores_again_if_a_function_saw_the_stop_string(parameters, num_keys, project):
+    policy = write_model(project.folder / "policy", LIKE_QWEN)
+    words = [f"evaluate.policies=[{policy}]", "generation.stop=[a]", function_source(project, parameters)]
+    run_dir = project.run("evaluate", *words)
+    update_manifest(run_dir, started_by="0.6.0", status="running")
+    project.run("evaluate", *words)
+    assert sum("by_source" in file.read_text() for file in run_dir.glob(".parts/*/made.json")) == num_keys
+
+
+@pytest.mark.parametrize(
+    ("stage", "stop", "compared"),
+    [("ppo", "</answer>", [1, 2]), ("raft", "</answer>", [1, 2]), ("ppo", "Human", [0, 1, 2])],
+)
+def test_a_resumed_run_compares_only_evaluations_of_one_reward(stage, stop, compared, project):
+    policy = write_model(project.folder / "policy", LIKE_QWEN)
+    words = [f"model.path={policy}", f"generation.stop=['{stop}']", function_source(project, "prompts, responses")]
+    words += ["train.save_every=1", "train.eval_every=1", f"data.eval_path={project.folder}/pairs.jsonl"]
+    run_dir = project.run(stage, *words)
+    file = run_dir / "checkpoints/step_00000001/loop_state.json"
+    digest = digest_file(file)
+    file.write_text(file.read_text().replace('"version": 3', '"version": 2'))
+    digests = file.with_name("digests.json")
+    digests.write_text(digests.read_text().replace(digest, digest_file(file)))
+    for length in (2, 3):  # the second start must not reset the evaluations again
+        update_manifest(run_dir, started_by="0.6.0", status="running")
+        project.run(stage, *words, f"{stage}.num_iterations={length}")
+    state = json.loads((run_dir / "checkpoints/step_00000003/loop_state.json").read_text())["loop"]
+    assert [evaluation["iteration"] for evaluation in state["evaluations"]] == compared
+    assert len(notices_of(run_dir, "scoring_changed")) == (0 not in compared)
+
+
+def test_a_branch_does_not_inherit_the_statistics_of_a_corrected_reward(project):
+    policy = write_model(project.folder / "policy", LIKE_QWEN)
+    words = [f"model.path={policy}", "generation.stop=['</answer>']", function_source(project, "prompts, responses")]
+    parent = project.run("ppo", *words, "reward.normalize=true", "reward.moments=running")
+    update_manifest(parent, started_by="0.6.0", versions={"rlhf-cli": "0.6.0"})
+    branch = project.run("ppo", f"ppo.continue_from={parent}", name="branch")
+    assert json.loads((branch / "reward_statistics.json").read_text())["moments"]["count"] == 8
+    assert notices_of(branch, "scoring_changed")
