@@ -1,5 +1,8 @@
 """`rlhf rm` starts from the scores that a stored head has in transformers, or tells the user that it does not."""
 
+import json
+import shutil
+
 import pytest
 import torch
 from safetensors.torch import save_file
@@ -24,6 +27,7 @@ from tests.support.handoff_runs import (
     pair_loss,
     source_scores,
 )
+from tests.support.stage_cases import write_rows
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
 
@@ -78,6 +82,27 @@ def test_a_classifier_without_a_chat_template_skips_its_pad_token(project):
         assert open_reward(source, device="cpu").score(None, ["very bad"]) == expected
     assert [load_classifier(rm / "model")(ids).logits.item()] == expected
     assert_keeps(rm, source_scores(path))
+
+
+@pytest.mark.parametrize("form", ["full", "adapter", "adapter without a rule"])
+def test_a_model_of_plain_text_keeps_its_scores_outside_its_run(form, project):
+    base = write_model(project.folder / "base", PADS_WITH_EOS)
+    (base / "chat_template.jinja").unlink()
+    write_rows(project.folder / "pairs.jsonl", [{"chosen": f"good {x}", "rejected": f"bad {x}"} for x in "abcd"])
+    rm = project.run("rm", f"model.path={base}", *["lora=r16"] * (form != "full"))
+    copy = shutil.copytree(rm / "model", project.folder / "copy")
+    if form == "adapter":
+        assert json.loads((copy / "head_config.json").read_text()) == {"score_token": "rlhf"}
+    else:
+        (copy / "head_config.json").unlink(missing_ok=True)  # as before release 0.7.0
+    copies = [copy]
+    if form != "full":
+        merged = project.convert("merge-lora", "merged", f"merge.adapter={copy}")
+        copies.append(shutil.copytree(merged / "model", project.folder / "merged_copy"))
+    expected = open_reward(rm, device="cpu").score(None, ["good a", "bad a"])
+    for path in copies:
+        scores = open_reward(path, device="cpu").score(None, ["good a", "bad a"])
+        assert scores == pytest.approx(expected, abs=1e-4)
 
 
 def test_its_own_template_in_a_file_keeps_the_token_and_another_one_warns(project):

@@ -50,6 +50,8 @@ def find_score_token(found: Artifact, config: PretrainedConfig, tokenizer: Any, 
         pad_id = read_object(Path(found.path) / HEAD_CONFIG).get("pad_token_id", assumed)
     if rule == "before_pad" or _is_own_template(template, tokenizer):
         return ScoreToken(rule, pad_id)
+    if found.is_adapter and tokenizer.pad_token_id not in (None, pad_id):
+        return OWN_TOKEN  # it was trained with another pad token than its base has, as in `rlhf rm`
     pads_with_eos = pad_id is not None and pad_id == tokenizer.eos_token_id
     return ScoreToken("before_pad", pad_id) if pads_with_eos and not tokenizer.chat_template else OWN_TOKEN
 

@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.data.render.score_token import SKIPS_PAD
+from rlhf_cli.data.render.score_token import SKIPS_PAD, TOKEN
 from rlhf_cli.files import check_space
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.foreign_head import SCALE
@@ -70,7 +70,9 @@ class ModelWriter:
         head: dict[str, Any] = token.settings
         if token.rule in SKIPS_PAD:
             head["pad_token_id"] = token.pad_id
-        if not self.is_reward_model:
+        if self.is_reward_model:
+            head[TOKEN] = token.rule  # outside its run, nothing else may show that `rlhf rm` made it
+        else:
             scale = scale._replace(factor=1.0)  # a critic's factor is in its head's weights
         if scale != ScoreScale():
             head[SCALE] = list(scale)
