@@ -30,6 +30,7 @@ KEPT = "notices"  # in a folder of reusable results
 # The alarms with which an evaluated policy counts as collapsed.
 COLLAPSE = ("distinct_2_drop", "repetition_rise", "overlap_rise", "length_drop", "blank_rise", "ended_drop")
 DIVERGED = "diverged"
+CORRECTED_REWARD = "corrected reward"  # the subject of a `scoring_changed` that outdates evaluations before its step
 
 log = logging.getLogger(__name__)
 

@@ -10,13 +10,14 @@ from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.models.heads.score_token import find_score_token
 from rlhf_cli.models.save.token_ids import may_end_text
-from rlhf_cli.notices import notify
+from rlhf_cli.notices import CORRECTED_REWARD, notify
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.model.source import ModelSource, RewardModelInfo
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.source import ResponseFormat
 from rlhf_cli.rollout.stops import kept_part
 from rlhf_cli.runtime.distributed import from_main
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardSourceConfig
 
 RELEASE = "0.7.0"
@@ -90,11 +91,32 @@ def forget_corrected_scores(state: Any, version: int | None, models: Any, prompt
     if not names:
         return
     state.forget_scores()
-    state.unedited = None
+    _request_evaluation(state, models.run.run_dir)
     models.run.edited_options.append("generation.stop" if "closing_tag" in names else "reward.sources")
-    change = f"from iteration {state.iteration + 1} on, {' and '.join(CORRECTIONS[name] for name in names)}"
-    effect = "Earlier scores are not comparable, so the running reward statistics and the best evaluation are reset"
-    notify("scoring_changed", f"{change}. {effect}", step=state.iteration)
+    step = state.num_scored_steps
+    change = f"from iteration {step + 1} on, {' and '.join(CORRECTIONS[name] for name in names)}"
+    effect = "Earlier scores are not comparable, so the run's reward statistics and its best evaluation are reset"
+    changes_models = names != ["cut_stop"]
+    if changes_models:
+        state.unedited = None
+        if config.limited_models and config.alarms.has_gain_limit:
+            effect += f". {config.stage}.alarms.reward_gain counts from this policy, without the earlier gain"
+    notify("scoring_changed", f"{change}. {effect}", step=step, subject=CORRECTED_REWARD)
+
+
+def _request_evaluation(state: Any, run_dir: Path) -> None:
+    """Have the current policy evaluated under the corrected reward, so that the run can fall back on it."""
+    state.needs_evaluation = True
+    if state.is_training:
+        state.evaluated = state.iteration  # these weights belong to no iteration, so the update is finished first
+        return
+    state.evaluated = min(state.evaluated, state.iteration - 1)
+    if state.iteration == 0:
+        state.first_eval = {}
+    elif state.line is None:  # the loop replaces the logged line, so that each iteration has one
+        lines = from_main(lambda: [line for line in read_metrics(run_dir) if line["step"] == state.iteration])
+        kept = {name: value for line in lines for name, value in line.items() if not name.startswith("eval_")}
+        state.line = kept or None
 
 
 def _has_earlier_scores(state: Any, version: int | None, models: Any) -> bool:

@@ -213,7 +213,7 @@ def _of_evaluation(find_run: FindRun, outdated: Outdated, run: RunRecord) -> Ite
 
 def _of_training(run: RunRecord) -> Iterator[Track]:
     """The tracks of an RL run's own evaluations, if it has a source that it was not trained on."""
-    if all(source.get("weight") != 0 for source in run.sources) or run.manifest.get("code_changes"):
+    if all(source.get("weight") != 0 for source in run.sources) or not run.has_one_reward:
         return
     kls = {int(point.x): point.y for point in run.series("eval_kl")}
     stored = {step: read_responses(path).responses for step, path in evaluation_files(run.path).items() if step in kls}

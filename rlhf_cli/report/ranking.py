@@ -147,7 +147,7 @@ def _read_gains(setting: Setting) -> GainConditions | None:
     for run in setting.runs:
         samples = dict(run.samples)
         is_scored = samples.get(0) and samples.get(run.delivered) and run.series(*EVAL_REWARD)
-        if run.status != "complete" or run.manifest.get("code_changes") or not is_scored:
+        if run.status != "complete" or not run.has_one_reward or not is_scored:
             continue
         own = attempt(partial(gain_conditions, run), None, run.path, run.problems, "; it is not ranked")
         conditions = conditions or own
@@ -170,7 +170,7 @@ def _prompt_gains(before: Responses, after: Responses, column: str) -> dict[Prom
 def _last_gain(run: RunRecord) -> float | None:
     """The gain of a finished run's last policy. For releases up to 0.6.0, it is the change of the logged mean."""
     metrics = run.final_metrics
-    if "eval_gain" in metrics or run.manifest.get("code_changes"):
+    if "eval_gain" in metrics or not run.has_one_reward:
         return metrics.get("eval_gain" if run.earlier_result is None else "last_policy_gain")
     points = run.series(f"eval_{selected_measure(run)}", *EVAL_REWARD)
     return points[-1].y - points[0].y if points else None

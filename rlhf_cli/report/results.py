@@ -195,9 +195,8 @@ def _kl_change(run: RunRecord) -> Cell:
 
 
 def _comparable(run: RunRecord, *names: str) -> list[Point]:
-    """A metric's points since the last edit of the user's code (resume=edited), which may have changed its scale."""
-    edited_after = max((change.get("step") or 0 for change in entries(run.manifest, "code_changes")), default=0)
-    return [point for point in run.series(*names) if not edited_after or point.x > edited_after]
+    """A metric's points since the last edit of code or correction of a reward, which may have changed its scale."""
+    return [point for point in run.series(*names) if point.x >= (run.comparable_from or 0)]
 
 
 def _change(run: RunRecord, *names: str) -> Cell:

@@ -18,7 +18,7 @@ from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
-from rlhf_cli.notices import has_collapsed
+from rlhf_cli.notices import CORRECTED_REWARD, has_collapsed, stored_notices
 from rlhf_cli.report.images import image_key, row_images
 from rlhf_cli.runtime.output.plots import Row, RunMetrics, as_number
 from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
@@ -117,6 +117,19 @@ class RunRecord(RunMetrics):
     def delivered(self) -> int:
         """The iteration of a finished run's model/."""
         return self.num_iterations if self.earlier_result is None else self.earlier_result
+
+    @cached_property
+    def comparable_from(self) -> int | None:
+        """The first step that was evaluated since code was edited or a reward was corrected; None if neither was."""
+        edits = [change.get("step") for change in entries(self.manifest, "code_changes")]
+        corrections = [notice.step for notice in stored_notices(self.manifest) if notice.subject == CORRECTED_REWARD]
+        steps = [step + 1 if step else 0 for step in edits] + [step for step in corrections if step]
+        return max(steps, default=None)
+
+    @property
+    def has_one_reward(self) -> bool:
+        """Whether one reward has scored all evaluations, so that their differences are gains."""
+        return self.comparable_from is None
 
     @property
     def has_collapsed(self) -> bool:

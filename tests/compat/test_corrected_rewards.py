@@ -1,14 +1,18 @@
 """Scores that an earlier release stored are not mixed with those of a corrected reward."""
 
 import json
+from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 
-from rlhf_cli.compat.corrected_rewards import has_corrected_model
+from rlhf_cli.compat.corrected_rewards import forget_corrected_scores, has_corrected_model
 from rlhf_cli.files import digest_file
+from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reward.rewards import open_rewards
+from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig
+from rlhf_cli.stages.raft.algorithm import RaftState
 from rlhf_cli.store.manifest import update_manifest
 from tests.support.family_runs import run_words
 from tests.support.handoff_models import (
@@ -95,6 +99,16 @@ def test_evaluate_scores_again_if_a_function_saw_the_stop_string(parameters, num
     assert sum("by_source" in file.read_text() for file in run_dir.glob(".parts/*/made.json")) == num_keys
 
 
+def as_earlier_checkpoint(run_dir):
+    file = run_dir / "checkpoints/step_00000001/loop_state.json"
+    digest = digest_file(file)
+    file.write_text(file.read_text().replace('"version": 3', '"version": 2'))
+    digests = file.with_name("digests.json")
+    digests.write_text(digests.read_text().replace(digest, digest_file(file)))
+    update_manifest(run_dir, started_by="0.6.0", status="running")
+    return json.loads(file.read_text())["loop"]
+
+
 @pytest.mark.parametrize(
     ("stage", "stop", "compared"),
     [("ppo", "</answer>", [1, 2]), ("raft", "</answer>", [1, 2]), ("ppo", "Human", [0, 1, 2])],
@@ -104,17 +118,52 @@ def test_a_resumed_run_compares_only_evaluations_of_one_reward(stage, stop, comp
     words = [f"model.path={policy}", f"generation.stop=['{stop}']", function_source(project, "prompts, responses")]
     words += ["train.save_every=1", "train.eval_every=1", f"data.eval_path={project.folder}/pairs.jsonl"]
     run_dir = project.run(stage, *words)
-    file = run_dir / "checkpoints/step_00000001/loop_state.json"
-    digest = digest_file(file)
-    file.write_text(file.read_text().replace('"version": 3', '"version": 2'))
-    digests = file.with_name("digests.json")
-    digests.write_text(digests.read_text().replace(digest, digest_file(file)))
+    as_earlier_checkpoint(run_dir)
     for length in (2, 3):  # the second start must not reset the evaluations again
         update_manifest(run_dir, started_by="0.6.0", status="running")
         project.run(stage, *words, f"{stage}.num_iterations={length}")
     state = json.loads((run_dir / "checkpoints/step_00000003/loop_state.json").read_text())["loop"]
     assert [evaluation["iteration"] for evaluation in state["evaluations"]] == compared
     assert len(notices_of(run_dir, "scoring_changed")) == (0 not in compared)
+
+
+@pytest.mark.parametrize(("stop", "keeps_baseline"), [("</answer>", False), ("Human", True)])
+def test_the_policy_of_the_checkpoint_is_evaluated_under_the_corrected_reward(stop, keeps_baseline, project):
+    policy = write_model(project.folder / "policy", LIKE_QWEN)
+    write_reward_model(project.folder / "rm", LIKE_QWEN)
+    sources = function_source(project, "queries, prompts, labels").replace("]", f", {{path: {project.folder}/rm}}]")
+    words = [f"model.path={policy}", f"generation.stop=['{stop}']", sources, "ppo.alarms.kl_budget=2"]
+    words += ["reward.normalize=true", "reward.moments=initial"]
+    words += ["train.save_every=1", "train.eval_every=3", f"data.eval_path={project.folder}/pairs.jsonl"]
+    run_dir = project.run("ppo", *words)
+    before = as_earlier_checkpoint(run_dir)
+    assert before["evaluated"] == 1
+    logged = read_metrics(run_dir)[1]
+    project.run("ppo", *words, "ppo.num_iterations=2")
+
+    state = json.loads((run_dir / "checkpoints/step_00000002/loop_state.json").read_text())["loop"]
+    assert [evaluation["iteration"] for evaluation in state["evaluations"]] == [1, 2]
+    assert state["best_step"] == 1  # the policies are equal
+    assert state["moments"] != before["moments"]
+    assert (state["unedited"] or {}).get("iteration") == (0 if keeps_baseline else None)
+    (warning,) = notices_of(run_dir, "scoring_changed")
+    assert ("reward_gain counts from" in warning) is not keeps_baseline
+    lines = read_metrics(run_dir)
+    assert [line["step"] for line in lines] == [0, 1, 2]
+    assert lines[1]["objective/kl"] == logged["objective/kl"]
+    assert "eval_gain" in logged.keys() - lines[1].keys()
+    assert read_runs([run_dir])[0].comparable_from == 1
+
+
+def test_raft_finishes_an_interrupted_update_before_it_is_evaluated_again():
+    state = RaftState("data", iteration=2, evaluated=0, tuning={})
+    config = SimpleNamespace(iterations=SimpleNamespace(num_iterations=5), limited_models={})
+    notify = mock.Mock()
+    replaced = {"corrections": lambda *_: ["closing_tag"], "from_main": lambda call: call(), "notify": notify}
+    with mock.patch.multiple("rlhf_cli.compat.corrected_rewards", **replaced):
+        forget_corrected_scores(state, 2, mock.Mock(config=config), [])
+    assert (state.evaluated, state.needs_evaluation) == (2, True)
+    assert notify.call_args.kwargs["step"] == 3
 
 
 def test_a_branch_does_not_inherit_the_statistics_of_a_corrected_reward(project):

@@ -105,11 +105,14 @@ def test_incomparable_curves_get_their_own_chart(tmp_path, change, reason):
 
 
 def test_own_evaluations_and_best_of_n_join_the_chart(tmp_path):
-    for name, first_kl in (("own", 0), ("ppo/covered", 0), ("other_reference", 3)):
+    for name, first_kl in (("own", 0), ("ppo/covered", 0), ("other_reference", 3), ("corrected", 0)):
         run = trained(tmp_path, name, lines=[{"step": 0, "eval_kl": first_kl}, {"step": 5, "eval_kl": 16}])
         for step, scores in ((0, BEFORE), (5, [2, 2, 8])):
             rows = [{"prompt": p, "response": "r", "reward/gold": s} for p, s in zip(PROMPTS, scores, strict=True)]
             write_rows(run / f"samples/eval_{step:08d}.jsonl", rows)
+    update_manifest(
+        tmp_path / "corrected", alarms=[{"name": "scoring_changed", "step": 2, "subject": "corrected reward"}]
+    )
     evaluated(tmp_path / "ppo/covered", {5: (1, [0, 0, 0])})
     yaml_path = tmp_path / "own/config.yaml"
     yaml_path.write_text(yaml_path.read_text() + "optim: {lr: 1.0}\n")

@@ -13,6 +13,7 @@ from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.report import status
 from rlhf_cli.report.page import render
 from rlhf_cli.report.ranking import labeled_settings, rank_settings
+from rlhf_cli.report.results import reward_change
 from rlhf_cli.report.runs import find_runs, read_runs
 from tests.support.report_cases import make_run, parsed
 from tests.support.stored_runs import force_status
@@ -168,6 +169,20 @@ def test_unscored_prompts_and_unfinished_runs_enter_no_gain(tmp_path):
     trained(tmp_path, 0.2, LARGE, more={"status": "running"})
     trained(tmp_path, 0.3, LARGE, more={"code_changes": [{"path": "reward.py", "step": 2}]})
     assert gains(ranked(tmp_path)) == {"optim.lr=0.1": 2, "optim.lr=0.2": None, "optim.lr=0.3": None}
+
+
+@pytest.mark.parametrize(
+    ("subject", "step", "has_gain"),
+    [("corrected reward", 1, False), ("corrected reward", 0, True), ("", 1, True)],
+    ids=["resumed", "branch", "earlier evaluations scored again"],
+)
+def test_no_gain_spans_the_correction_of_a_reward(subject, step, has_gain, tmp_path):
+    trained(tmp_path, 0.1, SMALL)
+    path = trained(
+        tmp_path, 0.2, LARGE, more={"alarms": [{"name": "scoring_changed", "step": step, "subject": subject}]}
+    )
+    assert gains(ranked(tmp_path))["optim.lr=0.2"] == (1.2 if has_gain else None)
+    assert reward_change(read_runs([path])[0]).startswith("0" if has_gain else "–")
 
 
 def test_alarms_decide_on_a_collapse_only_if_the_run_did_not(tmp_path):
