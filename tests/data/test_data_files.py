@@ -87,9 +87,9 @@ def test_a_title_above_columns_with_custom_names(tmp_path):
     assert read(path, columns={"prompt": "Frage", "response": "Antwort"})[0] == [{"prompt": "q", "response": "a"}]
 
 
-def test_data_that_resembles_a_header_stays_data_once_a_column_is_named(tmp_path):
+def test_data_that_resembles_a_header_stays_data(tmp_path):
     path = write(tmp_path / "a.csv", "word,kind\ntext,noun\nrun,verb\n")
-    assert "name its columns in data.columns" in read(path)[1]
+    assert read(path) == ([{"word": "text", "kind": "noun"}, {"word": "run", "kind": "verb"}], "")
     rows = [{"prompt": "text", "kind": "noun"}, {"prompt": "run", "kind": "verb"}]
     assert read(path, columns={"prompt": "word"}) == (rows, "")
 

@@ -420,6 +420,7 @@ def _read_options(source: Source, columns: Mapping[str, str]) -> ReadOptions:
     return ReadOptions(
         max_row_size=sys.maxsize - 1 if limit is None else max(1, int(limit * MEGABYTE)),
         column_names=frozenset(name.strip().lower() for name in names),
+        mapped_names=frozenset(name.strip().lower() for name in columns.values()),
         sheet=source.sheet,
         warn=source.warn,
     )
