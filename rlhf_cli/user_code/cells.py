@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import operator
 import re
+import sys
 from collections.abc import Callable, Mapping
 from numbers import Number
 from typing import Any
@@ -17,8 +18,11 @@ from yaml.representer import Representer, SafeRepresenter
 CELLS = "rlhf_cell_text"
 NUMBER = re.compile(r"-?(0|[1-9][0-9]{0,17})(\.[0-9]+)?([eE][+-]?[0-9]{1,2})?")
 TAG = "$cell"  # {TAG: [column, text, is_text]} stands for a cell in JSON
+IN_CONDITION = "in a condition"
+IN_PRODUCT = "in a product"
 
 _conflicts: dict[str, str] = {}  # for each column, a warning that has not been taken yet
+_computed: set[str] = set()  # the columns with a conflict in a condition or a product
 
 
 def scalar_of(text: str) -> bool | int | float | None:
@@ -36,14 +40,28 @@ def take_conflicts() -> dict[str, str]:
     return {column: text for column in list(_conflicts) if (text := _conflicts.pop(column, None))}
 
 
+def take_computed_columns() -> set[str]:
+    """Return the columns that had a conflict in a condition or a product since the last call."""
+    columns = _computed.copy()
+    _computed.difference_update(columns)
+    return columns
+
+
 class CellType(type):
-    """Makes `type(cell) == int` true for a cell that derives from `int`."""
+    """Makes `type(cell) == int` and `type(cell) in {int}` true for a cell that derives from `int`."""
+
+    def _plain_type(cls) -> type:
+        if cls is Cell:
+            return cls
+        return bool if cls is BooleanCell else cls.__bases__[-1]
 
     def __eq__(cls, other: object) -> bool:
-        return other is cls or other is (bool if cls is BooleanCell else cls.__bases__[-1])
+        # abc caches its answers by type, so a cell's length would make every int `Sized`.
+        is_abc_cache = sys._getframe(1).f_globals.get("__name__") == "abc"
+        return other is cls or (other is cls._plain_type() and not is_abc_cache)
 
     def __hash__(cls) -> int:
-        return id(cls)
+        return object.__hash__(cls._plain_type())
 
 
 class Cell(metaclass=CellType):
@@ -67,6 +85,8 @@ class Cell(metaclass=CellType):
 
     def in_conflict(self, use: str) -> Any:
         """Return the plain cell for a use in which text and value differ, and record a warning."""
+        if use in (IN_CONDITION, IN_PRODUCT):
+            _computed.add(self.column)
         _conflicts.setdefault(
             self.column,
             f"the table's column {self.column!r} has the cell {self.text!r}, which counts as {self.plain!r} {use}. If"
@@ -79,7 +99,7 @@ class Cell(metaclass=CellType):
         return hash(self.in_conflict("in a set or as a key"))
 
     def __bool__(self) -> bool:
-        return bool(self.value or self.in_conflict("in a condition"))
+        return bool(self.value or self.in_conflict(IN_CONDITION))
 
     def __len__(self) -> int:
         return len(self.text)
@@ -155,14 +175,17 @@ def _operands(name: str, cell: Cell, other: Any) -> tuple[Any, Any]:
     if isinstance(other, str):
         return (cell.text if suits_text else cell.value), other
     if name == "mul" and isinstance(other, int):
-        return cell.in_conflict("in a product"), other
+        return cell.in_conflict(IN_PRODUCT), other
     return (cell.value if isinstance(other, Number) or not suits_text else cell.plain), other
 
 
 def _operator(name: str, is_reflected: bool = False) -> Callable[[Cell, Any], Any]:
     operation = getattr(operator, f"__{name}__")
 
-    def method(self: Cell, other: Any) -> Any:
+    def method(self: Cell, other: Any, modulus: Any = None) -> Any:
+        if modulus is not None:
+            base, exponent = (other, self) if is_reflected else (self, other)
+            return pow(*map_cells((base, exponent, modulus), as_value))
         if name == "mod" and is_reflected and isinstance(other, str):  # "%d" % cell
             return NotImplemented
         operands = _operands(name, self, other)

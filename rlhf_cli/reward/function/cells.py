@@ -12,7 +12,7 @@ from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.notices import notify
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.user_code.cell_uses import needs_plain_booleans
+from rlhf_cli.user_code.cell_uses import adapt_math_verify, needs_plain_booleans
 from rlhf_cli.user_code.cells import (
     CELLS,
     BooleanCell,
@@ -20,11 +20,16 @@ from rlhf_cli.user_code.cells import (
     as_value,
     make_cell,
     map_cells,
+    take_computed_columns,
     take_conflicts,
     with_cells,
 )
 
 Call = Callable[[Sequence[ScoredText]], Any]
+
+
+class _MeaningChanged(RunFailed):
+    """A call with text computed with a cell, so its result may differ from that with the column's type."""
 
 
 class CellCaller:
@@ -38,22 +43,31 @@ class CellCaller:
         self._who = who
         self._code = code
         self._takes = takes
-        self._gets_text = False
+        self._switched_by: RunFailed | None = None  # the error since which the function gets text
+
+    @property
+    def _gets_text(self) -> bool:
+        return self._switched_by is not None
 
     def call(self, call: Call, texts: Sequence[ScoredText]) -> Any:
         """Return the result of the call, and warn once of each column in which text and value conflict."""
         if not any(CELLS in original_row(text.columns) for text in texts):
             return call(texts)
+        adapt_math_verify(self._code)
         try:
             return self._call_once(call, texts)
+        except _MeaningChanged:
+            raise
         except RunFailed as error:
             cause = error.__cause__
             message = str(error)
             if not self._gets_text and _may_need_text(cause) and any(map(self._has_values, texts)):
                 try:
-                    return self._switch_to_text(call, texts, cause)
+                    return self._switch_to_text(call, texts, error)
                 except RunFailed as second:
-                    self._gets_text = False
+                    self._switched_by = None
+                    if isinstance(second, _MeaningChanged):
+                        raise
                     if repr(second.__cause__) != repr(cause):
                         message += f". With cells as text, it raised {second.__cause__!r:.200}"
             taken = ", ".join(sorted({name for text in texts for name in self._cells(text)}))
@@ -62,8 +76,9 @@ class CellCaller:
             advice = f"If the cause is the type of a table's cell ({taken}), set data.cell_types"
             raise type(error)(f"{message}. {advice}") from cause
 
-    def _switch_to_text(self, call: Call, texts: Sequence[ScoredText], cause: BaseException | None) -> Any:
-        self._gets_text = True
+    def _switch_to_text(self, call: Call, texts: Sequence[ScoredText], error: RunFailed) -> Any:
+        self._switched_by = error
+        cause = error.__cause__
         result = self._call_once(call, texts)
         notify(
             "cell_conflict",
@@ -79,6 +94,13 @@ class CellCaller:
             result = call([self._with_cells(text) for text in texts])
         finally:
             conflicts = take_conflicts()
+            computed = take_computed_columns()
+        if self._switched_by is not None and (changed := _typed_columns(computed, texts)):
+            raise _MeaningChanged(
+                f"{self._switched_by}. With the table's cells as text, it uses {', '.join(changed)} in a condition or a"
+                " product, where text gives another result. If it expects text, set data.cell_types=text; otherwise,"
+                " correct that error"
+            ) from self._switched_by.__cause__
         for column, warning in conflicts.items():
             notify("cell_conflict", warning, subject=column)
         return map_cells(result, as_value)
@@ -105,6 +127,11 @@ class CellCaller:
     @cached_property
     def _gets_plain_booleans(self) -> bool:
         return needs_plain_booleans(self._code)
+
+
+def _typed_columns(names: set[str], texts: Sequence[ScoredText]) -> list[str]:
+    rows = [{**original_row(text.columns), **text.columns} for text in texts]
+    return sorted(name for name in names if any(not isinstance(row.get(name, ""), str) for row in rows))
 
 
 def _may_need_text(error: BaseException | None) -> bool:
