@@ -3,8 +3,8 @@
 
     python scripts/lock_versions.py
 
-Run it in a new environment of Python 3.11 that has only `pip install -e '.[test]'`, with the torch that is to be
-tested. Then run scripts/test.sh.
+Run it in a new environment of Python 3.11 that has only `pip install -e '.[test,test-environments]'`, with the torch
+that is to be tested. Then run scripts/test.sh.
 
 The first part of the file keeps its names and markers, and a pin for another Python or for a package that is not
 installed keeps its version. The second part is replaced. It applies only to Python 3.11, since other Pythons may need

@@ -20,7 +20,7 @@ done
 [[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks vllm)
 
 source scripts/setup.sh
-setup test
+setup test test-environments
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
 
 # run_tests PART ARGUMENT...

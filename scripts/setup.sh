@@ -67,4 +67,9 @@ setup() {
             break
         fi
     done
+    # `setup test` also tries this extra. A caller that requires it names it.
+    if [[ "$extras" == test ]] && ! setup test test-environments; then
+        echo "warning: Reasoning Gym and OpenEnv could not be installed, so their tests are skipped." \
+            "They need a C compiler and Python's headers (python3-dev on Debian)" >&2
+    fi
 }

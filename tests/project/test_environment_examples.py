@@ -5,6 +5,7 @@ import random
 import runpy
 import subprocess
 import sys
+from importlib.util import find_spec
 
 import pytest
 
@@ -24,6 +25,7 @@ def rows_of(path):
     return [json.loads(line) for line in path.read_text().splitlines()]
 
 
+@pytest.mark.skipif(not find_spec("reasoning_gym"), reason="needs the extra test-environments")
 def test_rewards_are_those_of_reasoning_gym(tmp_path, monkeypatch):
     """`spell_backward` gives partial credit, and the scorer of `rearc` compares tuples."""
     import reasoning_gym  # here, since it slows down the collection of all tests
@@ -66,6 +68,7 @@ def games(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(not find_spec("openenv"), reason="needs the extra test-environments")
 def test_rewards_are_those_of_the_openenv_server(games):
     secrets = [str(random.Random(row["seed"]).randint(1, 9)) for row in games]
     scripts = [[secrets[0]], ["0", "123456789", f"Is it {secrets[1]}?"], ["0"] * 4, ["Hm. " * 200]]
