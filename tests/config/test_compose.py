@@ -61,7 +61,9 @@ def test_everything_shipped_composes_and_is_described(stage: StageInfo) -> None:
     for chosen in zip_longest(*(options(group, stage) for group in groups)):
         words = [f"{group}={option}" for group, option in zip(groups, chosen, strict=True) if option]
         assert not compose_stage(stage.name, words).problems, words
-    bare, text = dict(flatten(compose_stage(stage.name, []).values)), command_help(stage.name, ALL)
+    composed = compose_stage(stage.name, [])
+    bare = dict(flatten(composed.values)) | composed.origin.chosen.replaced
+    text = command_help(stage.name, ALL)
     shown = dict(re.findall(r"^  ([\w.]+)  \(.*, default (.*)\)$", text, re.MULTILINE))
     applicable = applicable_options(stage)
     for key, field in known_keys(stage.config).items():

@@ -131,7 +131,7 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
 
 
 def chosen(output):
-    return re.search(r"^chosen for GPUs of \d+ GiB: (.*)", output, re.M)[1]
+    return re.search(r"^  (\S.*?)\s+chosen for GPUs of \d+ GiB", output, re.M)[1]
 
 
 def test_an_option_that_the_model_rejects_is_not_chosen(planned, inputs, monkeypatch):

@@ -171,7 +171,7 @@ def test_the_table_of_a_dry_run(tmp_path: Path) -> None:
     more = {"rollout_batch_size": 32, "num_mini_batches": 2, "num_iterations": 3, "generation": {"batch_size": 5}}
     config = ppo_config(policy, [{"path": str(reward)}, {"type": "rouge", "weight": 0.5}], **more)
     found = Estimate(config, BUNDLE, 9, 2, for_gpu=False)
-    rows = dict([*describe_ppo(config, Mock(train=[])), describe_batch(config, 2)])
+    rows = dict([*describe_ppo(config), describe_batch(config, 2)])
     assert rows["steps"].startswith("8 per iteration, 24 in all")
     assert rows["batch"] == "16 responses per step = 2 x 2 ranks x 4 accumulation"
     assert rows["rollouts"].startswith("3 of 32 responses (32 prompts x 1)")

@@ -21,7 +21,10 @@ SHARED_BY = {
     "supervised": ("sft", "rm", "dpo", "kto"),
 }
 # Advice that names the stage which it is meant for, by module and option.
-FOR_OTHER_STAGE = {("annotate", "generate.samples_per_prompt"): ("generate",)}
+FOR_OTHER_STAGE = {
+    ("annotate", "generate.samples_per_prompt"): ("generate",),
+    ("export", "merge.output_dtype"): ("merge-lora",),
+}
 
 
 @cache

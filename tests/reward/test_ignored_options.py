@@ -29,7 +29,8 @@ MODEL = "{path: some/model}"
     [
         ("grpo", SERVER, ["reward.normalize=true"], []),
         ("ppo", SERVER, ["reward=normalized", "reward.moments=manifest"], ["reward.normalize"]),
-        ("ppo", SERVER, ["conf=quickstart"], ["reward.normalize"]),
+        ("ppo", SERVER, ["conf=quickstart"], []),
+        ("ppo", SERVER, ["conf=quickstart", "defaults_of=0.6.0"], ["reward.normalize"]),
         ("raft", SERVER, ["conf=quickstart"], ["reward.normalize"]),
         ("score", "{type: math}", ["reward.batch_size=2"], []),
         ("ppo", SERVER, ["reward=normalized", "reward.moments=running", "reward.batch_size=2"], []),

@@ -177,7 +177,7 @@ def test_the_critic_starts_from_the_policy_if_it_cannot_from_the_reward_model(tm
     config = ppo_config(policy, [{"path": str(tmp_path / "rm"), "trust_remote_code": True}])
     critic = find_critic(config, None, str(policy))
     assert critic.path == str(policy)
-    assert reason in critic.about
+    assert reason in critic.why_not_reward
 
 
 @pytest.mark.parametrize(

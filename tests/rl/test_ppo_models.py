@@ -161,14 +161,14 @@ def test_which_critic(made: Path) -> None:
 
     assert critic("rm").path == rm
     assert critic("lora").path == policy, "an adapter does not make a full critic"
-    assert "is an adapter; merge it first" in critic("lora").about
+    assert "is an adapter; merge it first" in critic("lora").why_not_reward
     assert critic("lora", lora=LORA)[:3] == (str(Path(policy).resolve()), None, str(made / "lora" / "model"))
     assert critic("lora", "rm").path == rm, "the first that fits"
     watched = {"path": str(made / "rm"), "weight": 0.0}
-    assert "has weight 0" in critic(watched).about
+    assert "has weight 0" in critic(watched).why_not_reward
     labelled = critic({"path": str(made / "mood"), "label": "happy"})
-    assert (labelled.path, "has 2 labels" in labelled.about) == (policy, True)
-    assert "cannot become a critic" in critic({"path": str(made / "bert" / "model")}).about
+    assert (labelled.path, "has 2 labels" in labelled.why_not_reward) == (policy, True)
+    assert "cannot become a critic" in critic({"path": str(made / "bert" / "model")}).why_not_reward
     assert critic("rm", critic="policy").path == policy
     assert critic("lora", critic=str(made / "rm")).path == rm
     assert critic("rm", **HYDRA).path == policy

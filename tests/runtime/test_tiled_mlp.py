@@ -150,7 +150,7 @@ def train_supervised(ranks, stage, pairs, folder):
         given = make_words(pairs, model__tiled_mlp=tiled, train__max_steps=2, data__validation_split_percentage=5)
         results.append(count_tiled_mlps(partial(run, ranks, str(folder / str(tiled)), given)))
     (expected, none), (found, count) = results
-    assert (none, count) == (0, {"sft": 4, "rm": 2}[stage]), "one MLP in each block"
+    assert (none, count) == (0, 2), "one MLP in each block"
     assert found["eval_loss"] == pytest.approx(expected["eval_loss"], abs=1e-4)
 
 

@@ -232,7 +232,7 @@ def test_dry_runs_show_the_labels_and_plan_a_reference_only_where_one_is_loaded(
     for loss in ("simpo", "orpo"):
         printed = shown("dpo", PAIRS, f"dpo.loss={loss}")
         assert "reference pass" not in printed
-        assert "sft_coef" not in printed
+        assert "dpo.sft_coef=0" in printed.split()
 
 
 @pytest.mark.parametrize(

@@ -164,9 +164,9 @@ def write_data(path: Path, stage: str, has_calls: bool, has_images: bool = False
 
 
 def write_tokenized(path: Path) -> Path:
-    """Write rows of token ids with a loss mask, which every policy here can read."""
+    """Write rows of token ids with a loss mask, which every policy here can read. 56 to 60 are image tokens."""
     draw = random.Random(0)
-    sequences = [draw.choices(range(40, 200), k=draw.randint(6, 30)) for _ in range(8)]
+    sequences = [draw.choices(range(61, 200), k=draw.randint(6, 30)) for _ in range(8)]
     return write_rows(path, ({"input_ids": ids, "labels": [-100] * 3 + ids[3:], "ratio": 1} for ids in sequences))
 
 

@@ -10,6 +10,7 @@ from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.run.model.branch import branch_state
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.stages.ppo import dry_run
@@ -120,7 +121,8 @@ def test_a_branch_takes_the_settings_of_its_parent(ppo, tmp_path, capsys):
     assert rejected("lora.enabled=true") == ["lora.enabled"]
     dry_run(composed().config, 1)
     assert "after 4 prompts" in " ".join(capsys.readouterr().out.replace("│", "").split())  # the table wraps
-    assert f"reference is {parent}," in " ".join(branch_state(composed(f"ppo.ref={parent}").config, 8, None)[1])
+    _, resolver = start_dry_run(composed(f"ppo.ref={parent}").config)
+    assert f"reference is {parent}," in " ".join(branch_state(resolver, 8, None)[1])
     resumed = compose_stage("ppo", [f"run_dir={parent}", "reward.sources.0.timeout=7"])
     assert (resumed.problems, resumed.config.reward.sources[0].timeout) == ([], 7)
     with pytest.raises(ConfigError, match="weight"):

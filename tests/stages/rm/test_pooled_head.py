@@ -125,7 +125,7 @@ def test_an_adapter_is_merged_and_read_by_rlhf_alone(train, words, policy, pairs
     for folder in (adapter / "model", merged):
         assert "transformers and PEFT cannot load it" in (folder / "README.md").read_text()
         ppo = (f"model.path={policy}", f"data.path={pairs}", "lora=r16", f"reward.sources=[{{path: {folder}}}]")
-        assert "has a pooled head" in find_critic(compose("ppo", ppo).config, None, str(policy)).about
+        assert "has a pooled head" in find_critic(compose("ppo", ppo).config, None, str(policy)).why_not_reward
         capfd.readouterr()
         assert main(["rm", f"model.path={folder}", f"data.path={pairs}", "--dry-run"]) != 0
         assert "set rm.pooled_head=true" in capfd.readouterr().err
