@@ -480,9 +480,6 @@ def _check_critic(
         if not candidates:
             wrong = "no source in reward.sources is of type model and has a positive weight"
             problems.add(key, f"reward: {wrong}; use policy, or a path")
-        if config.reward.normalize and config.reward.moments == "running":
-            wrong = "with reward.moments=running the scale of the scores is unknown at the start"
-            problems.add(key, f"reward: {wrong}; use policy, or reward.moments=manifest")
     unfit = []
     for found in candidates:
         if why := artifacts.why_no_critic(found, config):

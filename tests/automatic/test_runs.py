@@ -13,6 +13,7 @@ from safetensors.torch import load_file, save_file
 from rlhf_cli.automatic.block import as_arguments, from_json, shown_values, visible
 from rlhf_cli.automatic.composed import planning
 from rlhf_cli.automatic.table import RULES
+from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
@@ -146,6 +147,11 @@ def test_typing_a_shown_line_leaves_a_finished_run_as_it_is(trained, command):
     for resume, typed in cases:
         composed = compose_stage(command[0], trained.words(*command, *typed, f"run_dir={run_dir}", f"resume={resume}"))
         assert run_status(run_dir, composed.values, resume) == ("finished", []), typed
+
+
+def test_the_shown_critic_is_accepted_with_running_normalization(trained):
+    words = trained.words("ppo", "reward.normalize=true", "reward.moments=running", "ppo.critic=reward")
+    assert not check_request(compose_stage("ppo", words).config, 1, False, True)
 
 
 def block_in(text):

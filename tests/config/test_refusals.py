@@ -301,10 +301,8 @@ generate | generation.engine=vllm | generation.vllm.python=gone/python | model.t
 ppo | ppo.critic=reward | reward.sources=[{path: alien}, {path: lora}]
     ppo.critic: alien has a different tokenizer from the policy sft (340 and 330 tokens; 'ĠIt' is 338 in one and none
     lora is an adapter; merge it first (rlhf merge-lora merge.adapter=lora), or train adapters
-ppo | ppo.critic=reward | reward.sources=[{type: rouge}, {path: rm, weight: 0}] | reward.normalize=true
-| reward.moments=running
+ppo | ppo.critic=reward | reward.sources=[{type: rouge}, {path: rm, weight: 0}]
     ppo.critic: reward: no source in reward.sources is of type model and has a positive weight
-    use policy, or reward.moments=manifest
 ppo | lora.enabled=true | ppo.sharing=hydra | reward.sources=[{path: rm}, {path: alien}] | ppo.critic=reward
     reward.sources: rm and alien are full models, but ppo.sharing=hydra needs an adapter on sft: `rlhf rm
     ppo.critic: rm is a full model, which ppo.sharing=hydra cannot share; or use ppo.critic=policy
