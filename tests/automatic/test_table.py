@@ -17,6 +17,9 @@ from rlhf_cli.automatic.rule import Choice, Inputs, Phase, UndeclaredRead
 from rlhf_cli.automatic.table import MODES, RULES
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import default_values
+from rlhf_cli.files import write_json
+from rlhf_cli.run.automatic import read_history
+from rlhf_cli.runtime.checkpoint import LOOP_STATE
 from rlhf_cli.schema import STAGES, flatten, to_dict
 from rlhf_cli.schema.edits import frozen, option_in, with_options
 from tests.support import ROOT
@@ -119,6 +122,13 @@ def test_an_option_that_an_earlier_release_did_not_store_is_chosen(rule):
         record = Record.of(started.record.values)
         del record.values[rule.stored_in][key]
         assert to_dict(run_for(rule, resumed=record).config) == to_dict(started.config)
+
+
+def test_the_rates_in_an_earlier_releases_checkpoint_are_kept(tmp_path):
+    write_json(tmp_path / "checkpoints/step_00000001" / LOOP_STATE, {"loop": {"lr": 0.25, "critic_lr": 0.5}})
+    requested = composed_for("ppo", "optim.lr=0").config
+    config = resolved(requested, **read_history(requested, None, tmp_path)).config
+    assert (config.optim.lr, config.ppo.critic_lr) == (0.25, 0.5)
 
 
 def test_a_dry_run_names_what_is_measured_later():
