@@ -122,7 +122,7 @@ def _resolved(text: str, stage: StageInfo, layers: list[Layer], words: Words, hy
 
 def _read(path: Path) -> Translation:
     if not path.is_file():
-        raise ConfigError(Problem(OPTION, f"there is no file {path}{near(path)}"))
+        raise ConfigError(Problem(OPTION, f"no such file: {path}{near(path)}"))
     try:
         content = json.loads(path.read_bytes(), object_pairs_hook=_without_repeats)
     except (OSError, ValueError, RecursionError) as error:

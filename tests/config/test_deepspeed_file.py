@@ -225,7 +225,7 @@ def test_a_file_named_like_the_option_gets_no_stage_prefix(tmp_path):
     with pytest.raises(ConfigError) as caught:
         compose_stage("sft", ["deepspeed=deepspeed.json"])
     message = with_stage(str(caught.value), option_owners(STAGES["sft"]))
-    assert f"stages.sft.deepspeed.json: there is no file {tmp_path}/deepspeed.json" in message
+    assert f"stages.sft.deepspeed.json: no such file: {tmp_path}/deepspeed.json" in message
 
 
 @pytest.mark.distributed
