@@ -23,7 +23,7 @@ from rlhf_cli.export.source import Source, load_reference
 from rlhf_cli.export.tokenizer_files import difference
 from rlhf_cli.models.architecture import context_length
 
-# Mean KL divergence in nats per token. docs/reference/benchmarks.md has measurements of correct and of broken files.
+# Mean KL divergence in nats per token. scripts/benchmarks/README.md has measurements of correct and of broken files.
 MAX_KL = {"f32": 1e-4, "f16": 1e-3, "bf16": 5e-3, "q8_0": 0.03, "q4_k_m": 0.3}
 NUM_CANDIDATES = 40  # tokens whose probabilities are compared one by one; all others count as one outcome
 NUM_POSITIONS = 12  # per conversation
