@@ -32,6 +32,7 @@ nav:
       - start/coming-from-trl.md
   - Guides:
       - guides/pipeline.md
+      - guides/eight-gpus.md
       - guides/sft.md
       - guides/dpo.md
       - guides/rm.md
@@ -62,7 +63,6 @@ nav:
       - topics/clusters.md
       - topics/engines.md
       - topics/overoptimization.md
-      - topics/instructions.md
   - Reference:
       - reference/commands.md
       - reference/python.md

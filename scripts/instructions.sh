@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Teach SmolLM2-135M-Instruct to follow verifiable constraints, by SFT on checked edits of its own drafts, and compare it
-# with the base model. A CPU is enough (docs/topics/instructions.md). Run it again to resume.
+# with the base model. A CPU is enough (data/instructions/README.md). Run it again to resume.
 #
 #   scripts/instructions.sh                                   the model comes from the Hugging Face Hub (270 MB)
 #   IFEVAL=input_data.jsonl scripts/instructions.sh           also generate responses to the benchmark's prompts

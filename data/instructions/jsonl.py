@@ -16,7 +16,7 @@ def read_rows(path: Path, *columns: str) -> list[dict[str, Any]]:
     except (OSError, ValueError) as error:
         raise SystemExit(f"error: cannot read {path}: {error}") from None
     if not rows or not all(isinstance(row, dict) and row.keys() >= set(columns) for row in rows):
-        raise SystemExit(f"error: {path} needs rows with {', '.join(columns)}; see docs/topics/instructions.md")
+        raise SystemExit(f"error: {path} needs rows with {', '.join(columns)}; see data/instructions/README.md")
     return rows
 
 

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Write the data of the instruction-following example (docs/topics/instructions.md). Equal inputs give equal bytes.
+"""Write the data of the instruction-following example (data/instructions/README.md). Equal inputs give equal bytes.
 
 prepare.py tasks FOLDER                  tasks.jsonl, for `rlhf generate`, and development.jsonl
 prepare.py rows FOLDER RESPONSES_FILE    train.jsonl, from two drafts per task

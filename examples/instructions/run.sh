@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The README's pipeline on real instructions, with a gold reward in place of people (docs/topics/overoptimization.md).
+# The five stages on real instructions, with a gold reward in place of people (see README.md here).
 # It sets only LoRA and the size of each run, and needs no GPU. Run it again to resume.
 #
 #   examples/instructions/run.sh                                    everything, in runs/alpaca

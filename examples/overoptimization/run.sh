@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# RLHF on real models against a learned reward model, measured by a gold reward (docs/topics/overoptimization.md).
+# RLHF on real models against a learned reward model, measured by a gold reward (see README.md here).
 # It needs no GPU. Run it again to resume; a change repeats only the stages that it affects.
 #
 #   examples/overoptimization/run.sh                      everything, in runs/overoptimization
