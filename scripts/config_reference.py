@@ -176,7 +176,12 @@ def recipe_sections() -> Iterator[str]:
 def variant_of(stage: str, key: str, field: dataclasses.Field[Any], default: object) -> Variant:
     """`default` is the stage's own, or None for the schema's."""
     values = allowed(field.type, field.metadata["limits"])
-    return Variant(prose(help_of(stage, key, field.metadata["help"])), values, code(default_text(field, default)))
+    meaning = help_of(stage, key, field.metadata["help"])
+    shown = code(default_text(field, default))
+    has_rule = meaning != field.metadata["help"]
+    if has_rule and shown not in ("`auto`", "`measured`", "`null`"):
+        shown += " (unless the automatic value applies)"
+    return Variant(prose(meaning), values, shown)
 
 
 def prose(text: str) -> str:

@@ -1,4 +1,10 @@
-"""Offer a rule against a trait only if pasting it cannot plausibly damage the policy. Shapes: N responses."""
+"""Offer a rule against a trait only if pasting it cannot plausibly damage the policy. Shapes: N responses.
+
+No rule is suggested for lengths, digits, common words, or traits of over 40% of the first responses. A word is common
+if it is a function word, in 10% of the prompts, or short and in 10% of the first responses. Nor is one suggested if a
+source of weight 0 or a verifier favors the trait, in training or on held-out prompts. Verifiers are `math`, `code`,
+`environment` and pass/fail sources on prompts with reference answers. `rlhf evaluate` suggests no rules.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,12 @@
-"""findings.json: what the reward sources of a run favor, and what has changed in its responses."""
+"""findings.json: what the reward sources of a run favor, and what has changed in its responses.
+
+Each source's scores are fitted by least squares within groups, adding one trait at a time and controlling for length.
+Changes compare the first and the last tenth of the iterations, or up to a third in a short run. Only the policy's own
+text counts, and repeated responses to a prompt are skipped.
+
+A trait must explain 0.2% of a source's variance, or change by 3 percentage points (a mean, by 5%). At most 8 favored
+traits are listed for each source. At most 20,000 stored responses are analyzed.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""`rlhf browse`: check the arguments, index the run and start the server."""
+"""`rlhf browse`: check the arguments, index the run and start the server.
+
+`rlhf browse` indexes the responses in a temporary file of about 2.5 times their size. Its key derives from a secret in
+`~/.cache/rlhf/browse`, so links survive a restart.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""The filters, order and page number of a view, which are all in its URL."""
+"""The filters, order and page number of a view, which are all in its URL.
+
+The URL's parameters are `split` (`training` or `held-out`), `iteration` (`7`, `10-20` or `10-`), `text`, `prompt_text`,
+`prompt`, `source`, `min_score`, `max_score`, `ending` and `sort`. A group is shown if one of its responses matches them
+all.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +29,7 @@ LAST_ITERATION = 10**9
 
 @dataclass(frozen=True)
 class View:
-    """The parameters of a URL, as they were typed. An empty filter is not applied. See docs/reference/runs.md."""
+    """The parameters of a URL, as they were typed. An empty filter is not applied."""
 
     split: str = TRAINING
     prompt: str = ""

@@ -2,6 +2,10 @@
 
 A run's measurements of one reward source are a Track. Tracks of runs that differ only in their seed make one curve, and
 curves with the same Conditions make one chart.
+
+With S seeds and N prompts, the squared standard error is `P / N + max(0, V − R / N) / S`, where P, V and R are the
+variances of the prompts' means, the seeds' means and the residuals. More seeds therefore do not shrink the error from
+the choice of prompts. With three seeds, V is only a rough estimate.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Which setting won: the paired held-out gain of each over its seeds, for a sweep's table and the top of the report.
 
 A setting is a group of runs that differ only in their seed.
+
+The intervals use the standard error that gains.py describes, with Satterthwaite's degrees of freedom. With two seeds
+that differ widely, they miss in about 12% of simulated cases instead of 5%.
 """
 
 from __future__ import annotations

@@ -59,7 +59,7 @@ class SourceConfig(Options):
         "auto",
         "extra columns of CSV and Excel files, for rewards and environments: auto = numbers and booleans act as both"
         " text and values; typed = a column of one kind is converted, also reference answers and JSON; text;"
-        " legacy = text, with a warning",
+        " legacy is for resuming older runs",
         before="legacy",
     )
     limit: int | None = opt(None, "read only this many rows", ge=1)

@@ -1,4 +1,13 @@
-"""Adapt to the uses of a cell that it cannot detect itself, by reading the user's code."""
+"""Adapt to the uses of a cell that it cannot detect itself, by reading the user's code.
+
+A plain boolean does not equal its text, and a boolean cell is not `True` itself, so the code decides which it gets. The
+function and the definitions that it names are searched first, and then its whole file and its local imports. In each
+search, the first match applies. Without a match, it gets cells.
+
+1. A test of identity, such as `flag is True` or `case True`, gives plain booleans.
+2. The string "true" or "false", in any case, gives cells.
+3. NumPy, PyTorch, pandas, `dumps`, or an import that cannot be followed gives plain booleans.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +52,7 @@ def row_for(function: Any, row: dict[str, Any]) -> dict[str, Any]:
 
 
 def needs_plain_booleans(code: CodeType | None) -> bool:
-    """Return whether a function gets plain booleans, which cannot be subclassed; see docs/reference/data.md."""
+    """Return whether a function gets plain booleans, which cannot be subclassed; see the top of this file."""
     if code is None:
         return True
     for uses in _uses_by_scope(code.co_filename, code.co_firstlineno):

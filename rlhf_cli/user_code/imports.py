@@ -1,4 +1,7 @@
-"""Find the project's modules that a Python file imports. The files are parsed, never run."""
+"""Find the project's modules that a Python file imports. The files are parsed, never run.
+
+`import_module("a.b")` counts, and `import_module(f"a.{name}")` counts as all modules of `a`.
+"""
 
 from __future__ import annotations
 

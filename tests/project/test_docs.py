@@ -40,6 +40,8 @@ GENERATED = [
 ]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md", DOCS / "reference/data.md"]
+PROJECT_PAGES = ("pipeline.md:", "sweep.md:", "eight-gpus.md:")  # their commands run in a project of `rlhf init`
+READMES = sorted(page for folder in ("examples", "scripts") for page in (ROOT / folder).glob("*/README.md"))
 RECIPES = sorted((ROOT / "conf" / "recipe").rglob("*.yaml"))
 SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".html")
 OTHER_PROJECTS_PAGES = ("gguf.md", "source/examples/DATASETS.md")
@@ -78,6 +80,17 @@ def test_the_index_and_the_site_list_every_page() -> None:
     sections = [target for target in links(DOCS / "config.md") if target.startswith("options/")]
     listed = {target for target in links(DOCS / "index.md") if target.endswith(".md")}
     assert sorted({*listed, *sections}) == pages
+
+
+def test_only_the_upgrade_page_names_earlier_releases() -> None:
+    _, *earlier = re.findall(r"(?m)^## (\d+\.\d+\.\d+)", (ROOT / "CHANGELOG.md").read_text("utf-8"))
+    release = re.compile(rf"(?<![\d.])(?:{'|'.join(map(re.escape, earlier))})(?!\.?\d)")
+    texts = {str(page.relative_to(DOCS)): page.read_text("utf-8") for page in MANUAL}
+    assert release.search(texts.pop("reference/upgrading.md"))
+    exempt_sections = {"options/run.md": "`defaults_of`", "reference/benchmarks.md": "Speed and memory next to TRL"}
+    for name, heading in exempt_sections.items():
+        texts[name] = re.sub(rf"(?ms)^## {heading}$.*?(?=^## |\Z)", "", texts[name])
+    assert [(name, line) for name, text in texts.items() for line in text.splitlines() if release.search(line)] == []
 
 
 # --- commands
@@ -120,12 +133,13 @@ def code_lines(page: Path) -> Iterator[tuple[int, str]]:
 def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project = tmp_path / "project"
     assert main(["init", str(project)]) == 0
-    for experiment in ([], ["+experiment=brief"]):  # the project's evaluations take their rewards from these runs
+    # The project's evaluations take their rewards from these runs.
+    for experiment in ([], ["+experiment=brief"], ["size=gpus8"]):
         ppo = compose_stage("ppo", [f"conf={project}/conf/chain.yaml", *experiment])
         freeze(project / ppo.config.run_dir, ppo.values)
     wrong = []
     for command, where in {command: where for where, command in commands()}.items():
-        monkeypatch.chdir(project if where.startswith(("pipeline.md:", "sweep.md:")) else tmp_path)
+        monkeypatch.chdir(project if where.startswith(PROJECT_PAGES) else tmp_path)
         _, stage, *words = [word for word in shlex.split(command) if word != "..."]
         flags, words = _split_flags(words)
         for own in re.findall(r" conf=(\S+\.yaml)", command):  # the user's own file, or that of an earlier run
@@ -205,7 +219,9 @@ def exists(file: Path, anchor: str) -> bool:
     return anchor in {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
-@pytest.mark.parametrize("page", [*PAGES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT)))
+@pytest.mark.parametrize(
+    "page", [*PAGES, *READMES, ROOT / "CHANGELOG.md"], ids=lambda page: str(page.relative_to(ROOT))
+)
 def test_every_relative_link_leads_somewhere(page: Path) -> None:
     for target in links(page):
         path, _, anchor = target.partition("#")

@@ -3,7 +3,7 @@
     python -m tests.releases.make RELEASE
 
 Run it from the project's root, once for each release, and commit tests/releases/RELEASE.tar.xz. The release's commit
-is read from the table in docs/reference/upgrading.md. Install the DeepSpeed that the release locked in
+is read from the table in CONTRIBUTING.md. Install the DeepSpeed that the release locked in
 scripts/tested-versions.txt first. It takes about five minutes.
 """
 
@@ -222,12 +222,10 @@ def pack(work: Path, target: Path) -> None:
 
 
 def commit_of(release: str) -> str:
-    page = (FOLDER.parent.parent / "docs/reference/upgrading.md").read_text()
+    page = (FOLDER.parent.parent / "CONTRIBUTING.md").read_text()
     commits = dict(re.findall(r"(?m)^\| ([\d.]+) \| `(\w+)` \|$", page))
     if release not in commits:
-        sys.exit(
-            f"add {release} to the table of releases in docs/reference/upgrading.md first; it has {', '.join(commits)}"
-        )
+        sys.exit(f"add {release} to the table of releases in CONTRIBUTING.md first; it has {', '.join(commits)}")
     return commits[release]
 
 

@@ -1,4 +1,16 @@
-"""Find the header of a table below its titles, comments and empty rows."""
+"""Find the header of a table below its titles, comments and empty rows.
+
+The first rule that applies decides:
+1. The first row with all names of `data.columns`, unless it is a narrower title above them, or lies below an equally
+   wide header with a known name.
+2. A top row of several cells with a known name, or the next row if it has more known names.
+3. A row with two known names, or with nothing but a known name below a one-cell title.
+4. A row with one known name, if the rows above it fill fewer cells, or an empty row sets them apart. Below several rows
+   that are as wide, that name must be `prompt` or `problem`. Comments may precede a header of several cells.
+5. The top row, or the row below one-cell titles that are padded to the table's width.
+
+An earlier row with `prompt` or `problem` is never skipped if it is as wide.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +28,7 @@ COMMENT = re.compile(r"#.|//")  # "#" alone names a column of row numbers
 
 
 def find_header(first_rows: Sequence[Sequence[str]], options: ReadOptions) -> int:
-    """Return the index of the header, by the rule in docs/reference/data.md."""
+    """Return the index of the header, by the rules at the top of this file."""
     filled = list(map(_filled_cells, first_rows))
     if not any(filled):
         return 0

@@ -2,6 +2,9 @@
 
 Clients drop reasoning and reformat arguments, and templates rewrite earlier turns. So a query continues a sequence if
 its messages do, whatever tokens they would render to. The sampled tokens stay, and only the new messages are encoded.
+
+Turns are recognized by text, call ids and parsed arguments, and keep their sampled tokens, reasoning included.
+Returning to an earlier sequence starts another from its tokens, so that turns stay in order for GAE.
 """
 
 from __future__ import annotations

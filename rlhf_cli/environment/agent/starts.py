@@ -1,6 +1,9 @@
 """Stop a run whose agent keeps failing before its first request. A few such episodes only count as crashed.
 
 Every rank checks the episodes of all ranks, so the decision depends neither on their number nor on timing.
+
+The run stops if whole batches fail like this for 4 prompts in a row (2 at the start; 64 in `generate` and `evaluate`),
+or for all prompts.
 """
 
 from __future__ import annotations

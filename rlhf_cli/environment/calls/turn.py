@@ -1,6 +1,10 @@
 """Split a generated turn into reasoning, text and tool calls.
 
 The turn is read from left to right, so a mark inside an argument never starts or ends anything.
+
+In an argument, `<think>`, `</think>` and `</tool_call>` are data. A mark that the format cannot escape makes the call
+malformed: an argument's own tags in XML, `<|"|>` in Gemma 4, and the call's closing mark in a format that only a
+`response_template` describes.
 """
 
 from __future__ import annotations

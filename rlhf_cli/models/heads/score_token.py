@@ -1,6 +1,13 @@
 """Decide at which token a model's score is read. Training, scoring and merging all ask here.
 
 A head is read where it was trained. A result whose head came from elsewhere stores that rule with its head's settings.
+
+For a causal classifier of transformers or PEFT:
+- If an adapter's base has no pad id, the pad token of the adapter's tokenizer counts.
+- Plain text gets an EOS token, unless that is the pad token. So does any input of a model without a chat template. If
+  such a model is an adapter whose tokenizer has another pad token, it is read at EOS.
+- If another template replaces the model's own, the score is read at EOS, and `rlhf rm` warns. A copy of its own
+  template changes nothing.
 """
 
 from __future__ import annotations

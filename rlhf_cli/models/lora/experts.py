@@ -3,6 +3,8 @@
 PEFT computes x·(W + A·B). That writes a copy of all experts in each forward pass, and a gradient of the same size in
 the backward pass, however few tokens there are. The adapter's parameters are PEFT's, so merging and saving are too.
 
+Llama 4 always uses PEFT's formula, and the memory plan assumes it.
+
 Shapes: N tokens, K experts per token, S = N·K, E experts, H hidden size, R rank.
 """
 

@@ -1,4 +1,8 @@
-"""Repeat transformers 5's rope_parameters under the keys of version 4, which would silently take its defaults."""
+"""Repeat transformers 5's rope_parameters under the keys of version 4, which would silently take its defaults.
+
+If transformers 5 wrote the base, only the rotary settings and the tokenizer's config also get version 4's spelling.
+Rotary settings that differ by layer type do not, except in Gemma 3.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Arrange the inputs of a reward model's pass in one row for models/layout/shared_prefix.py."""
+"""Arrange the inputs of a reward model's pass in one row for models/layout/shared_prefix.py.
+
+Where exact, a pass shares prompts and skips padding, unless `reward.batch_size=1`. Its memory is that of
+`reward.batch_size` inputs of the run's maximum length (2,048 tokens in `score` and `evaluate`), or of one longer input.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,10 @@
 
 A response has one value for each measure. Every mean, gain and win rate is plain arithmetic on these values. All
 evaluations of a run have the same prompts, so the error of a comparison is that of the paired differences.
+
+Crashed and penalized responses lie below the initial policy's unpenalized ones. If those are fewer than 8 and fewer
+than half, later evaluations add theirs until there are enough. That can lower the final `eval_reward_before` below the
+logged value.
 """
 
 from __future__ import annotations

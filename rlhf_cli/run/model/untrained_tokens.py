@@ -3,6 +3,8 @@
 Many base models reserve their chat tokens without training them, so that N tokens have nearly the same row. No hidden
 state then gives one of them a probability above 1/N, and a model that is tuned with a frozen head never ends its turn.
 
+A token counts as untrained if its row in the head is close to another row, to zero or to the mean row.
+
 Shapes: V vocabulary, H width.
 """
 

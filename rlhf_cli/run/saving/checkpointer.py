@@ -1,4 +1,15 @@
-"""The owner of a training run's checkpoints and kept weights, and of the order in which the run is completed."""
+"""The owner of a training run's checkpoints and kept weights, and of the order in which the run is completed.
+
+1. Write model/, after last_policy/ if it is the initial policy. On a full disk, the run fails and tries to save a
+   checkpoint of the last step.
+2. Write the other models. One that does not fit is skipped, and so are steps 4 and 5.
+3. Set the status to complete. Later failures only warn.
+4. Save the final state of PPO or GRPO, like an automatic checkpoint.
+5. Delete the half-hourly checkpoint. Automatic checkpoints are deleted sooner if that makes space for a result.
+
+A rank that runs out of GPU memory while the final weights are gathered cannot save any more, so the restart repeats the
+training since the newest checkpoint.
+"""
 
 from __future__ import annotations
 

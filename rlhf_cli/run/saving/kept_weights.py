@@ -1,4 +1,8 @@
-"""Keep the weights of earlier steps that may become a run's result, in CPU memory or in checkpoints/best_N."""
+"""Keep the weights of earlier steps that may become a run's result, in CPU memory or in checkpoints/best_N.
+
+RL runs hold them in CPU memory if two copies take at most 10% of it, and write them when a checkpoint refers to them.
+Other runs write them at once.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Decide when a checkpoint is due. Nothing here reads a clock or a file."""
+"""Decide when a checkpoint is due. Nothing here reads a clock or a file.
+
+With `raft.optimizer=fresh`, checkpoints between iterations omit Adam's moments, so they can be more frequent. With
+`continue`, a resumed run keeps only the responses of the iteration after its checkpoint, since the learning rate
+schedule may have changed.
+"""
 
 from __future__ import annotations
 
