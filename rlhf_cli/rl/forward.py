@@ -1,5 +1,9 @@
 """Run models over responses, for the log-probabilities and values of their tokens.
 
+Models with one tokenizer may pad their embeddings differently, and the policy can sample a padding id. A critic or
+reference that lacks this row reads its own last row, and the teacher of `rlhf distill` reads the pad token. A reward
+model reads the response's text, to which such an id adds nothing.
+
 Shapes: R responses, T sampled tokens of the longest; b rows of a micro-batch, S positions, N sampled tokens in it. A
 position reads its token and predicts the next one: the first response token is predicted at the prompt's last position,
 and the last response token is predicted but never read. Tool results are read, but have no column in (R, T).

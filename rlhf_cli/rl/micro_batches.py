@@ -3,6 +3,10 @@
 A plan depends only on the set of responses, the settings and the number of ranks. Policy and reference therefore see
 the same micro-batches, and equal weights give equal bits. Every rank gets the same number of micro-batches, some of
 which may be empty, because ZeRO synchronizes the ranks in each of them.
+
+Sharing prompts and skipping padding leave the gradient unchanged. Neither is possible with recurrent layers, eager or
+chunked attention, bidirectional image attention, remote code or a router loss. Responses with zero advantage are
+skipped, unless another term of the loss needs them.
 """
 
 from __future__ import annotations

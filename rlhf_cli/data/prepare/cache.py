@@ -1,4 +1,8 @@
-"""The token cache: entries of memory-mapped columns that appear atomically and are verified when they are opened."""
+"""The token cache: entries of memory-mapped columns that appear atomically and are verified when they are opened.
+
+Tokenization uses up to 16 cores, and its memory hardly grows with the dataset. Prompts are also cached with their
+columns, in a memory-mapped file. Those with images are parsed at every start, into `$TMPDIR`.
+"""
 
 from __future__ import annotations
 

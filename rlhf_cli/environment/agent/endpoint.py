@@ -1,4 +1,8 @@
-"""The HTTP server of one episode. It has its own port on loopback and its own key, and knows no other episode."""
+"""The HTTP server of one episode. It has its own port on loopback and its own key, and knows no other episode.
+
+A repeated request gets the same turn if its first client disconnected or OpenAI's SDK marks it as a retry; otherwise it
+is sampled again.
+"""
 
 from __future__ import annotations
 

@@ -4,6 +4,9 @@ Every rank checks the episodes of all ranks, so the decision depends neither on 
 
 The run stops if whole batches fail like this for 4 prompts in a row (2 at the start; 64 in `generate` and `evaluate`),
 or for all prompts.
+
+An episode whose requests were all oversized or malformed has crashed too. It has no response to train on, so the policy
+samples one token after the row's prompt, only to carry the episode's score. That token's expected gradient is zero.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""How much CPU memory torch takes for a pinned buffer. The launcher uses this too, so it does not import torch."""
+"""How much CPU memory torch takes for a pinned buffer. The launcher uses this too, so it does not import torch.
+
+Ranks add `pinned_max_cached_size_mb:4`, so that offloaded buffers are not rounded up to a power of two. That needs
+torch 2.13; with an older one, the plan counts the rounded sizes. With ZeRO-2, `generation.vllm.offload_trainer` then
+pins new buffers in every iteration. A larger value of the user's avoids that, but takes more CPU memory than planned.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,15 @@
-"""Write a full model, from a gathered state dict, as transformers' Auto classes read it."""
+"""Write a full model, from a gathered state dict, as transformers' Auto classes read it.
+
+A result differs from its base in these ways:
+- `config.json` gets the dtype, a grown vocabulary, untied embeddings, and a reward model's class and labels.
+  `use_cache` is turned on.
+- `generation_config.json` gets the stop tokens. Its sampling settings stay, so a greedy base stays greedy.
+- The tokenizer gets the added tokens. A policy without a pad token uses EOS.
+- The run's template goes into `chat_template.jinja`, and wherever the base stores its own.
+
+The saved config and tokenizer are loaded back and compared with those of training. If they differ, the run warns and
+saves them as the installed transformers does.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,9 @@
 
 A base model ends with its EOS where its instruction-tuned version ends with the chat template's mark. Compared token by
 token, the policy would be penalized for ending at all. So the tokens that stop it count as one outcome.
+
+A token that only ends a tool call stays distinct. If the teacher ends a turn with a token that would not stop the
+student, the student's end token gets the larger of the two probabilities.
 """
 
 from __future__ import annotations
