@@ -16,7 +16,6 @@ from torch import Tensor
 from transformers.cache_utils import Cache, DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
 
 from rlhf_cli.data.images import Images
-from rlhf_cli.data.token_budget import cut_by_padding
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.kernel_checks import Heads
@@ -25,6 +24,7 @@ from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.builtin import ragged
 from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window
+from rlhf_cli.rollout.builtin.chunks import prefill_chunks
 from rlhf_cli.rollout.builtin.images import PromptImages
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
 
@@ -32,9 +32,6 @@ from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
 # hidden 4096 in bf16 the widest activation of a Llama MLP then takes 0.4 GB). A CPU is busy with little, and reading
 # prompts of similar length apart saves padding (measured: 4 prompts of 64 cost as much each as 32).
 PREFILL_TOKENS = {"cpu": 512, "cuda": 16384}
-CACHED_PER_TOKEN = 4
-# A GPU computes this many tokens, divided by the squared hidden size, while the host launches a pass: 256 at 4096.
-PASS_WORK = 2**32
 # Steps of a CUDA graph read a multiple of so many columns. Each graph costs about two steps to make.
 GRAPH_COLUMNS = 128
 GRAPH_ROUNDING = 0.02  # of the largest logit, between a graph and the same step without: kernels may differ
@@ -393,23 +390,6 @@ def takes_final_mask(model: Any, num_columns: int) -> bool:
     )
     is_boolean = model.config._attn_implementation in ("sdpa", SINGLE_QUERY)
     return bool(model._supports_attention_backend and is_boolean and narrowest >= num_columns)
-
-
-def prefill_chunks(lengths: np.ndarray, cached: np.ndarray, max_tokens: int, hidden_size: int) -> Iterator[np.ndarray]:
-    """Indices of the prompts that have tokens to read, the longest first, in chunks of max_tokens with padding.
-
-    Prompts with cached tokens go apart from the others, which need no mask. A pass copies one layer's cached tokens at
-    a time, and CACHED_PER_TOKEN of them count as one token. A chunk ends before its padding costs more than a pass.
-    """
-    new = lengths - cached
-    order = np.argsort(-new, kind="stable")
-    order = order[new[order] > 0]
-    for left in (order[cached[order] == 0], order[cached[order] > 0]):
-        while len(left):
-            count = max(1, max_tokens // int(new[left[0]] + cached[left].max() // CACHED_PER_TOKEN))
-            count = next(cut_by_padding(new[left[:count]], PASS_WORK // hidden_size**2)).stop
-            yield left[:count]
-            left = left[count:]
 
 
 class PaddedDecoder:
