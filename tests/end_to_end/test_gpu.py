@@ -22,7 +22,6 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
@@ -278,8 +277,8 @@ def held_while_writing(gigabytes: int) -> tuple[int, int, int, int, int]:
     """With batch_size=auto: bytes that the weights take, most while responses are written, how many at once; how many
     beside a rank with less room; how often a rank has told its room, the last time without anything to write."""
     simulated_gpu.install_shapes(1)
-    told: list[memory.RowRoom] = []
-    others: list[memory.RowRoom] = []
+    told: list[int] = []
+    others: list[int] = []
     sampler.gather_objects = lambda room: (told.append(room), [room, *others])[1]  # a group for shapes brings nothing
     torch.nn.functional.scaled_dot_product_attention = lambda query, *_, **__: torch.empty_like(query)
     with torch.device("cuda"):  # as wide as 7B
@@ -295,7 +294,7 @@ def held_while_writing(gigabytes: int) -> tuple[int, int, int, int, int]:
     write(requests)
     peak, alone = simulated_gpu.held.peak, rows[-1]
     size *= 10  # enough, whatever of the first ones is not collected yet
-    others.append(memory.RowRoom(responses=9, together=8, refilled=7))
+    others.append(0)
     write(requests[:9])
     beside = rows[-1]
     write([])
@@ -307,5 +306,5 @@ def test_responses_take_the_memory_that_is_left_and_no_more() -> None:
     assert weights < 3 * simulated_gpu.GIB
     assert 0.75 < held / (10 * simulated_gpu.GIB) < 0.9, "a tenth is spared"
     assert 64 < rows < 150
-    assert beside == 7, "all ranks write what the fullest holds"
+    assert beside == 1, "all ranks write what the fullest holds"
     assert told == 3, "one that has nothing to write would keep the others waiting"

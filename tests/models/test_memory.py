@@ -235,9 +235,7 @@ def test_how_many_responses_fit_at_the_same_time() -> None:
     assert sorted_too.together == 10**10 // (2**19 * 300 + 40 * 32000)
 
 
-def test_all_ranks_write_as_many_rows_as_the_fullest_holds() -> None:
-    rows = lambda *ranks: rows_at_once([RowRoom(*rank) for rank in ranks])
-    assert rows((100, 120, 80), (90, 100, 66)) == 100, "all at once, on both"
-    assert rows((100, 120, 80), (90, 99, 66)) == 66, "not on the second"
-    assert rows((100, 120, 80), (0, 10**9, 10**9)) == 100, "nothing to write there"
-    assert rows((100, -3, -2)) == 1
+def test_responses_begin_together_if_all_fit() -> None:
+    assert rows_at_once(RowRoom(100, 100, 66)) == 100
+    assert rows_at_once(RowRoom(100, 99, 66)) == 66
+    assert rows_at_once(RowRoom(100, -3, -2)) == 1

@@ -23,7 +23,18 @@ from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.runtime import board
 from rlhf_cli.runtime.distributed import barrier
 from rlhf_cli.schema import RolloutConfig
-from tests.support.rollout_cases import OTHERS, SEED, TOKENIZER, VOCAB, ids, model_of, one_by_one, requests, run
+from tests.support.rollout_cases import (
+    OTHERS,
+    SEED,
+    TOKENIZER,
+    VOCAB,
+    ids,
+    model_of,
+    one_by_one,
+    requests,
+    run,
+    use_small_cache,
+)
 from tests.support.tiny_models import ARCHS, noisy
 
 KINDS = [*ARCHS, *OTHERS]
@@ -133,6 +144,18 @@ def test_a_turn_reads_only_its_new_tokens_and_samples_as_without_a_cache(kind, m
     again = sum(request.num_read for request, _ in found) if kind == "lfm2" else 0  # its states cannot be kept
     assert counts.prefilled_again == again
     assert counts.prefilled == again + sum(len(request.prompt) - 1 - request.num_read for request, _ in found)
+
+
+def test_turns_and_pauses_are_the_same_in_a_cache_that_changes_its_shape(monkeypatch):
+    model = model_of("llama")
+    use_small_cache(monkeypatch, 96)
+    found, counts = converse(model, num_turns=4, batch_size="auto")
+    assert counts.prefilled_again
+    for request, response in found:
+        assert ids([response]) == [one_by_one(model, replace(request, max_new_tokens=len(response.token_ids)))]
+    asked = requests(8)
+    responses = in_pieces([model], asked, rounds=5, batch_size="auto")
+    assert ids(responses) == [one_by_one(model, request) for request in asked]
 
 
 def test_kept_turns_take_no_more_room_than_the_cache():

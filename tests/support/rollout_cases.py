@@ -10,7 +10,9 @@ from torch import nn
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
+from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.builtin.sampler import generate
+from rlhf_cli.rollout.builtin.shapes import shapes_within
 from rlhf_cli.rollout.request import Request, Response
 from rlhf_cli.schema import RolloutConfig, SamplingConfig
 from tests.support.tiny_models import ARCHS, noisy, tiny_model, tiny_tokenizer
@@ -55,6 +57,17 @@ def run(model: nn.Module, asked: list[Request], stops: tuple[str, ...] = (), **c
     calls = {name: changes.pop(name) for name in ("ended", "should_stop", "wrote") if name in changes}
     settings = RolloutConfig(**{"max_new_tokens": 14, "batch_size": 4} | changes)
     return generate(model, TOKENIZER, asked, settings, stops, SEED, **calls)
+
+
+def use_small_cache(monkeypatch: Any, num_tokens: int) -> None:
+    """Give batch_size=auto a KV cache of so many tokens, which changes its shape as on a GPU."""
+
+    def shapes(model, dtype, full_rows, wanted_rows, max_length, top_p):
+        return shapes_within(num_tokens, wanted_rows, max_length)
+
+    monkeypatch.setattr(sampler, "rows_at_once", lambda *_: 2)
+    monkeypatch.setattr(sampler, "_gains_by_reshaping", lambda model: True)
+    monkeypatch.setattr(sampler, "cache_shapes", shapes)
 
 
 def ids(responses: list[Response]) -> list[list[int]]:

@@ -335,13 +335,9 @@ def row_room(
     return RowRoom(responses, fitting(columns), fitting(refilled_columns(columns) if refill else columns))
 
 
-def rows_at_once(ranks: Sequence[RowRoom]) -> int:
-    """generation.batch_size=auto, one number for all ranks: the most that a rank has to write, if that fits on each of
-    them, else what fits on the fullest; at least 1."""
-    most = max(rank.responses for rank in ranks)
-    if most <= min(rank.together for rank in ranks):
-        return most
-    return max(1, min(rank.refilled for rank in ranks))
+def rows_at_once(room: RowRoom) -> int:
+    """Return the full-length rows of generation.batch_size=auto: all responses if they fit together; at least 1."""
+    return room.responses if room.responses <= room.together else max(1, room.refilled)
 
 
 class _ExpertSizes(NamedTuple):

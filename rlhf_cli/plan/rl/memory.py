@@ -206,7 +206,7 @@ class Estimate:
         columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
         refill = sampling.refill and not has_turns
         demand = (self._num_in_flight, columns, refill, sampling.top_p, *self._prefill)
-        return memory.rows_at_once([self.found.memo.call(memory.row_room, policy, self.dtype, free, *demand)])
+        return memory.rows_at_once(self.found.memo.call(memory.row_room, policy, self.dtype, free, *demand))
 
     @cached_property
     def concurrent_responses(self) -> int:
@@ -235,7 +235,7 @@ class Estimate:
             return [("generation", f"{responses}, {self._num_sequences:,} at a time")]
         planned = [f"{self.rows_at_once(size):,} on {size / 2**30:.0f} GiB" for size in sizes if self.most < size]
         at_a_time = ", ".join(planned) or "as many as fit"
-        return [("generation", f"{responses}; at a time {at_a_time} (generation.batch_size=auto)")]
+        return [("generation", f"{responses}; at a time {at_a_time} at full length (generation.batch_size=auto)")]
 
     def _resident(self, model: FrozenEstimate) -> int:
         """Bytes of a frozen model that stay on the device."""

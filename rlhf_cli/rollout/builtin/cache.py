@@ -33,10 +33,12 @@ class Window:
 
     new_rows: while the model reads prompts, the rows to be filled; else None.
     fixed: during a step of GraphDecoder, how many rows and columns it reads instead, and the new column (1,) int64.
+    capacity: the tokens that are allocated, at least max_rows * num_columns.
     """
 
     def __init__(self, num_rows: int, num_columns: int):
         self.max_rows, self.num_columns = num_rows, num_columns
+        self.capacity = num_rows * num_columns
         self.num_rows = self.first = self.end = 0
         self.new_rows: list[NewRow] | None = None
         self.fixed: tuple[int, int, Tensor] | None = None
@@ -56,11 +58,16 @@ class InPlaceLayer(DynamicLayer):
 
     def lazy_initialization(self, key_states: Tensor, value_states: Tensor) -> None:
         """Room for all rows; zeros, because what is masked is still multiplied, and NaN would get through."""
-        size = self.window.max_rows, key_states.shape[1], self.window.num_columns
         self.dtype, self.device = key_states.dtype, key_states.device
-        self.keys = key_states.new_zeros(*size, key_states.shape[3])
-        self.values = value_states.new_zeros(*size, value_states.shape[3])
+        self.keys = self._allocate(key_states)
+        self.values = self._allocate(value_states)
         self.is_initialized = True
+
+    def reshape(self, used: slice) -> None:
+        """Take the window's new shape in the same memory. The columns `used` of the running rows become the first."""
+        if self.is_initialized:
+            self.keys = self._rearrange(self.keys, used)
+            self.values = self._rearrange(self.values, used)
 
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
         """Take in (prompts, K, P, D), padded behind, or a new column (n, K, 1, D); returns what attention may see."""
@@ -86,6 +93,22 @@ class InPlaceLayer(DynamicLayer):
             _, columns, _ = window.fixed
             return columns - 1
         return window.end - window.first if window.new_rows is None else window.past_width
+
+    def _allocate(self, states: Tensor) -> Tensor:
+        return self._view(states.new_zeros(1, states.shape[1], self.window.capacity, states.shape[3]))
+
+    def _view(self, buffer: Tensor) -> Tensor:
+        """View the start of a buffer's storage as a contiguous (R, K, C, D) of the window's shape."""
+        _, heads, _, width = buffer.shape
+        columns = self.window.num_columns
+        strides = (heads * columns * width, columns * width, width, 1)
+        return buffer.as_strided((self.window.max_rows, heads, columns, width), strides)
+
+    def _rearrange(self, buffer: Tensor, used: slice) -> Tensor:
+        states = buffer[: self.window.num_rows, :, used].clone()
+        view = self._view(buffer)
+        view[: len(states), :, : states.shape[2]] = states
+        return view
 
     def _fill(self, buffer: Tensor, states: Tensor) -> Tensor:
         """Store the states of the new rows. Returns them behind the rows' cached tokens, padded on the left."""

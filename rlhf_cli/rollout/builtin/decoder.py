@@ -27,6 +27,7 @@ from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window
 from rlhf_cli.rollout.builtin.chunks import prefill_chunks
 from rlhf_cli.rollout.builtin.images import PromptImages
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
+from rlhf_cli.rollout.builtin.shapes import MASK_ALIGNMENT, Shape
 
 # Tokens of prompts, padding included, that are read in one forward pass, by device. A GPU wants much at a time (at
 # hidden 4096 in bf16 the widest activation of a Llama MLP then takes 0.4 GB). A CPU is busy with little, and reading
@@ -35,8 +36,6 @@ PREFILL_TOKENS = {"cpu": 512, "cuda": 16384}
 # Steps of a CUDA graph read a multiple of so many columns. Each graph costs about two steps to make.
 GRAPH_COLUMNS = 128
 GRAPH_ROUNDING = 0.02  # of the largest logit, between a graph and the same step without: kernels may differ
-# CUDA's kernel copies a mask, in each layer, whose width is no multiple of this.
-MASK_ALIGNMENT = 16
 
 
 class Prefill(NamedTuple):
@@ -215,6 +214,21 @@ class InPlaceDecoder:
         self.shifts = self.shifts[order]
         self._set_starts(self.starts[order])
 
+    def limit_to(self, shapes: Sequence[Shape]) -> None:
+        """Before the first prefill: allocate only what these shapes need. None has more rows or columns than now."""
+        self.window.capacity = max(shape.rows * shape.columns for shape in shapes)
+        self.reshape(shapes[-1])
+
+    def reshape(self, shape: Shape) -> None:
+        """Give the cache another shape, with room for the running rows. One layer's keys are copied at a time."""
+        window = self.window
+        used = slice(window.first, window.end)
+        window.max_rows, window.num_columns = shape
+        for layer in self.cache.layers:
+            layer.reshape(used)
+        window.end -= used.start
+        self._set_starts(self.starts - used.start)
+
     def _move_columns(self, end: int) -> None:
         """Shift what is used so that it ends at column `end`."""
         window, by = self.window, end - self.window.end
@@ -258,8 +272,8 @@ class GraphDecoder(InPlaceDecoder):
             3, num_rows, dtype=torch.int64, device=self.device
         )
         self._end = torch.zeros(1, dtype=torch.int64, device=self.device)
-        # By (rows, columns); None after the first step of this shape.
-        self._graphs: dict[tuple[int, int], torch.cuda.CUDAGraph | None] = {}
+        # By (rows, columns, columns of the cache); None after the first step of this shape.
+        self._graphs: dict[tuple[int, int, int], torch.cuda.CUDAGraph | None] = {}
         # Memory that the graphs share, since they never run at the same time, and the logits (R, V) that all write.
         self._pool: Any = None
         self._logits: Tensor | None = None
@@ -302,7 +316,7 @@ class GraphDecoder(InPlaceDecoder):
         if not layer.is_initialized:  # all prompts have a single token
             return False
         heads = Heads.of(layer.keys, layer.keys, layer.values)
-        return reads_cache(heads._replace(num_queries=2 * heads.num_keys), self.window.max_rows)
+        return reads_cache(heads._replace(num_queries=2 * heads.num_keys), len(self._tokens))
 
     def _set_starts(self, starts: np.ndarray) -> None:
         super()._set_starts(starts)
@@ -314,7 +328,7 @@ class GraphDecoder(InPlaceDecoder):
 
     def _replay(self, rows: int, columns: int) -> Tensor:
         """As _compute, by a graph from the second step of a shape on. Raises RuntimeError where there can be none."""
-        shape = rows, columns
+        shape = rows, columns, self.window.num_columns  # the last decides the strides; the addresses never change
         if shape not in self._graphs:
             # In the first step libraries choose their kernels, and a model that waits for the device shows itself.
             self._graphs[shape] = None
@@ -324,7 +338,7 @@ class GraphDecoder(InPlaceDecoder):
             finally:
                 torch.cuda.set_sync_debug_mode("default")
             if self._logits is None:
-                self._logits = logits.new_empty(self.window.max_rows, logits.shape[1])
+                self._logits = logits.new_empty(len(self._tokens), logits.shape[1])
             return logits
         assert self._logits is not None
         if (graph := self._graphs[shape]) is None:

@@ -20,7 +20,7 @@ import torch.distributed as dist
 from torch import nn
 
 from rlhf_cli.errors import EXIT_FAILED, RlhfError
-from rlhf_cli.models.architecture import plain_model
+from rlhf_cli.models.architecture import num_layers, plain_model
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.errors import is_memory_error
@@ -29,7 +29,8 @@ from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
 from rlhf_cli.rollout.builtin.rows import RunningRows
-from rlhf_cli.rollout.builtin.slots import Slots
+from rlhf_cli.rollout.builtin.shapes import Shape, shapes_within
+from rlhf_cli.rollout.builtin.slots import MAX_SHARED_TOKENS, Slots
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request, Response, fit_request
 from rlhf_cli.rollout.stops import find_stops, settled_text
@@ -39,6 +40,12 @@ from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 
 # Rows of generation.batch_size=auto on a CPU: more are no faster there.
 CPU_ROWS = 64
+# Beyond about so many rows a GPU's step is bound by arithmetic, so more would not repay their preemption.
+MAX_SHORT_ROWS = 512
+# At most this fraction of the KV cache's memory goes to the logits of additional short rows.
+LOGITS_FRACTION = 0.1
+# Free GPU memory counts in this fraction of the total, so that a few bytes rarely change the batches of a resumed run.
+MEMORY_UNIT = 1 / 128
 # should_stop may ask a file system: once in so many looks.
 LOOKS_PER_POLL = 8
 
@@ -72,7 +79,7 @@ def generate(
     new token loses its beginning. Before sampling.min_new_tokens no token may be drawn that ends the text, by EOS or by
     completing a stop string.
 
-    Of several ranks all call it, also those without a request: with batch_size=auto they agree on a number of rows.
+    Of several ranks all call it, also those without a request: with batch_size=auto they agree on the free memory.
     wrote is called with the number of a running request and how its text begins: more of it each time, and nothing that
     an end could still take back. Raises StopRequested, as `wrote` may, and OutOfGpuMemory.
     """
@@ -107,11 +114,16 @@ def open_slots(
     refill = isinstance(sampling, RolloutConfig) and sampling.refill
     has_turns = demand.max_episodes > 0
     batch_size = BatchLimit(sys.maxsize) if sampling.batch_size == "auto" else sampling.batch_size
+    wanted_rows = min(batch_size, len(requests), demand.max_episodes or batch_size)
+    full_rows = wanted_rows
     if isinstance(batch_size, BatchLimit):
-        batch_size = min(batch_size, rows_at_once(base, requests, demand.max_episodes, refill, sampling.top_p))
-    max_rows = min(batch_size, len(requests), demand.max_episodes or batch_size)
-    refill = refill and (max_rows < len(requests) or has_turns)
-    max_kept_tokens = max_rows * num_columns if has_turns else 0
+        full_rows = min(wanted_rows, rows_at_once(base, requests, demand.max_episodes, refill, sampling.top_p))
+    refill = refill and (full_rows < len(requests) or has_turns)
+    shapes = []
+    if refill and full_rows < wanted_rows and _gains_by_reshaping(base):
+        shapes = cache_shapes(base, base.dtype, full_rows, wanted_rows, num_columns, sampling.top_p)
+    max_rows = shapes[0].rows if shapes else full_rows
+    max_kept_tokens = full_rows * num_columns if has_turns else 0
     shape = max_rows, max((request.max_new_tokens for request in requests), default=0)
     stops = find_stops(base, tokenizer, stop, sampling.stop)
     check_untested_model(base)
@@ -122,44 +134,78 @@ def open_slots(
     with (
         torch.no_grad(),
         fast_decoding_attention(base),
-        merged_adapters(base, max_rows, num_columns + max_kept_tokens // max(1, max_rows)),
-        told_when_out_of_memory(max_rows),
+        merged_adapters(base, full_rows, num_columns + max_kept_tokens // max(1, full_rows)),
+        told_when_out_of_memory(full_rows),
     ):
+        widest = shapes[-1].columns if shapes else num_columns
         rows = RunningRows(
-            open_decoder(base, max_rows, num_columns), stops, shape, sampling, seed, demand.version, suppressed
+            open_decoder(base, max_rows, widest), stops, shape, sampling, seed, demand.version, suppressed
         )
-        with closing(Slots(rows, max_rows, context_length, refill, max_kept_tokens)) as slots:
+        with closing(Slots(rows, max_rows, context_length, refill, max_kept_tokens, shapes)) as slots:
             yield slots
 
 
 def rows_at_once(model: Any, requests: Sequence[Request], max_episodes: int, refill: bool, top_p: float) -> int:
-    """What generation.batch_size=auto stands for, the same on every rank; all of them call it, on a GPU.
+    """Return how many of this rank's responses fit at full length. On a GPU, all ranks call it.
 
     requests: of this rank, may be none; max_episodes: see `Demand`.
     """
     device = next(model.parameters()).device
     if device.type != "cuda":
         return CPU_ROWS
-    room = memory.RowRoom(0, sys.maxsize, sys.maxsize)
-    if requests:
-        torch.cuda.empty_cache()  # what torch holds unused counts as free, but for pieces that fit nothing else
-        free, total = torch.cuda.mem_get_info(device)
-        free -= int(memory.SPARE * total)
-        num_columns = _num_columns(requests)
-        longest = num_columns if max_episodes else max(len(request.context) for request in requests)
-        reading: tuple[int, int | None]
-        if open_decoder(model, 1, num_columns).can_refill:
-            reading = prefill_bytes(model, model.dtype, longest)
-            if max_episodes:
-                num_columns = memory.turn_columns(num_columns, refill)
-                refill = False
-        else:
-            refill, reading = False, (memory.block_bytes(model, model.dtype, 1, longest), None)
-            # Every row is padded to the longest context, and then grows.
-            num_columns = longest - 1 + max(request.max_new_tokens for request in requests)
-        count = min(len(requests), max_episodes or len(requests))
-        room = memory.row_room(model.config, model.dtype, free, count, num_columns, refill, top_p, *reading)
-    return memory.rows_at_once(gather_objects(room) if dist.is_initialized() else [room])
+    free = _least_free_bytes(device)
+    if not requests:
+        return 0
+    num_columns = _num_columns(requests)
+    longest = num_columns if max_episodes else max(len(request.context) for request in requests)
+    reading: tuple[int, int | None]
+    if open_decoder(model, 1, num_columns).can_refill:
+        reading = prefill_bytes(model, model.dtype, longest)
+        if max_episodes:
+            num_columns = memory.turn_columns(num_columns, refill)
+            refill = False
+    else:
+        refill, reading = False, (memory.block_bytes(model, model.dtype, 1, longest), None)
+        # Every row is padded to the longest context, and then grows.
+        num_columns = longest - 1 + max(request.max_new_tokens for request in requests)
+    count = min(len(requests), max_episodes or len(requests))
+    room = memory.row_room(model.config, model.dtype, free, count, num_columns, refill, top_p, *reading)
+    return memory.rows_at_once(room)
+
+
+def _least_free_bytes(device: torch.device) -> int:
+    """Return the memory that the fullest rank has for generation. All ranks call it."""
+    torch.cuda.empty_cache()  # what torch holds unused counts as free, but for pieces that fit nothing else
+    free, total = torch.cuda.mem_get_info(device)
+    free -= int(memory.SPARE * total)
+    free -= free % int(MEMORY_UNIT * total)
+    return min(gather_objects(free)) if dist.is_initialized() else free
+
+
+def _gains_by_reshaping(model: Any) -> bool:
+    """Whether memory is what limits the rows, and the model's cache is one that can change its shape."""
+    return next(model.parameters()).device.type == "cuda" and open_decoder(model, 1, 1).can_refill
+
+
+def cache_shapes(
+    model: Any, dtype: torch.dtype, full_rows: int, wanted_rows: int, max_length: int, top_p: float
+) -> list[Shape]:
+    """Return the shapes of a cache for up to `wanted_rows`, in the memory that is planned for `full_rows` with refill.
+
+    That memory also pays for the further rows' logits, for prefilling preempted rows, and for rearranging the cache.
+    The list is empty if fewer than `full_rows` rows of `max_length` tokens would then fit.
+    """
+    token_bytes = memory.cache_bytes(model.config, dtype, 1, 1)
+    budget = token_bytes * full_rows * memory.refilled_columns(max_length)
+    row_bytes = 2 * memory.logit_bytes(model.config, 1, top_p)  # graphs hold logits of their own
+    max_rows = min(wanted_rows, MAX_SHORT_ROWS, full_rows + int(LOGITS_FRACTION * budget) // row_bytes)
+    budget -= (max_rows - full_rows) * row_bytes
+    per_context, _ = prefill_bytes(model, dtype, max_length)
+    budget -= per_context * max(max_length, PREFILL_TOKENS["cuda"]) // max_length
+    budget -= token_bytes * MAX_SHARED_TOKENS
+    num_tokens = budget // (token_bytes + token_bytes // num_layers(model))
+    shapes = shapes_within(num_tokens, max_rows, max_length)
+    return shapes if shapes and shapes[-1].rows >= full_rows else []
 
 
 def _num_columns(requests: Sequence[Request]) -> int:

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import numpy as np
 
 from rlhf_cli.rollout.builtin.cache import Prefix
+from rlhf_cli.rollout.builtin.decoder import InPlaceDecoder
 from rlhf_cli.rollout.builtin.rows import Row, RunningRows
+from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, widest_for
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Response, Sampled, fit_request, starting_order
 from rlhf_cli.rollout.stops import finished_response
@@ -32,11 +35,21 @@ class Slots:
     Args:
         refills: Rows may start while others are running.
         max_kept_tokens: Of finished turns, whose KV cache waits for the next turn; 0 if there are no turns.
+        shapes: Those that the KV cache takes if it cannot hold `max_rows` rows of full length. Rows are then preempted
+            when the longest outgrows a shape: they wait with their tokens, which are prefilled again later.
     """
 
     is_repeatable = True
 
-    def __init__(self, rows: RunningRows, max_rows: int, context_length: int, refills: bool, max_kept_tokens: int):
+    def __init__(
+        self,
+        rows: RunningRows,
+        max_rows: int,
+        context_length: int,
+        refills: bool,
+        max_kept_tokens: int,
+        shapes: Sequence[Shape] = (),
+    ):
         self.rows = rows
         self.decoder = rows.decoder
         self.max_rows = max_rows
@@ -47,6 +60,9 @@ class Slots:
         self.kept: dict[int, KeptTurn] = {}
         self.num_rounds = 0
         self.counts = Counts()
+        self.shapes = shapes
+        if shapes:
+            self._in_place.limit_to(shapes)
 
     @property
     def is_busy(self) -> bool:
@@ -59,17 +75,20 @@ class Slots:
     def submit(self, requests: Mapping[int, Request]) -> None:
         fitted = {key: fit_request(request, self.context_length) for key, request in requests.items()}
         self.waiting += [Row(key, fitted[key]) for key in starting_order(fitted)]
-        # Later turns go first, which frees the memory that they keep.
-        self.waiting.sort(key=lambda row: (row.request.priority, row.key not in self.kept))
+        self._sort_waiting()
 
     def collect(self) -> list[tuple[int, Response]]:
         if not self.is_busy:
             return []
+        if self.shapes:
+            self._preempt_rows()
         self._start_rows()
+        self._reshape_for([])
+        num_slots = rows_for(self.shapes, self._longest) if self.shapes else self.max_rows
         steps, ended = self.rows.advance()
         self.num_rounds += 1
         self.counts.decode_steps += steps
-        self.counts.slots += steps * self.max_rows
+        self.counts.slots += steps * num_slots
         self.counts.used_slots += steps * len(self.rows)
         responses = [(self.rows.rows[row].key, self._finish(row, state)) for row, state in ended.items()]
         if ended:
@@ -87,15 +106,68 @@ class Slots:
         """Free the KV cache. Only the counts may be read afterwards."""
         del self.rows, self.decoder, self.kept
 
+    @property
+    def _in_place(self) -> InPlaceDecoder:
+        assert isinstance(self.decoder, InPlaceDecoder)
+        return self.decoder
+
+    @property
+    def _longest(self) -> int:
+        """The cached tokens of the longest running row."""
+        window = self._in_place.window
+        return window.end - window.first
+
+    def _sort_waiting(self) -> None:
+        """Later turns go first, which frees the memory that they keep."""
+        self.waiting.sort(key=lambda row: (row.request.priority, row.key not in self.kept))
+
+    def _preempt_rows(self) -> None:
+        """Queue the rows that no longer fit: the least urgent, and of those the shortest, which lose the least work."""
+        num_fitting = rows_for(self.shapes, self._longest)
+        running = self.rows.rows
+        if len(running) <= num_fitting:
+            return
+        starts = self._in_place.starts
+        order = sorted(range(len(running)), key=lambda row: (running[row].request.priority, starts[row]))
+        leaving = order[num_fitting:]
+        self.waiting[:0] = [
+            Row(running[row].key, replace(running[row].request, begun=self.rows.sampled(row))) for row in leaving
+        ]
+        self._sort_waiting()
+        self.rows.remove(leaving)
+
+    def _reshape_for(self, starting: Sequence[Row]) -> None:
+        """Change the cache's shape if it does not hold the running rows together with these."""
+        if not self.shapes:
+            return
+        window = self._in_place.window
+        num_rows = len(self.rows) + len(starting)
+        longest = max([self._longest, *map(_context_columns, starting)])
+        if not num_rows <= window.max_rows <= rows_for(self.shapes, longest):
+            self._in_place.reshape(widest_for(self.shapes, num_rows))
+
+    def _num_slots(self) -> int:
+        """Return how many rows fit if the waiting ones join in their order."""
+        if not self.shapes:
+            return self.max_rows
+        num_slots = rows_for(self.shapes, self._longest)
+        for num_before, row in enumerate(self.waiting, len(self.rows)):
+            num_slots = min(num_slots, rows_for(self.shapes, _context_columns(row)))
+            if num_slots <= num_before:
+                return num_before
+        return num_slots
+
     def _start_rows(self) -> None:
-        free = self.max_rows - len(self.rows)
-        enough = REFILL_SHARE * self.max_rows
-        if self.max_kept_tokens:  # a few turns must not wait for slots that nobody else wants
+        num_slots = self._num_slots()
+        free = num_slots - len(self.rows)
+        enough = REFILL_SHARE * num_slots
+        if self.max_kept_tokens or self.shapes:  # a few rows must not wait for slots that nobody else wants
             enough = min(enough, len(self.waiting))
-        if not self.waiting or not (free == self.max_rows or (self.refills and free >= enough)):
+        if not self.waiting or not (free == num_slots or (self.refills and free >= enough)):
             return
         starting = self.waiting[:free]
         del self.waiting[:free]
+        self._reshape_for(starting)
         contexts = [row.request.context for row in starting]
         prefixes = [self._take_prefix(row.key, context) for row, context in zip(starting, contexts, strict=True)]
         shared = self._read_shared_prompts([row for row, prefix in zip(starting, prefixes, strict=True) if not prefix])
@@ -144,3 +216,8 @@ class Slots:
             if fits and (prefix := self.decoder.copy_prefix(number, len(read))) is not None:
                 self.kept[key] = KeptTurn(read, prefix)
         return response
+
+
+def _context_columns(row: Row) -> int:
+    """Return the tokens that a prefill caches: all of the context but the last."""
+    return len(row.request.prompt) + len(row.request.begun.token_ids) - 1
