@@ -11,6 +11,7 @@ from transformers import Qwen3Config
 
 from rlhf_cli.cli import main
 from rlhf_cli.launch import job
+from tests.support import ROOT
 from tests.support.dry_run_inputs import write_model
 
 TINY = ["conf=conf/chain.yaml", "size=tiny"]
@@ -144,6 +145,13 @@ def test_the_size_for_8_gpus_is_planned_from_a_config_alone(new_project, run_sh,
     output = capsys.readouterr().out
     assert "8,190,735,360" in output  # the published number of parameters
     assert output.count("on GPUs of 80 GiB, it fits") == 4
+    guide = (ROOT / "docs/guides/eight-gpus.md").read_text(encoding="utf-8")
+    documented = re.findall(r"(?m)^\| `\w+` \| ([\d.]+) \| ([\d.]+) \| ([\d.]+) \|$", guide)
+    planned = re.findall(r"(?s)one checkpoint +│ ([\d.]+) GiB.*?disk space +│ ([\d.]+) GiB(?: to ([\d.]+))?", output)
+    assert len(planned) == 4
+    for row, (checkpoint, least, most) in zip(documented, planned, strict=True):
+        sizes = [float(size) for size in (checkpoint, least, most or least)]
+        assert list(map(float, row)) == pytest.approx(sizes, abs=0.5), "docs/guides/eight-gpus.md"
 
 
 def test_an_evaluation_may_take_its_reward_from_a_stage_that_has_yet_to_run(new_project, monkeypatch):

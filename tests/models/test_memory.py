@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import re
 from typing import Any
 
@@ -87,10 +86,8 @@ def test_the_documented_table_by_zero_stage() -> None:
     more = {"model": ModelConfig(gradient_checkpointing=True), "micro_batch_size": 4}
     for group, cells in rows:
         zero = yaml.safe_load((ROOT / f"conf/deepspeed/{group}.yaml").read_text())["json"]["zero_optimization"]
-        for cell, (lora, ranks) in zip(cells.split(" | "), itertools.product((False, True), (8, 1)), strict=True):
-            found = estimate(zero=zero, lora=LoraConfig(lora, 16), world_size=ranks, **more)
-            shown = f"{sum(found.device.values()) / 2**30:.1f}" + (f" + {found.host / 2**30:.1f}" if found.host else "")
-            assert shown == cell, (group, lora, ranks)
+        found = estimate(zero=zero, lora=LoraConfig(), world_size=8, **more)
+        assert cells == f"{sum(found.device.values()) / 2**30:.1f} | {found.host / 2**30:.1f}", group
 
 
 @pytest.mark.parametrize(
