@@ -54,19 +54,28 @@ class SampleGenerator:
         on_sample: Callable[[int, Sample], object] = lambda key, sample: None,
         on_poll: Callable[[], object] = lambda: None,
         version: int | None = None,
+        held_out: Mapping[int, Job] = {},
     ) -> dict[int, Sample]:
         """A sample for each request, on every rank; the ranks share the work. See `run_jobs`.
 
         Args:
             prompts: The prompt of each key of `requests`.
+            held_out: Further jobs with keys of their own, whose samples are returned too.
         """
-        ranks = self.run.ranks
-        jobs = {key: Job(prompts[key], requests[key]) for key in deal_requests(requests, ranks.world_size)[ranks.rank]}
+        batch = {key: Job(prompts[key], request) for key, request in requests.items()}
+        jobs = self.own_jobs(batch) | self.own_jobs(held_out)
+        all_prompts = {key: job.prompt for key, job in {**batch, **held_out}.items()}
         with closing(self.new_workload()) as workload:
-            found = self.run_jobs(workload, jobs, dict(enumerate(prompts)), sampling, on_sample, on_poll, jobs, version)
-        samples = {key: cast(Sample, found[key]) for key in requests}
+            found = self.run_jobs(workload, jobs, all_prompts, sampling, on_sample, on_poll, jobs, version)
+        samples = {key: cast(Sample, found[key]) for key in all_prompts}
         self.check_tasks(samples.values())
         return samples
+
+    def own_jobs(self, jobs: Mapping[int, Job]) -> dict[int, Job]:
+        """Return this rank's part of the jobs."""
+        ranks = self.run.ranks
+        requests = {key: job.request for key, job in jobs.items()}
+        return {key: jobs[key] for key in deal_requests(requests, ranks.world_size)[ranks.rank]}
 
     def try_policy(self, max_new_tokens: int) -> list[Sample]:
         """Respond to the first prompts of training, with other noise than training's."""

@@ -55,7 +55,8 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.samples import report_findings, response_rows, show_samples, write_samples
 from rlhf_cli.rl.scoring import CollectingFailed
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.rollout.jobs import JobFailed
+from rlhf_cli.rollout.generation import Counts
+from rlhf_cli.rollout.jobs import Job, JobFailed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.data.images import for_data
@@ -73,6 +74,7 @@ from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
 
 StateT = TypeVar("StateT", bound=RlState)
+GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]
 
 
 def open_prompts(config: RlConfig, run: Run[RlConfig]) -> tuple[TokenizerBundle, PreparedPrompts]:
@@ -100,6 +102,7 @@ class IterationLoop(Generic[StateT]):
 
     Attributes:
         log: The writer of metrics; None except on rank 0.
+        ahead: The next iteration's samples by index, if they were generated together with the held-out ones.
 
     Raises:
         CheckpointError: The checkpoint was made with other data.
@@ -150,6 +153,8 @@ class IterationLoop(Generic[StateT]):
         self.passes = ForwardPasses(models)
         self.held_out = HeldOutPrompts(prompts, self.generator, self.passes)
         self.eval_prompts = self.held_out.prompts
+        self.ahead: dict[int, Sample] = {}
+        self._held_out_samples: list[Sample] = []
         version = None
         if checkpoint is not None:
             record = partial(record_evaluation, config, state)
@@ -192,12 +197,13 @@ class IterationLoop(Generic[StateT]):
         if self.checkpointer.resumed_from is not None:
             part.read(self.checkpointer.resumed_from / name)
 
-    def train(self, iterate: Callable[[], None]) -> bool:
+    def train(self, iterate: Callable[[], None], generate_ahead: GenerateAhead | None = None) -> bool:
         """Run the remaining iterations, or stop at an alarm (`state.halted`).
 
         Args:
             iterate: Runs one iteration and calls `finish_iteration` and `report`. It may raise StopRequested, if the
                 run can resume from the state at that moment.
+            generate_ahead: Returns the samples of the next batch and of these held-out jobs. It changes no state.
 
         Returns:
             False if the run was interrupted, after a checkpoint has been saved.
@@ -214,12 +220,14 @@ class IterationLoop(Generic[StateT]):
         while not stopped:
             try:
                 was_evaluated = state.evaluated == state.iteration
-                self._evaluate_if_due()
-                if state.halted or state.iteration >= total:
-                    break
-                if run.display is not None and state.iteration == first_iteration:
-                    run.display.restart_clock()
                 self.clock.reset()
+                self.generator.counts = Counts()
+                self._generate_ahead(generate_ahead)
+                self._evaluate_if_due()
+                if self.monitor.is_last:
+                    break
+                if run.display is not None and state.iteration == first_iteration and not self.ahead:
+                    run.display.restart_clock()
                 self.clock.lap("other")
                 iterate()
                 stopped = run.stop_requested()
@@ -371,6 +379,23 @@ class IterationLoop(Generic[StateT]):
 
     # --- evaluations
 
+    def _generate_ahead(self, generate: GenerateAhead | None) -> None:
+        """Generate the held-out responses together with the next batch, so that both wait for one longest response.
+
+        A run that resumes after the evaluation does so too, since the other rows affect a batch's rounding and lag.
+        """
+        self.ahead = {}
+        self._held_out_samples = []
+        jobs = self.held_out.jobs
+        if generate is None or not jobs or not self.config.generates_ahead:
+            return
+        if self.monitor.is_last or self.state.is_training or not self.monitor.is_scheduled(len(jobs)):
+            return
+        self.clock.lap("other")
+        self.ahead = generate(jobs)
+        self._held_out_samples = [self.ahead.pop(key) for key in jobs]
+        self.clock.lap("generate")
+
     def _evaluate_if_due(self) -> None:
         """Evaluate if it is time to, then log the last iteration. Raises StopRequested; may then be called again."""
         state = self.state
@@ -390,7 +415,7 @@ class IterationLoop(Generic[StateT]):
         """Return the eval_... metrics of held-out prompts and text, the same on every rank. Raises StopRequested."""
         metrics = {}
         if self.eval_prompts:
-            samples = self.held_out.generate()
+            samples = self._held_out_samples or self.held_out.generate()
             metrics = self.held_out.measure(samples, self.state)
             metrics |= self.reference_metrics(samples)
         if self.tax_meter is not None:

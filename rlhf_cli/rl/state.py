@@ -31,6 +31,7 @@ class RlState:
         training_baseline, eval_baseline: The signs of collapse in the first iteration and the first evaluation.
         needs_evaluation: The last iteration has raised a new alarm, or has moved the KL far enough.
         evaluated_kl: The KL in training when that last happened, less its standard error.
+        evaluated_on_change: The last iteration that was evaluated because of `needs_evaluation`; -1 if none was.
         lost_steps: The iterations of eligible policies whose weights could not be saved.
         symptoms: The keys of `find_symptoms` that every iteration so far has had.
         probe: A few responses on which the policy's movement is measured; see rl/evaluation/movement.py.
@@ -66,6 +67,7 @@ class RlState:
     eval_baseline: Baseline | None = None
     needs_evaluation: bool = False
     evaluated_kl: float = 0.0
+    evaluated_on_change: int = -1
     lost_steps: list[int] = field(default_factory=list)
     symptoms: list[str] = field(default_factory=list)
     probe: list[dict[str, Any]] = field(default_factory=list)

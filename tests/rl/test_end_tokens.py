@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 from dataclasses import replace
+from itertools import cycle
 from unittest import mock
 
 import numpy as np
@@ -71,7 +72,7 @@ def run_on_responses(ranks, stage, run_dir, overrides):
 
     def scripted(*args, **kwargs):
         samples = generate(*args, **kwargs)
-        for key, ids in zip(samples, map(np.array, RESPONSES), strict=True):
+        for key, ids in zip(samples, cycle(map(np.array, RESPONSES))):
             episode = Episode((), (Message("assistant", ""),)) if RESULT in ids else None
             samples[key] = replace(samples[key], response_ids=ids, loss_mask=ids != RESULT, episode=episode)
         return samples

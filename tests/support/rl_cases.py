@@ -155,6 +155,13 @@ def run_cut(
             begun.append(running.run.watch)
         return iterate(config, running, *more)
 
+    generate_ahead = module.generate_ahead
+
+    def beginning_ahead(running: Any, *more: Any) -> Any:
+        if running.state.iteration >= iteration and phase in ("generate", "write"):
+            begun.append(running.run.watch)
+        return generate_ahead(running, *more)
+
     def cutting(*args: Any, **kwargs: Any) -> Any:
         nonlocal calls
         calls += bool(begun)
@@ -168,6 +175,7 @@ def run_cut(
 
     with (
         mock.patch.object(module, "iterate", beginning),
+        mock.patch.object(module, "generate_ahead", beginning_ahead),
         mock.patch.object(owner, name, cutting),
         mock.patch.object(sampler, "LOOKS_PER_POLL", 1),
     ):

@@ -31,7 +31,7 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.samples import response_rows, write_samples
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.rollout.jobs import request_for
+from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.runtime.engine import Engine
@@ -53,11 +53,13 @@ class HeldOutPrompts:
         self.config = config = passes.config
         self.prompts, self.subsets = pick_prompts(prompts, config.eval)
         self.sampling = replace(config.generation, temperature=config.eval_temperature)
+        limit = self.sampling.max_new_tokens
+        numbered = enumerate(self.prompts, EVALUATION)  # no key of a training batch is as large
+        self.jobs = {key: Job(prompt, request_for(prompt, key, limit)) for key, prompt in numbered}
 
     def generate(self) -> list[Sample]:
         """One response to each prompt. Raises StopRequested."""
-        limit = self.sampling.max_new_tokens
-        requests = {i: request_for(prompt, EVALUATION + i, limit) for i, prompt in enumerate(self.prompts)}
+        requests = dict(enumerate(job.request for job in self.jobs.values()))
         return list(self.generator.generate(self.prompts, requests, self.sampling).values())
 
     def measure(self, samples: Sequence[Sample], state: RlState) -> dict[str, float]:

@@ -95,10 +95,19 @@ class Monitor:
     def is_due(self, num_prompts: int) -> bool:
         """Whether the current policy is still to be evaluated, on this many prompts."""
         state = self.state
+        return (self.is_last or self.is_scheduled(num_prompts)) and state.evaluated != state.iteration
+
+    @property
+    def is_last(self) -> bool:
+        """Whether no iteration follows."""
+        return self.state.iteration >= self.config.iterations.num_iterations or self.state.halted
+
+    def is_scheduled(self, num_prompts: int) -> bool:
+        """Whether a run that continues evaluates the current policy. The answer is the same after that evaluation."""
+        state = self.state
         every = self.config.eval_interval(num_prompts)
-        is_last = state.iteration >= self.config.iterations.num_iterations or state.halted
-        is_scheduled = is_last or state.iteration == 0 or (every > 0 and state.iteration % every == 0)
-        return (is_scheduled or state.needs_evaluation) and state.evaluated != state.iteration
+        has_changed = state.needs_evaluation or state.evaluated_on_change == state.iteration
+        return has_changed or state.iteration == 0 or (every > 0 and state.iteration % every == 0)
 
     def check_evaluation(self, metrics: dict[str, float], save_weights: Callable[[int | None], bool]) -> None:
         """Add the alarms of an evaluation to its metrics, and keep its policy if that may become the result.
@@ -110,6 +119,8 @@ class Monitor:
         config = self.config
         state = self.state
         state.evaluated = state.iteration
+        if state.needs_evaluation:
+            state.evaluated_on_change = state.iteration
         state.needs_evaluation = False
         state.last_eval = metrics
         state.first_eval = state.first_eval or metrics

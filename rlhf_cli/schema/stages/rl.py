@@ -320,6 +320,11 @@ class RlConfig(TrainingStageConfig, Options):
         return False
 
     @property
+    def generates_ahead(self) -> bool:
+        """Whether held-out responses are generated together with the next batch."""
+        return False
+
+    @property
     def ptx(self) -> PtxConfig | None:
         """The language-model loss that is added to each step, if there is one."""
         return None
@@ -449,6 +454,18 @@ class RewardMaximizingConfig(RlConfig):
     def evaluates_kl(self) -> bool:
         """Greedy responses give no estimate of it, but a run without rewards has nothing else to report."""
         return self.eval_temperature > 0 or not self.reward.sources
+
+    @property
+    def generates_ahead(self) -> bool:
+        """A generation has one temperature, and episodes are too costly to repeat on resume or to discard at a stop.
+
+        Slow rewards gain more from running during generation, but cannot score a batch and an evaluation at once.
+        """
+        sources = [source for source in self.reward.sources if not source.held_out_only]
+        has_slow_reward = any(source.type in ("judge", "http", "code") for source in sources)
+        if has_slow_reward or self.environment.is_enabled or self.eval_temperature != self.generation.temperature:
+            return False
+        return self.has_held_out and self.release_rules.generates_ahead
 
     @property
     def num_scored(self) -> int:

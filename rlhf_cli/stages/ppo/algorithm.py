@@ -42,7 +42,7 @@ from rlhf_cli.stages.ppo.metrics import objective_metrics, report_iteration
 from rlhf_cli.stages.ppo.plan import describe_own_functions
 from rlhf_cli.stages.ppo.ptx import load_ptx
 from rlhf_cli.stages.ppo.rewards import token_rewards
-from rlhf_cli.stages.ppo.rollout import Rollout, produce_rollout
+from rlhf_cli.stages.ppo.rollout import Rollout, generate_ahead, produce_rollout
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stages.ppo.update import Updater, learning_rates
 
@@ -107,7 +107,8 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
             # Responses in flight have no scores yet, but they hold their text and the results of tools.
             if any(option.startswith(("environment.", "generation.")) for option in run.edited_options):
                 flight.discard()
-        if not loop.train(lambda: iterate(config, loop, estimator, updater, flight)):
+        ahead = partial(generate_ahead, loop, flight)
+        if not loop.train(lambda: iterate(config, loop, estimator, updater, flight), ahead):
             return run.interrupted(f"iteration {state.iteration}")
 
     advice = stronger_run(config, length_in_iterations(config), default_lr)

@@ -57,12 +57,14 @@ class Flight:
         iteration: int,
         on_sample: Callable[[int, Sample], object],
         on_poll: Callable[[], object],
+        held_out: Mapping[int, Job] = {},
     ) -> dict[int, Sample]:
         """Generate until the wanted responses are finished, and remove them. Raises StopRequested.
 
         Args:
             cursor: How many prompts are taken, with those of `wanted`.
             on_sample: Called once with each key of `wanted` and its sample, on one of the ranks.
+            held_out: Further jobs with keys of their own, which are finished and returned too.
         """
         settings = self.config.ppo
         size = settings.rollout_batch_size
@@ -85,13 +87,17 @@ class Flight:
             else:
                 jobs[key] = job._replace(progress=response)
         prompts = {key: self._prompt(response_id) for key, response_id in ids.items()}
+        prompts |= {key: job.prompt for key, job in held_out.items()}
+        jobs |= self.generator.own_jobs(held_out)
+        needed = jobs.keys() & {*indices, *held_out}
         results = self.generator.run_jobs(
-            self.workload, jobs, prompts, self.config.generation, on_finished, on_poll, jobs.keys() & indices, iteration
+            self.workload, jobs, prompts, self.config.generation, on_finished, on_poll, needed, iteration
         )
+        held_out_samples = {key: cast(Sample, results.pop(key)) for key in held_out}
         self.responses |= {ids[key]: response for key, response in results.items()}
         samples = {index: cast(Sample, self.responses.pop(response_id)) for index, response_id in wanted.items()}
         self.generator.check_tasks(samples.values())
-        return samples
+        return samples | held_out_samples
 
     def commit(self) -> None:
         """The iteration is finished. Until the next one is, a checkpoint gets the responses as they are now."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -18,8 +18,7 @@ from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.rollout.generation import Counts
-from rlhf_cli.rollout.jobs import request_for
+from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
@@ -55,7 +54,6 @@ def produce_rollout(
 ) -> Rollout:
     """Generate, score and `measure` the next iteration's samples, without changing the state. Raises StopRequested."""
     models = loop.models
-    loop.generator.counts = Counts()
     batch: RolloutBatch | None = None
 
     def meanwhile(samples: list[Sample]) -> None:
@@ -103,7 +101,7 @@ def scored_batch(
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
     with closing(EarlyRewards(loop.models, [range(len(ids))], group_size, prompt_of)) as early:
-        with _awake(loop):
+        with nullcontext() if loop.ahead and number == 0 else _awake(loop):
             samples, cursor, redrawn = generate_batch(loop, flight, ids, number, early)
         loop.clock.lap("generate")
         loop.run.phase("scoring")
@@ -121,9 +119,7 @@ def generate_batch(
     rules = config.reward.rules
     size = len(ids)
     group_size = config.iterations.group_size
-    iteration = loop.state.iteration
     cursor = ids[-1].number // group_size + 1
-    version = iteration if reuses_logprobs(loop.models) else None
 
     def on_sample(index: int, sample: Sample) -> None:
         if not discarding_rules(config.scoring, Response.of(sample)):
@@ -133,15 +129,10 @@ def generate_batch(
     redrawn = {n: 0 for n, rule in zip(rule_names(rules), rules, strict=True) if rule.action == "discard"}
     missing = list(range(size))
     for attempt in range(number * ATTEMPTS, (number + 1) * ATTEMPTS):
-        if flight is None:
-            prompts = [early.prompt_of(i) for i in range(size)]
-            limits = response_limits(config.generation, size, (config.train.seed, iteration, attempt))
-            requests = {
-                i: request_for(prompts[i], sample_number(iteration, attempt, i), int(limits[i])) for i in missing
-            }
-            newest = loop.generator.generate(prompts, requests, config.generation, on_sample, early.poll, version)
+        if attempt == 0 and loop.ahead:
+            newest = loop.ahead
         else:
-            newest = flight.take({i: ids[i] for i in missing}, cursor, iteration, on_sample, early.poll)
+            newest = _generate(loop, flight, ids, missing, cursor, attempt, on_sample, early.poll)
         samples |= newest
         discarded_by = {i: discarding_rules(config.scoring, Response.of(sample)) for i, sample in newest.items()}
         for name in redrawn:
@@ -160,6 +151,37 @@ def generate_batch(
         f" ({', '.join(f'{n} {c} times' for n, c in redrawn.items())}); the last one is"
         f" {samples[missing[0]].text[:80]!r}. Loosen reward.rules, or use action: score"
     )
+
+
+def generate_ahead(loop: IterationLoop, flight: Flight | None, held_out: Mapping[int, Job]) -> dict[int, Sample]:
+    """Make the next iteration's first attempt of `generate_batch`, together with the held-out jobs."""
+    plan = loop.config.iterations
+    ids = [ResponseId(loop.state.cursor * plan.group_size + i) for i in range(plan.num_responses)]
+    cursor = ids[-1].number // plan.group_size + 1
+    return _generate(loop, flight, ids, range(len(ids)), cursor, attempt=0, held_out=held_out)
+
+
+def _generate(
+    loop: IterationLoop,
+    flight: Flight | None,
+    ids: Sequence[ResponseId],
+    missing: Sequence[int],
+    cursor: int,
+    attempt: int,
+    on_sample: Callable[[int, Sample], object] = lambda index, sample: None,
+    on_poll: Callable[[], object] = lambda: None,
+    held_out: Mapping[int, Job] = {},
+) -> dict[int, Sample]:
+    """Generate the responses at the `missing` indices of `ids`. See `Flight.take` for the other arguments."""
+    config = loop.config
+    iteration = loop.state.iteration
+    if flight is not None:
+        return flight.take({i: ids[i] for i in missing}, cursor, iteration, on_sample, on_poll, held_out)
+    prompts = [loop.generator.take(each.number // config.iterations.group_size, 1)[0] for each in ids]
+    limits = response_limits(config.generation, len(ids), (config.train.seed, iteration, attempt))
+    requests = {i: request_for(prompts[i], sample_number(iteration, attempt, i), int(limits[i])) for i in missing}
+    version = iteration if reuses_logprobs(loop.models) else None
+    return loop.generator.generate(prompts, requests, config.generation, on_sample, on_poll, version, held_out)
 
 
 def replace_equal_groups(

@@ -11,12 +11,14 @@ same directory.
     samples/iteration_03/    generated.jsonl   all responses with rewards and ranks; replaces the above
                              selected.jsonl    those that are trained on
                              reward_stats.json the reward sources' statistics, for the iteration's metrics
+                             .held_out         the held-out responses that were generated alongside, as JSON lines
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -44,7 +46,7 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RaftConfig, RlConfig, TrainConfig
 from rlhf_cli.stages.raft.metrics import report_iteration
-from rlhf_cli.stages.raft.rollout import produce_rollout
+from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import discard_iterations_after
@@ -101,8 +103,10 @@ def train(config: RaftConfig, run: Run[RaftConfig]) -> dict[str, float]:
     elif not config.models.resets_optimizer:  # the schedule's length may have changed, and later policies with it
         from_main(lambda: discard_iterations_after(run.run_dir, state.iteration + 1))
     default_lr = run.automatic.default_of("optim.lr")  # before training, since it may read files
-    if not loop.train(lambda: iterate(config, loop)):
+    if not loop.train(lambda: iterate(config, loop), partial(generate_ahead, loop, config)):
         return run.interrupted(f"iteration {state.iteration}")
+    if loop.ahead:  # the evaluation that they were generated with has stopped the run
+        from_main(lambda: discard_iterations_after(run.run_dir, state.iteration))
     advice = stronger_run(config, length_in_iterations(config), default_lr)
     return loop.finish(SUMMARY, advice)
 

@@ -24,8 +24,7 @@ from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.passes import num_kl_samples
 from rlhf_cli.rollout import storage
-from rlhf_cli.rollout.jobs import request_for
-from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.run.session import Run
@@ -49,9 +48,8 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
     settings = config.raft
     group_size = settings.samples_per_prompt
     number = state.iteration + 1
-    request = {"num_samples": settings.num_samples, "cursor": state.cursor, "data": state.data_digest}
-    prompts = [p for p in loop.generator.take(state.cursor, settings.num_prompts) for _ in range(group_size)]
-    store = ResponseStore(run.run_dir, number, request, prompts)
+    store = _next_store(loop, config)
+    prompts = store.prompts
     moments = RunningMoments(**state.moments or {})
 
     def in_groups(by_index: Mapping[int, Sample]) -> list[Sample]:
@@ -77,12 +75,10 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             f"{store.finished} is missing, but iteration {number} had started training on it; restore it, or remove the"
             f" newest checkpoint in {run.run_dir / 'checkpoints'}"
         )
-    limits = response_limits(config.generation, settings.num_samples, (config.train.seed, state.iteration))
-    requests = {i: request_for(prompt, state.iteration << 32 | i, int(limits[i])) for i, prompt in enumerate(prompts)}
     parts = _stored_parts(loop, store, group_size)
     unscored = [part for part, row in parts.items() if row is None]
     with closing(EarlyRewards(loop.models, unscored, group_size, prompts.__getitem__)) as early:
-        samples = in_groups(_generate(loop, store, requests, early))
+        samples = in_groups(loop.ahead or _generate(loop, store, early))
         early.start_rest(samples)
         loop.clock.lap("generate")
         run.phase("scoring")
@@ -98,32 +94,75 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
     return selection
 
 
+def generate_ahead(
+    loop: IterationLoop[RaftState], config: RaftConfig, held_out: Mapping[int, Job]
+) -> dict[int, Sample]:
+    """Generate and store the next iteration's responses together with the held-out ones. Raises as `produce_rollout`.
+
+    If that iteration is already stored, only the held-out responses are returned. They are reused as well, because
+    they would be rounded differently without the batch.
+    """
+    run = loop.run
+    store = _next_store(loop, config)
+    if not broadcast_object(store.begin() if run.ranks.is_main else None):
+        return _generate(loop, store, held_out=held_out)
+    rows = from_main(store.written)
+    if rows.keys() != held_out.keys() or _has_changed_data(run):
+        return dict(zip(held_out, loop.held_out.generate(), strict=True))
+    return {key: storage.sample_of(job.prompt, rows[key]) for key, job in held_out.items()}
+
+
+def _next_store(loop: IterationLoop[RaftState], config: RaftConfig) -> ResponseStore:
+    state = loop.state
+    settings = config.raft
+    request = {"num_samples": settings.num_samples, "cursor": state.cursor, "data": state.data_digest}
+    taken = loop.generator.take(state.cursor, settings.num_prompts)
+    prompts = [prompt for prompt in taken for _ in range(settings.samples_per_prompt)]
+    return ResponseStore(loop.run.run_dir, state.iteration + 1, request, prompts)
+
+
 def _has_changed_data(run: Run) -> bool:
     """Whether this run has continued on data that another release parsed differently. All ranks call it."""
     return from_main(lambda: bool(read_manifest(run.run_dir).get("data_changes")))
 
 
 def _generate(
-    loop: IterationLoop[RaftState], store: ResponseStore, requests: dict[int, Request], early: EarlyRewards
+    loop: IterationLoop[RaftState],
+    store: ResponseStore,
+    early: EarlyRewards | None = None,
+    held_out: Mapping[int, Job] = {},
 ) -> dict[int, Sample]:
+    """Return the samples of the store's prompts and of the held-out jobs, generating those that are not stored."""
     run = loop.run
+    sampling = loop.config.generation
+    iteration = loop.state.iteration
     prompts = store.prompts
-    rows = broadcast_object(storage.read_responses(store.partial) if run.ranks.is_main else {})
-    known = {i: storage.sample_of(prompts[i], row) for i, row in rows.items()}
+    rows = broadcast_object(store.written() if run.ranks.is_main else {})
+    known = {i: storage.sample_of(prompt, rows[i]) for i, prompt in enumerate(prompts) if i in rows}
     if known:
         loop.clock.resumed = True
-        run.say(f"reusing {len(known)} of {len(requests)} responses from the interrupted run")
-    missing = {i: replace(requests[i], priority=early.priorities.get(i, 0)) for i in requests if i not in known}
-    if not missing:
+        run.say(f"reusing {len(known)} of {len(prompts)} responses from the interrupted run")
+    known |= {key: storage.sample_of(job.prompt, rows[key]) for key, job in held_out.items() if key in rows}
+    held_out = {key: job for key, job in held_out.items() if key not in known}
+    limits = response_limits(sampling, len(prompts), (loop.config.train.seed, iteration))
+    requests = {i: request_for(prompt, iteration << 32 | i, int(limits[i])) for i, prompt in enumerate(prompts)}
+    priorities = {} if early is None else early.priorities
+    missing = {i: replace(requests[i], priority=priorities.get(i, 0)) for i in requests if i not in known}
+    if not (missing or held_out):
         return known
     with storage.open_to_append(store.partial / f"written_{run.ranks.rank}.jsonl") as file:
 
         def keep(number: int, sample: Sample) -> None:
             if not start_failure(sample):  # a resumed run tries such an episode again
                 file.write(storage.response_line(number, sample))
-            early.add(number, sample)
+            if early is not None:
+                early.add(number, sample)
 
-        return known | loop.generator.generate(prompts, missing, loop.config.generation, keep, early.poll)
+        def poll() -> None:
+            if early is not None:
+                early.poll()
+
+        return known | loop.generator.generate(prompts, missing, sampling, keep, poll, held_out=held_out)
 
 
 def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_size: int) -> dict[range, Row | None]:

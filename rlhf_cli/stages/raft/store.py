@@ -18,6 +18,7 @@ from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.storage import Row
 
 REWARD_STATS = "reward_stats.json"
+HELD_OUT = ".held_out"  # without a suffix, so that no pattern for training data matches it
 
 
 def discard_iterations_after(run_dir: Path, iteration: int) -> None:
@@ -60,6 +61,12 @@ class ResponseStore:
             write_json(path, self.request | {"prompts": self._prompts_digest()})
         return finished
 
+    def written(self) -> dict[int, Row]:
+        """Return the responses so far by their number. Of a finished iteration, these are only the held-out ones."""
+        if self.finished.is_dir():
+            return {row["sample"]: row for row in storage.complete_rows(self.finished / HELD_OUT)}
+        return storage.read_responses(self.partial)
+
     def add_scores(self, part: Row) -> None:
         """Keep the scores of some responses: `first` is the number of the first, `by_source` has lists,
         and `stats` has the reward sources' statistics so far. Rank 0 only."""
@@ -73,7 +80,11 @@ class ResponseStore:
     def finish(self, rows: Sequence[Row], reward_stats: Row | None = None) -> None:
         """Replace the parts by the final files. Rank 0 only."""
         rows = with_kept_images(rows, self.run_dir)
+        written = storage.read_responses(self.partial)
+        held_out = [written[number] for number in sorted(written) if number >= self.request["num_samples"]]
         with directory_aside(self.finished) as aside:
+            if held_out:
+                write_rows(aside / HELD_OUT, held_out)
             write_rows(aside / "generated.jsonl", rows)
             write_rows(aside / "selected.jsonl", [row for row in rows if row["kept"]])
             write_json(aside / REWARD_STATS, reward_stats or {})

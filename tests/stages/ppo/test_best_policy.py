@@ -278,6 +278,7 @@ def test_automatic_evaluations_do_not_change_training(ppo, root, tmp_path):
     """The reward samples from the global generator, and its running statistics and the lag have state."""
     options = [*SMALL, f"reward.sources=[{source(root, 'noisy')}]", "reward.normalize=true", "reward.moments=running"]
     options += ["ppo.num_iterations=13", "ppo.lag=1", "ppo.advantage=grpo", "eval.num_prompts=4"]
+    options.append("eval.temperature=0.9")  # so that the batches in flight wait during an evaluation
     ppo.run(tmp_path / "auto", *options)
     ppo.run(tmp_path / "none", *options, "train.eval_every=0", "ppo.result=last")
     assert {line["step"] for line in read_metrics(tmp_path / "auto") if "eval_kl" in line} >= {0, 5, 10, 13}
