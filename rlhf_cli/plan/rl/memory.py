@@ -331,7 +331,12 @@ class Estimate:
                 taken = max(taken, round(share * self.gpu_bytes))
             return {"vLLM": taken, "offloaded": -self._offloaded}
         sequences = self.concurrent_responses
-        refills = sampling.refill and (sequences < self._num_in_flight or self.gpu_bytes is None)
+        num_requests = self._num_in_flight
+        is_fixed = sampling.batch_size != "auto" or self.on_cpu  # otherwise the engine takes only what fits
+        if self.config.generates_ahead and is_fixed:
+            num_requests += self._share(self.config.eval.num_prompts)
+            sequences = min(num_requests, CPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size)
+        refills = sampling.refill and (sequences < num_requests or self.gpu_bytes is None)
         columns = memory.refilled_columns(self.length) if refills else self.length
         if self.config.environment.is_enabled:
             columns = memory.turn_columns(self.length, sampling.refill)
