@@ -9,6 +9,8 @@ import pytest
 import torch
 from transformers import LlamaConfig
 
+from rlhf_cli.models.layout.kernel_checks import Heads
+from rlhf_cli.models.layout.varlen import CachedRows
 from rlhf_cli.models.load import meta_model, new_model
 from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
@@ -16,7 +18,7 @@ from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, shapes_within
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.schema import RolloutConfig
-from tests.support import simulated_gpu
+from tests.support import flash_stand_in, simulated_gpu
 from tests.support.notices import record_notices
 from tests.support.ranks import fork_context
 from tests.support.rollout_cases import SEED, TOKENIZER, VOCAB, ids, model_of, one_by_one, use_small_cache
@@ -100,11 +102,12 @@ def test_the_memory_of_68_full_rows_of_an_8b_model_holds_256_short_ones():
     assert sampler.cache_shapes(model, torch.bfloat16, 8, 256, 3000, 1.0) == [], "the prefill would take too much"
 
 
-def with_graphs():
-    model = model_of("llama")
+def with_graphs(has_varlen):
+    model = model_of("gpt2")
     asked = groups()
     expected, _ = finish(model, asked)
     simulated_gpu.install()
+    Heads.suit_flash = lambda heads: has_varlen
     use_small_cache(pytest.MonkeyPatch(), 192)
     decoder.GRAPH_COLUMNS = 16
     warnings = record_notices()
@@ -116,8 +119,29 @@ def with_graphs():
 
 
 @pytest.mark.distributed
-def test_graphs_stay_valid_when_the_cache_changes_its_shape():
-    apart(with_graphs)
+@pytest.mark.parametrize("has_varlen", [False, True])
+def test_graphs_stay_valid_when_the_cache_changes_its_shape(has_varlen):
+    apart(with_graphs, has_varlen)
+
+
+def count_graphs(uses_kernel):
+    model = model_of("gpt2")
+    request = Request(np.array([5, 6], np.int32), 0, 30)
+    expected = one_by_one(model, request, min_new=40)
+    simulated_gpu.install()
+    Heads.suit_flash = lambda heads: True
+    if not uses_kernel:  # as when a model changes its keys after the cache
+        CachedRows.describes = lambda *_: False
+    decoder.GRAPH_COLUMNS = 8
+    assert ids(finish(model.to("cuda"), [request])[0]) == [expected]
+    return len(simulated_gpu.graphs)
+
+
+@pytest.mark.distributed
+def test_one_graph_serves_all_columns_if_the_layers_use_the_varlen_kernel():
+    flash_stand_in.require_varlen()
+    assert apart(count_graphs, True) == 1
+    assert apart(count_graphs, False) == 4
 
 
 def peak_at_the_limit():

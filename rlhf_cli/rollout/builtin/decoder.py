@@ -258,6 +258,7 @@ class GraphDecoder(InPlaceDecoder):
     """Steps of few fixed shapes, each captured as a CUDA graph: the host launches one graph, not a thousand kernels.
 
     A step computes all rows, or a half, a quarter, ... of them, and the first columns, a multiple of GRAPH_COLUMNS.
+    If every layer uses the varlen kernel, which reads only a row's own columns, one graph covers all of them.
     Nobody reads what it computes of rows that are not running. All that differs between steps of a shape is in tensors.
     Where no graph can be made, steps are those of InPlaceDecoder. On a CPU the same function runs without a graph.
     """
@@ -279,6 +280,7 @@ class GraphDecoder(InPlaceDecoder):
         self._logits: Tensor | None = None
         self._out_of_memory = False  # affects this rollout only: the next one may have more free memory
         self._skips_padding: bool | None = None  # decided at the first step, whose check may wait for the device
+        self._ignores_columns = False  # every layer has been seen to use the varlen kernel
 
     def step(self, tokens: Tensor) -> Tensor:
         window = self.window
@@ -292,6 +294,8 @@ class GraphDecoder(InPlaceDecoder):
         while rows // 2 >= len(tokens):
             rows //= 2
         columns = min(_round_up(window.end + 1, GRAPH_COLUMNS), window.num_columns)
+        if self._ignores_columns:
+            columns = window.num_columns
         self._tokens[: len(tokens)] = tokens
         self._end.fill_(window.end)
         if self.device.type == "cuda":
@@ -367,9 +371,10 @@ class GraphDecoder(InPlaceDecoder):
         # Added to the scores: of a boolean mask each layer would make such a one.
         mask = torch.zeros(rows, 1, 1, columns, dtype=self.model.dtype, device=self.device)
         mask.masked_fill_(((places < starts) | (places > self._end))[:, None, None], float("-inf"))
+        calls: list[bool] = []
         if self._skips_padding:
             lengths = self._end + 1 - starts[:, 0]
-            mask = ragged.by_varlen(mask, CachedRows(self.cache.layers[0].keys, starts[:, 0], lengths))
+            mask = ragged.by_varlen(mask, CachedRows(self.cache.layers[0].keys, starts[:, 0], lengths), calls)
         self.window.fixed = rows, columns, self._end
         try:
             logits = self.model(
@@ -380,6 +385,7 @@ class GraphDecoder(InPlaceDecoder):
             ).logits[:, -1]
         finally:
             self.window.fixed = None
+        self._ignores_columns = len(calls) >= len(self.cache.layers) and all(calls)
         return logits.float()
 
 

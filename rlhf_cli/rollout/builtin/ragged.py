@@ -57,11 +57,16 @@ def in_bands(mask: Tensor, starts: np.ndarray) -> Tensor:
     return RaggedMask.of(mask, attend) if len(bands) > 1 else mask
 
 
-def by_varlen(mask: Tensor, rows: CachedRows) -> Tensor:
-    """For a CUDA graph: one call, which finds the columns of each row in tensors."""
+def by_varlen(mask: Tensor, rows: CachedRows, calls: list[bool]) -> Tensor:
+    """For a CUDA graph: one call, which finds the columns of each row in tensors.
+
+    Args:
+        calls: Gets an entry for each call of SDPA with this mask: whether the varlen kernel has replaced it.
+    """
 
     def attend(query: Tensor, key: Tensor, value: Tensor, **options: Any) -> Tensor:
-        if rows.describes(query, key, value):
+        calls.append(rows.describes(query, key, value))
+        if calls[-1]:
             return rows.attend(query, key, value, options.get("scale"))
         return F.scaled_dot_product_attention(query, key, value, **options)
 
