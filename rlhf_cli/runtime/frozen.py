@@ -34,6 +34,7 @@ from rlhf_cli.runtime.distributed import (
     out_of_memory,
 )
 from rlhf_cli.runtime.engine import gathered, move_buffers
+from rlhf_cli.runtime.host_memory import available_host_bytes, release_freed_memory
 
 # Where the weights are between uses.
 #   keep      unsharded on every device, or wherever the engine that owns them has them
@@ -44,6 +45,7 @@ Placement = Literal["keep", "shard", "offload", "stream"]
 Gather = Callable[[], AbstractContextManager[None]]
 Settings = TypeVar("Settings", bound=Any)
 ALIGNMENT = 16  # bytes; a multiple of every dtype's size, so that any tensor can be viewed at its offset
+LOADING_COPIES = 3  # of a model, at most, while one rank loads it: its 16-bit weights, and fp32 ones from the files
 
 _open_blocks: list[Gather] = []  # of all models that are in use, in the same order on every rank
 
@@ -59,6 +61,7 @@ class FrozenModel:
         self.placement = placement
         self.ranks = ranks
         self.phase = REFERENCE  # of `memory_phase`
+        self.num_bytes = sum(parameter.nbytes for parameter in module.parameters())  # as it was given
         self._in_use = False
         self._shards: _Shards | None = None
         self._blocks, groups = split_parameters(module)
@@ -105,15 +108,17 @@ def load_frozen(load: Callable[[torch.device], nn.Module], placement: Placement,
     """Load a model and place it, without ever putting all of a sharded one on a GPU. All ranks call it.
 
     Args:
-        load: Loads the model onto a device, with no collective. For a sharded model that is the CPU, and the ranks of
-            a node take turns, so that its CPU memory holds one copy at a time.
+        load: Loads the model onto a device, with no collective. For a sharded model that is the CPU. The first rank of
+            each node loads it alone, which shows its size; then as many at a time as every node's CPU memory holds.
     """
     if placement == "keep":
         return FrozenModel(load(ranks.device), placement, ranks)
     outcome: FrozenModel | Exception | None = None
-    for turn in range(max(gather_objects(ranks.local_rank)) + 1):
+    num_local = max(gather_objects(ranks.local_rank)) + 1
+    turn = range(1)
+    while turn.start < num_local:
         with long_work():
-            if turn == ranks.local_rank:
+            if ranks.local_rank in turn:
                 try:
                     outcome = FrozenModel(load(torch.device("cpu")), placement, ranks)
                 except Exception as error:  # raised after the last turn, so that every rank reports its own error
@@ -121,10 +126,23 @@ def load_frozen(load: Callable[[torch.device], nn.Module], placement: Placement,
                         raise
                     outcome = error
                 gc.collect()
+                release_freed_memory()
+        num_bytes = outcome.num_bytes if isinstance(outcome, FrozenModel) else 0
+        turn = range(turn.stop, turn.stop + _ranks_per_turn(num_bytes, ranks))
     if isinstance(outcome, Exception):
         raise outcome
     assert outcome is not None
     return outcome
+
+
+def _ranks_per_turn(num_bytes: int, ranks: Ranks) -> int:
+    """Agree on how many ranks of a node load next. `num_bytes` is the model's size, or 0 if this rank lacks it."""
+    sizes, available = zip(*gather_objects((num_bytes, available_host_bytes())), strict=True)
+    size = max(sizes)
+    if not size:
+        return 1
+    share = 2 * size // ranks.world_size  # pinned memory is rounded up to a power of two
+    return max(1, int(min(available) // (LOADING_COPIES * size + share)))
 
 
 def with_resolved_dtype(settings: Settings, device: torch.device) -> Settings:

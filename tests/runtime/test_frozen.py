@@ -1,5 +1,7 @@
 """Frozen models that are sharded compute what unsharded ones do, and hold one block at a time."""
 
+from unittest import mock
+
 import pytest
 import torch
 
@@ -8,6 +10,7 @@ from rlhf_cli.models.lora.adapter import add_lora, shared_copy
 from rlhf_cli.reward.distributed import gather_results
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen
+from rlhf_cli.runtime.host_memory import available_host_bytes
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import LoraConfig
 from tests.support.dist_cases import make, one_step, tiny_llama
@@ -99,3 +102,54 @@ def test_every_rank_reports_a_model_that_cannot_be_loaded(ranks):
 
     with pytest.raises(ModelError, match="no such model"):
         load_frozen(load, "shard", ranks)
+
+
+def loading_turn(ranks, copies):
+    """Return the turn in which this rank loads, if the last rank sees CPU memory for so many copies."""
+    model = torch.nn.Linear(16, 16, bias=False)
+    torch.nn.init.ones_(model.weight)
+    available = copies * 1024 if ranks.rank == ranks.world_size - 1 else 10**9
+    turns = []
+
+    def load(device):
+        turns.append(work.call_count)
+        return model
+
+    with (
+        mock.patch("rlhf_cli.runtime.frozen.available_host_bytes", return_value=available),
+        mock.patch("rlhf_cli.runtime.frozen.long_work", wraps=distributed.long_work) as work,
+        load_frozen(load, "shard", ranks).gathered() as module,
+    ):
+        assert module.weight.sum() == 256
+    (turn,) = turns
+    return turn
+
+
+def loading_turns(ranks):
+    return [loading_turn(ranks, copies) for copies in (0, 7, 100)]
+
+
+@pytest.mark.distributed
+def test_as_many_ranks_load_at_a_time_as_the_fullest_node_allows(run_on_ranks):
+    by_rank = run_on_ranks(4, f"{__name__}:loading_turns")
+    assert list(zip(*by_rank, strict=True)) == [(1, 2, 3, 4), (1, 2, 2, 3), (1, 2, 2, 2)]
+
+
+@pytest.mark.parametrize(
+    ("line", "folder", "limit", "usage", "prefix"),
+    [
+        ("0::/job/step", "job", "max", "current", ""),
+        ("4:memory:/1f", "memory", "limit_in_bytes", "usage_in_bytes", "total_"),
+    ],
+)
+def test_available_memory_is_a_containers_limit_less_what_it_cannot_drop(tmp_path, line, folder, limit, usage, prefix):
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text(line)
+    assert available_host_bytes(tmp_path) > 5000
+    group = tmp_path / "sys/fs/cgroup" / folder
+    group.mkdir(parents=True)
+    (group / f"memory.{limit}").write_text("5000\n")
+    assert available_host_bytes(tmp_path) == 0
+    (group / f"memory.{usage}").write_text("4000\n")
+    (group / "memory.stat").write_text(f"shmem 900\n{prefix}active_file 200\n{prefix}inactive_file 30\n")
+    assert available_host_bytes(tmp_path) == 1230
