@@ -8,7 +8,9 @@ from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.workload import RlWorkload
+from rlhf_cli.rollout.builtin.sampler import MAX_SHORT_ROWS
 from rlhf_cli.rollout.engine import choose_engine
+from rlhf_cli.rollout.vllm.client import GPU_ROWS
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RlConfig
 
@@ -31,7 +33,12 @@ def suggest_vllm(
     if plans[1].vllm_problem() or not fit.fits(plans[1].checked_phases, gpu_bytes):
         return
     fewest = max(lengths) // (1 + config.iterations.lag)
-    own_steps, vllm_steps = (max(fewest, sum(lengths) // (world_size * plan.concurrent_responses)) for plan in plans)
+    rows = [plan.concurrent_responses for plan in plans]
+    if config.generation.batch_size == "auto" and config.generation.refill:  # both engines fit more short responses
+        factor = plans[0].length / (longest + sum(lengths) / len(lengths))
+        limits = (MAX_SHORT_ROWS, GPU_ROWS)
+        rows = [max(full, min(limit, int(factor * full))) for full, limit in zip(rows, limits, strict=True)]
+    own_steps, vllm_steps = (max(fewest, sum(lengths) // (world_size * count)) for count in rows)
     own = cost.generation_seconds(workload.sizes[0], own_steps, 1)
     vllm = cost.vllm_seconds(workload.sizes[0], vllm_steps)
     if own - vllm > max(MIN_SAVING * own, cost.VLLM_START / config.iterations.num_iterations):
