@@ -36,6 +36,7 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.schema import LoraConfig, RolloutConfig, TrainableConfig
 from tests.support.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image, write_image_model
+from tests.support.rollout_cases import use_small_cache
 
 CPU = torch.device("cpu")
 # The parts of each prompt: a text, or the seed of an image. The first two differ in their image alone.
@@ -142,7 +143,12 @@ def test_steps_of_fixed_shapes_continue_the_positions_after_an_image(qwen, monke
     check_generation(qwen)
 
 
-def check_generation(family):
+def test_positions_after_an_image_survive_a_change_of_the_caches_shape(qwen, monkeypatch):
+    use_small_cache(monkeypatch, 6 * max(len(prompt.token_ids) for prompt, _ in qwen.prompts))
+    check_generation(qwen, batch_size="auto")
+
+
+def check_generation(family, batch_size=9):
     model = family.ours()
     options = {"max_new_tokens": NEW_TOKENS, "do_sample": False, "suppress_tokens": family.reserved}
     expected = [family.plain.generate(**x, **options)[0, len(p.token_ids) :].tolist() for p, x in family.prompts]
@@ -152,7 +158,7 @@ def check_generation(family):
         for begun in (tokens[:0], tokens[:1], tokens[:2]):
             paused = NOTHING.extended(begun, [0.0] * len(begun), 0)
             requests.append(Request(prompt.token_ids, len(requests), NEW_TOKENS, paused, images=prompt.images))
-    sampling = RolloutConfig(temperature=0, batch_size=9)
+    sampling = RolloutConfig(temperature=0, batch_size=batch_size)
     responses = {}
     with sampler.open_slots(model, family.processor.tokenizer, sampling, (), 0, Demand(requests, version=0)) as slots:
         slots.submit(dict(enumerate(requests)))
