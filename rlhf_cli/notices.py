@@ -123,6 +123,7 @@ KINDS = {
     "short_responses": Kind(NOTE, CHECK, "The initial policy seldom ends a response, so the length limit is short."),
     "uniform_responses": Kind(NOTE, EVENT, "Most responses have become alike or very short, as the reward may intend."),
     "faster_engine": Kind(NOTE, CHECK, "vLLM is installed, and is estimated to be faster for this run."),
+    "idle_slots": Kind(NOTE, CHECK, "Most generation slots are idle, and `ppo.lag` would use them."),
     "new_reference": Kind(NOTE, CHECK, "`model.path` names a PPO or GRPO run, whose reference and critic are unused."),
     "rollouts_omitted": Kind(NOTE, CHECK, "`logging.max_rollouts_mb` keeps some responses out of `rollouts/`."),
     "unreadable_run": Kind(NOTE, CHECK, "A run's files could not be read for its status or report."),

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_mean, masked_sum
 from rlhf_cli.reward.rewards import nan_to_none
@@ -21,6 +22,7 @@ from rlhf_cli.runtime.output.tables import with_error
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
+from rlhf_cli.stages.ppo.lag_advice import suggest_lag
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stats.means import Mean, mean_of
 
@@ -46,6 +48,8 @@ def report_iteration(
     watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
     alarms |= find_ppo_alarms(kl, watched, line.get(ENGINE_GAP, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources)), alarms)
+    if loop.run.ranks.is_main:
+        suggest_lag(config, plain_model(models.policy.module).config, line, loop.run.ranks.device.type == "cuda")
     loop.store_responses(samples, scores, response_columns(batch))
 
 
