@@ -12,6 +12,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema.release_rules import BY_RELEASE, ReleaseRules
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows
+from tests.support.vllm_cases import python as python
 
 COMMON = ["train.save_every=1", "logging.log_samples_every=1", "generation.stop=[a]"]
 PPO = ["ppo.num_iterations=3", "ppo.rollout_batch_size=8", "ppo.ppo_epochs=1"]
@@ -116,6 +117,15 @@ def test_an_extended_run_trains_as_if_it_had_not_ended_with_an_evaluation(run, t
     sizes = [run("extended", *options, f"ppo.num_iterations={n}", is_sensitive=True) for n in (1, 2, 3)]
     assert sizes == [[12, 4], [8, 4], [12, 4]]
     assert rl_cases.equal(rl_cases.weights(tmp_path / "whole"), rl_cases.weights(tmp_path / "extended"))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("stage", ["ppo"])
+def test_vllm_loads_the_weights_once_for_an_evaluation_and_its_batch(run, python, tmp_path):
+    vllm = ["generation.engine=vllm", f"generation.vllm.python={python}"]
+    assert len(run("run", *LAG, ALWAYS, *vllm)) == 4
+    assert [line["rollout/weight_loads"] for line in lines(tmp_path / "run")] == [1, 1, 1]
+    assert [len(rows(file)) for file in tmp_path.glob("run/samples/eval_*")] == [4, 4, 4, 4]
 
 
 @pytest.mark.parametrize("stage", ["raft"])
