@@ -124,6 +124,30 @@ def test_graphs_stay_valid_when_the_cache_changes_its_shape(has_varlen):
     apart(with_graphs, has_varlen)
 
 
+@torch.no_grad()
+def steps_in_two_shapes():
+    model = model_of("gpt2")
+    tokens = torch.arange(3, 27).view(2, 12)
+    expected = model(input_ids=tokens).logits
+    simulated_gpu.install()
+    Heads.suit_flash = lambda heads: False
+    decoder.GRAPH_COLUMNS = 16  # so that steps read 2 x 16 in either shape
+    shapes = [Shape(4, 16), Shape(2, 32)]
+    graphs = decoder.GraphDecoder(model.to("cuda"), 4, 32)
+    graphs.limit_to(shapes)
+    graphs.prefill(list(tokens[:, :4].numpy()))
+    for column in range(3, 12):
+        graphs.reshape(shapes[column // 3 % 2])
+        found = graphs.step(tokens[:, column].to("cuda")).cpu()
+        torch.testing.assert_close(found, expected[:, column], atol=1e-4, rtol=0)
+    return len(simulated_gpu.graphs)
+
+
+@pytest.mark.distributed
+def test_each_shape_has_its_own_graphs_and_reuses_them():
+    assert apart(steps_in_two_shapes) == 2
+
+
 def count_graphs(uses_kernel):
     model = model_of("gpt2")
     request = Request(np.array([5, 6], np.int32), 0, 30)
