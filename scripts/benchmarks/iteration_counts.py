@@ -1,14 +1,17 @@
-"""Count an iteration of PPO and of RAFT for Llama 3.1 8B's shape on 8 GPUs of 80 GiB.
+"""Count and estimate whole runs of PPO, GRPO and RAFT for Llama 3.1 8B's shape on 8 H100s.
 
-    python scripts/benchmarks/iteration_counts.py [ppo raft]      both by default; seconds each
+    python scripts/benchmarks/iteration_counts.py                       the three 8B recipes, and the defaults
+    python scripts/benchmarks/iteration_counts.py ppo raft              a stage alone has its default options
+    python scripts/benchmarks/iteration_counts.py grpo/qwen3_8b ppo.lag=0
 
-The options are the defaults, except that responses have at most 128 tokens. The count of the KV cache assumes a torch
-with `seqused_k` and a transformers that packs grouped heads. Checkpoints take their 5% by the rule that spaces them.
+Lengths are invented, independent and log-normal. Prompts average 150 tokens, and responses 450 before the limit, which
+is the recipe's or 2,048. The memory plan, the scheduler, the built-in engine and the division into passes are the
+program's own. generation.engine=auto counts as the built-in engine. The first iterations stand for the whole run.
 
-The memory plan, the division of the work over ranks and passes, and the decoder are the program's own, on invented
-log-normal lengths. Tokens, passes and cache bytes are counts. Seconds are estimates from the rates below, which no GPU
-has confirmed; a pass takes as long as its slowest rank. The engine is the built-in one. Evaluations, and the
-checkpoint at the end of a run, are left out.
+Tokens, steps, passes and graphs are counts. Seconds are estimates from the rates in harness/counted_engines.py, which
+no GPU has confirmed; a pass or a generation takes as long as its slowest rank. They include scheduled evaluations and
+checkpoints, but neither the start and the final files of a run nor rewards that need no GPU. Every response of PPO and
+GRPO is trained on. Decoding is assumed to skip padding.
 """
 
 from __future__ import annotations
@@ -19,28 +22,41 @@ import math
 import sys
 import tempfile
 from collections.abc import Iterable, Sequence
-from functools import cache
+from functools import cache, partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest import mock
 
 import numpy as np
 import torch
-from transformers import LlamaConfig, LlamaForCausalLM
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the model's shape and its files belong to the tests
+sys.path.append(str(Path(__file__).resolve().parents[2]))  # for the tests' model; PYTHONPATH may name another tree
+
+from collections.abc import Callable
 
 from harness.compare import markdown
+from harness.counted_engines import (
+    CHECKPOINT_BYTE,
+    GRAPH,
+    SIZE,
+    TOKEN_BYTES,
+    CountedBuiltin,
+    CountedVllm,
+    Length,
+    stubbed_sampler,
+)
+from harness.counted_run import Period, generate_run
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
+from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
-from rlhf_cli.models.layout.varlen import CachedRows
-from rlhf_cli.models.memory.estimate import cache_bytes
+from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.choice import choose
 from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
+from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.search import Hardware
 from rlhf_cli.reward.distributed import own_calls
@@ -48,14 +64,11 @@ from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
 from rlhf_cli.reward.model.source import ModelSource, plan_passes
 from rlhf_cli.rl.forward import response_batches
-from rlhf_cli.rl.generation import deal_requests
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.passes import num_kl_samples
-from rlhf_cli.rollout.builtin import decoder
-from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
-from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.run.saving.schedule import AUTOSAVE_SECONDS, spacing_seconds
+from rlhf_cli.rollout.vllm.client import GPU_ROWS
+from rlhf_cli.run.saving.schedule import has_fixed_interval, wait_seconds
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.update import mini_batches
 from rlhf_cli.stages.raft.rollout import PART
@@ -63,18 +76,14 @@ from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.ppo_models import as_samples
 from tests.support.simulated_runs import LLAMA3_1_8B, USABLE, WORLD_SIZE
 
-MEAN_PROMPT = 156
+RUNS = ["grpo/qwen3_8b", "ppo/qwen3_8b", "raft/qwen3_8b", "grpo", "ppo", "raft"]
+NUM_PROMPTS = 4096
+MEAN_PROMPT = 150
 LONGEST_PROMPT = 930
-MEAN_RESPONSE = 160  # before the limit, which leaves about 100
-LONGEST_RESPONSE = 128
-
-# Assumed seconds on an H100.
-TRAINED_TOKEN = 0.12e-3
-READ_TOKEN = TRAINED_TOKEN / 3
-TRAINING_PASS = 0.1  # with ZeRO-2
-DECODING_STEP = 8.6e-3
-CACHE_BYTE = 1 / 2.7e12
-CHECKPOINT_BYTE = 1 / 2e9
+MEAN_RESPONSE = 450
+LONGEST_RESPONSE = 2048  # without a recipe
+PROMPT_SIGMA = 0.9
+RESPONSE_SIGMA = 0.7  # one response in a hundred has over four times the mean length
 
 Passes = list[list[int]]  # [rank][pass] -> tokens
 
@@ -82,142 +91,197 @@ Passes = list[list[int]]  # [rank][pass] -> tokens
 class Phase(NamedTuple):
     """Tokens of all ranks, the passes of one, and estimated seconds."""
 
-    computed: int
-    needed: int
-    passes: int
+    computed: float
+    needed: float
+    passes: float
     seconds: float
+
+    def times(self, factor: float) -> Phase:
+        return Phase._make(factor * value for value in self)
+
+
+def total_of(phases: Iterable[Phase]) -> Phase:
+    return Phase._make(map(sum, zip(*phases, strict=True)))
 
 
 class Iteration(NamedTuple):
-    """The counts of an iteration. The cache is in bytes of all ranks; `padded_cache` if no padding were skipped."""
+    """The mean iteration of a run, with its part of the evaluations.
 
+    Attributes:
+        tokens: Those of the batch, with the prompt of each response.
+        read_cache: The tokens that all ranks read from the KV cache.
+    """
+
+    config: Any
     options: str
     phases: dict[str, Phase]
-    read_cache: int
-    needed_cache: int
-    padded_cache: int
+    tokens: float
+    read_cache: float
+    needed_cache: float
     checkpoint_seconds: float
 
     @property
     def total(self) -> Phase:
-        return Phase._make(map(sum, zip(*self.phases.values(), strict=True)))
+        return total_of(self.phases.values())
 
     @property
     def seconds(self) -> float:
         return self.total.seconds + self.checkpoint_seconds
 
 
-def count_iteration(stage: str) -> Iteration:
-    config, estimate, options = plan(stage)
-    assert config.deepspeed.zero_stage == 2, "the rates are for ZeRO-2"
-    samples = invent_samples(config.iterations.num_responses, config.iterations.group_size)
-    batching = Batching(config.train.micro_batch_size, config.train.token_budget, share_prompts=True)
-    reference, reward_model = (model.placement for model in estimate.frozen)
-    phases, *cached = count_generation(samples, estimate.concurrent_responses)
-    phases["reward model"] = count_rewards(config, samples, reward_model)
+def count_iteration(run: str, overrides: Sequence[str] = (), mean_response: int = MEAN_RESPONSE) -> Iteration:
+    """Count STAGE or STAGE/RECIPE. Raises ConfigError."""
+    config, estimate, options = plan(run, overrides)
+    periods = generate(config, estimate, cache(partial(response_length, mean_response)))
 
-    read_rows: Sequence[int] = range(len(samples))
-    if stage == "raft":
-        read_rows = read_rows[:: config.iterations.group_size][: num_kl_samples(config, len(samples))]
-    passes = response_passes(samples, read_rows, batching)
-    needed = needed_tokens(samples, read_rows)
-    phases["old policy"] = reading(passes, needed)
-    phases["reference"] = reading(passes, needed, reference)
-    if stage == "ppo":
-        phases["critic's values"] = reading(passes, needed)
-        steps = [response_passes(samples, rows, batching) for rows in mini_batches(config, 0, len(samples))]
-        phases["policy's update"] = training(steps, needed * config.ppo.ppo_epochs, config)
-        phases["critic's update"] = phases["policy's update"]
-    else:
-        phases["update"] = count_fine_tuning(config, samples[:: config.iterations.group_size], batching)
-    work_seconds = sum(phase.seconds for phase in phases.values())
-    return Iteration(options, phases, *cached, checkpoint_seconds(config, estimate.checkpoint, work_seconds))
+    def mean(count: Callable[[Period], float]) -> float:
+        return sum(period.weight * count(period) for period in periods) / config.iterations.num_iterations
+
+    by_period = [(period.weight / config.iterations.num_iterations, count_generation(period)) for period in periods]
+    phases = {name: total_of(own[name].times(weight) for weight, own in by_period) for name in by_period[0][1]}
+    tokens = mean(lambda period: num_tokens(period.batch))
+    first = periods[0]
+    for name, phase in count_passes(config, estimate, with_random_tokens(first.batch)).items():
+        phases[name] = phase.times(tokens / num_tokens(first.batch))
+    evaluation = count_evaluation(config, estimate, first.held_out)
+    phases["held-out scores"] = evaluation.times(mean(lambda period: bool(period.held_out)))
+    read_cache = mean(lambda period: sum(tally.cached for ranks in period.generations for tally in ranks))
+    needed_cache = mean(lambda period: sum(map(cache_reads, period.batch + period.held_out)))
+    saving = checkpoint_seconds(config, estimate.checkpoint, total_of(phases.values()).seconds)
+    return Iteration(config, options, phases, tokens, read_cache, needed_cache, saving)
 
 
-def plan(stage: str) -> tuple[Any, Any, str]:
+def plan(run: str, overrides: Sequence[str]) -> tuple[Any, Any, str]:
     """The config with its memory plan, the plan's estimate, and the options that it has chosen."""
+    stage, _, recipe = run.partition("/")
     with tempfile.TemporaryDirectory() as folder:
         policy = write_model(Path(folder, "policy"), copy.deepcopy(LLAMA3_1_8B))
         reward = write_model(Path(folder, "reward"), reward_config(LLAMA3_1_8B, None), "ForSequenceClassification")
-        words = [f"model.path={policy}", f"reward.sources=[{{path: {reward}}}]", "data.path=prompts.jsonl"]
-        words += ["data.max_prompt_length=1024", f"generation.max_new_tokens={LONGEST_RESPONSE}"]
-        requested = compose_stage(stage, words).config
-        config = with_micro_batch(requested, WORLD_SIZE)
+        words = [f"model.path={policy}", "data.path=prompts.jsonl", "data.max_prompt_length=1024"]
+        words.append(f"conf={recipe}" if recipe else f"generation.max_new_tokens={LONGEST_RESPONSE}")
+        if not compose_stage(stage, words).config.reward.sources:
+            words.append(f"reward.sources=[{{path: {reward}}}]")
+        composed = compose_stage(stage, [*words, *overrides])
+        if composed.problems:
+            raise ConfigError(composed.problems)
+        requested = composed.config
+        engine = "vllm" if requested.generation.engine == "vllm" else "own"
+        config = with_engine(with_micro_batch(requested, WORLD_SIZE), engine)
         workload = RlWorkload(config, BUNDLE, LONGEST_PROMPT, WORLD_SIZE, for_gpu=True)
         choice = choose(workload, config, requested, Hardware(USABLE[80]), None)
         config = with_overrides(config, choice.overrides)
         return config, workload.estimate(config, USABLE[80]), choice.arguments
 
 
-def invent_samples(count: int, group_size: int) -> list[Sample]:
-    random = np.random.default_rng(0)
-
-    def lengths(mean: int, sigma: float, longest: int, size: int) -> np.ndarray:
-        return random.lognormal(np.log(mean) - sigma**2 / 2, sigma, size).clip(4, longest).astype(int)
-
-    prompts = [random.integers(0, 8, n) for n in lengths(MEAN_PROMPT, 0.9, LONGEST_PROMPT, count // group_size)]
-    responses = [random.integers(0, 8, n) for n in lengths(MEAN_RESPONSE, 0.7, LONGEST_RESPONSE, count)]
-    return as_samples([(prompts[row // group_size], response) for row, response in enumerate(responses)])
-
-
 # --- generation
 
 
-def count_generation(samples: Sequence[Sample], max_rows: int) -> tuple[dict[str, Phase], int, int, int]:
-    """The phases, and the bytes of the KV cache as in `Iteration`."""
-    prompts = {sample.prompt_key: sample.prompt_ids for sample in samples}
-    requests = {row: Request(prompts[s.prompt_key], row, LONGEST_RESPONSE) for row, s in enumerate(samples)}
-    prefills = []
-    steps = []
-    for rows in deal_requests(requests, WORLD_SIZE):
-        assert len(rows) <= max_rows, "a rank generates all of its responses at once"
-        lengths = np.array([len(prompts[key]) - 1 for key in dict.fromkeys(samples[row].prompt_key for row in rows)])
-        chunks = decoder.prefill_chunks(lengths, 0 * lengths, decoder.PREFILL_TOKENS["cuda"], LLAMA3_1_8B.hidden_size)
-        prefills.append([len(chunk) * int(lengths[chunk].max()) for chunk in chunks])
-        steps.append(decode([samples[row] for row in rows]))
+def log_normal(random: np.random.Generator, mean: int, sigma: float) -> int:
+    return max(4, round(random.lognormal(math.log(mean) - sigma**2 / 2, sigma)))
+
+
+def response_length(mean: int, sample: int) -> int:
+    return log_normal(np.random.default_rng(sample), mean, RESPONSE_SIGMA)
+
+
+def invent_prompts(count: int, seed: int) -> list[Prompt]:
+    random = np.random.default_rng(seed)
+    lengths = [min(LONGEST_PROMPT, log_normal(random, MEAN_PROMPT, PROMPT_SIGMA)) for _ in range(count)]
+    return [Prompt(random.integers(0, 8, n, np.int32), None, "", {}, "", row) for row, n in enumerate(lengths)]
+
+
+def with_random_tokens(samples: Sequence[Sample]) -> list[Sample]:
+    """A counted engine repeats one token, and a reward model would read equal beginnings only once."""
+    random = np.random.default_rng(0)
+    return as_samples([(sample.prompt_ids, random.integers(0, 8, sample.num_sampled)) for sample in samples])
+
+
+def generate(config: Any, estimate: Any, length: Length) -> list[Period]:
+    """Generate in the memory that the plan leaves."""
+    added = estimate.phases["generate"]
+    new_engine: Callable[[], Any] = partial(CountedBuiltin, length)
+    if estimate.vllm is not None:
+        assert config.generation.vllm.tensor_parallel == 1, "the rates are for one vLLM per GPU"
+        max_rows = GPU_ROWS if config.generation.batch_size == "auto" else config.generation.batch_size
+        max_tokens = (added["vLLM"] - estimate.vllm.weights - estimate.vllm.workspace) // TOKEN_BYTES
+        new_engine = partial(CountedVllm, length, max_rows, max_tokens, -added["offloaded"])
+    free = USABLE[80] - CUDA_CONTEXT - sum(estimate.at_rest.values()) - added.get("gathered", 0)
+    held_out = invent_prompts(config.eval.num_prompts, 1)
+    with stubbed_sampler(free, USABLE[80]):
+        return generate_run(config, invent_prompts(NUM_PROMPTS, 0), held_out, new_engine, WORLD_SIZE)
+
+
+def count_generation(period: Period) -> dict[str, Phase]:
+    samples = period.batch + period.held_out
+    tallies = [tally for ranks in period.generations for tally in ranks]
+    slowest = [max(ranks, key=lambda tally: tally.seconds) for ranks in period.generations]
+    num_graphs = sum(len(tally.graphs) for tally in slowest)
     prefill = Phase(
-        sum(map(sum, prefills)),
-        sum(len(prompt) - 1 for prompt in prompts.values()),
-        max(map(len, prefills)),
-        READ_TOKEN * max(map(sum, prefills)),
+        sum(tally.prefilled for tally in tallies),
+        sum({sample.prompt_key: len(sample.prompt_ids) - 1 for sample in samples}.values()),
+        sum(tally.prefill_passes for tally in slowest),
+        sum(tally.prefill_seconds for tally in slowest),
     )
-    token_bytes = cache_bytes(LLAMA3_1_8B, torch.bfloat16, 1, 1)
-    seconds = max(DECODING_STEP * len(own) + CACHE_BYTE * token_bytes * own[:, 1].sum() for own in steps)
-    num_rows, read, padded = np.concatenate(steps).sum(0).tolist()
-    decoding = Phase(num_rows, sum(sample.num_sampled for sample in samples), max(map(len, steps)), seconds)
-    needed = sum(sum(range(len(s.prompt_ids), len(s.prompt_ids) + s.num_sampled)) for s in samples)
-    return {"prefill": prefill, "decoding": decoding}, token_bytes * read, token_bytes * needed, token_bytes * padded
+    decoding = Phase(
+        sum(tally.rows for tally in tallies),
+        sum(sample.num_sampled for sample in samples),
+        sum(tally.steps for tally in slowest),
+        sum(tally.decoding_seconds for tally in slowest),
+    )
+    return {
+        "prefill": prefill,
+        "decoding": decoding,
+        "graphs": Phase(0, 0, num_graphs, GRAPH * num_graphs),
+        "transfers for vLLM": Phase(0, 0, 0, sum(tally.transfer_seconds for tally in slowest)),
+    }
 
 
-@torch.no_grad()
-def decode(samples: Sequence[Sample]) -> np.ndarray:
-    """The rows of each step on a GPU, the cached tokens that it reads, and those with padding; (steps, 3)."""
-    sizes = {"hidden_size": 4, "intermediate_size": 4, "num_hidden_layers": 1, "num_attention_heads": 1}
-    model = LlamaForCausalLM(LlamaConfig(vocab_size=8, **sizes)).eval()
-    prompts = [sample.prompt_ids for sample in samples]
-    left = np.array([sample.num_sampled for sample in samples])
-    steps = []
+def num_tokens(samples: Sequence[Sample]) -> int:
+    return sum(len(sample.prompt_ids) + sample.num_sampled for sample in samples)
 
-    def attend(rows: CachedRows, query: torch.Tensor, key: torch.Tensor, *_: Any) -> torch.Tensor:
-        steps.append((len(query), int(rows.lengths.sum()), len(key) * key.shape[2]))
-        return query
 
-    opened = decoder.GraphDecoder(model, len(samples), max(map(len, prompts)) - 1 + LONGEST_RESPONSE)
-    opened.prefill(prompts)
-    with mock.patch.object(decoder, "reads_cache", return_value=True), mock.patch.object(CachedRows, "attend", attend):
-        while len(left):
-            for _ in range(STEPS_PER_LOOK["cuda"]):
-                opened.step(torch.zeros(len(left), dtype=torch.int64))
-            left -= STEPS_PER_LOOK["cuda"]
-            running = np.flatnonzero(left > 0)
-            order = np.arange(len(running))
-            order[left[order] <= 0] = running[running >= len(running)]  # the last rows take the free places
-            opened.keep(order)
-            left = left[order]
-    return np.array(steps)
+def cache_reads(sample: Sample) -> int:
+    return sample.num_sampled * len(sample.prompt_ids) + math.comb(sample.num_sampled, 2)
 
 
 # --- forward and backward passes
+
+
+def count_passes(config: Any, estimate: Any, samples: Sequence[Sample]) -> dict[str, Phase]:
+    """Score a batch and train on it, as stages/ppo/measure.py and stages/raft/rollout.py choose the rows."""
+    reference, *reward_models = (model.placement for model in estimate.frozen)
+    phases = {"reward model": count_rewards(config, samples, reward_models[0])} if reward_models else {}
+    num_trained = estimate.trained[0][1].trainable_params
+    group_size = config.iterations.group_size
+    rows: Sequence[int] = range(len(samples))
+    kl_rows = rows
+    if config.models.only_monitors_kl:
+        kl_rows = sorted(rows, key=lambda row: row % group_size)[: num_kl_samples(config, len(samples))]
+    phases["reference"] = count_reading(config, samples, kl_rows, reference)
+    if config.stage == "raft":
+        phases["old policy"] = count_reading(config, samples, kl_rows)
+        phases["update"] = count_fine_tuning(config, samples[::group_size], num_trained)
+        return phases
+
+    steps = list(mini_batches(config, 0, len(samples)))
+    has_kl_reward = config.ppo.kl_in == "reward" and config.ppo.kl_coef > 0
+    if old_rows := rows if has_kl_reward else np.setdiff1d(rows, steps[0]).tolist():
+        phases["old policy"] = count_reading(config, samples, old_rows)
+    passes = [response_passes(config, samples, step) for step in steps]
+    needed = config.ppo.ppo_epochs * needed_tokens(samples, rows)
+    phases["policy's update"] = training(passes, needed, config, num_trained)
+    if config.ppo.has_critic:
+        phases["critic's values"] = count_reading(config, samples, rows)
+        phases["critic's update"] = phases["policy's update"]
+    return phases
+
+
+def count_evaluation(config: Any, estimate: Any, samples: Sequence[Sample]) -> Phase:
+    reference, *reward_models = (model.placement for model in estimate.frozen)
+    phases = [Phase(0, 0, 0, 0), *(count_rewards(config, samples, placement) for placement in reward_models)]
+    if config.evaluates_kl:
+        phases += [count_reading(config, samples, range(len(samples)), placement) for placement in ("keep", reference)]
+    return total_of(phases)
 
 
 def needed_tokens(samples: Sequence[Sample], rows: Sequence[int]) -> int:
@@ -225,48 +289,51 @@ def needed_tokens(samples: Sequence[Sample], rows: Sequence[int]) -> int:
     return count_tokens(samples, rows, share_prompts=True) - len(rows)
 
 
-def response_passes(samples: Sequence[Sample], rows: Iterable[int], batching: Batching) -> Passes:
+def batching_of(config: Any) -> Batching:
+    return Batching(config.train.micro_batch_size, config.train.token_budget, share_prompts=True)
+
+
+def response_passes(config: Any, samples: Sequence[Sample], rows: Iterable[int]) -> Passes:
+    batching = batching_of(config)
     ranks = [Ranks(rank, WORLD_SIZE, rank, torch.device("cpu")) for rank in range(WORLD_SIZE)]
     return [[batch.input_ids.numel() for batch in response_batches(samples, rows, 0, batching, own)] for own in ranks]
 
 
-@cache
-def model_size() -> cost.ModelSize:
-    return cost.model_size(LLAMA3_1_8B)
+def count_reading(config: Any, samples: Sequence[Sample], rows: Sequence[int], placement: Any = "keep") -> Phase:
+    return reading(response_passes(config, samples, rows), needed_tokens(samples, rows), placement)
 
 
-def reading(passes: Passes, needed: int, placement: Any = "keep") -> Phase:
-    """Passes without gradients. Launching them, and gathering a frozen model, cost what the memory plan assumes."""
-    num_passes = len(passes[0])
-    fixed = cost.reading_seconds(model_size(), placement, WORLD_SIZE, 0, num_passes)
-    return Phase(int(np.sum(passes)), needed, num_passes, READ_TOKEN * np.max(passes, 0).sum() + fixed)
+def reading(passes: Passes, needed: int, placement: Any) -> Phase:
+    longest = np.max(passes, 0)
+    seconds = cost.reading_seconds(SIZE, placement, WORLD_SIZE, longest.sum(), len(longest))
+    return Phase(int(np.sum(passes)), needed, len(longest), seconds)
 
 
-def training(steps: Sequence[Passes], needed: int, config: Any) -> Phase:
-    passes = np.concatenate(steps, 1)
-    token_seconds = TRAINED_TOKEN + READ_TOKEN * config.model.recomputed_fraction
-    seconds = token_seconds * passes.max(0).sum() + TRAINING_PASS * passes.shape[1]
-    return Phase(int(passes.sum()), needed, passes.shape[1], seconds)
+def training(steps: Sequence[Passes], needed: int, config: Any, num_trained: int) -> Phase:
+    longest = [np.max(passes, 0) for passes in steps]
+    seconds = sum(cost.step_seconds(SIZE, num_trained, config, WORLD_SIZE, step.sum(), len(step)) for step in longest)
+    return Phase(int(sum(map(np.sum, steps))), needed, sum(map(len, longest)), seconds)
 
 
-def count_fine_tuning(config: Any, selected: Sequence[Sample], batching: Batching) -> Phase:
+def count_fine_tuning(config: Any, selected: Sequence[Sample], num_trained: int) -> Phase:
     lengths = np.array([len(sample.prompt_ids) + sample.num_sampled for sample in selected])
     schedule = BatchSchedule(np.ones_like(lengths), config.train.global_batch_size, config.train.seed)
     steps = []
     for step in range(config.iterations.num_steps):
-        planned = plan_unshared(lengths, schedule.rows(step).tolist(), batching, WORLD_SIZE)
+        planned = plan_unshared(lengths, schedule.rows(step).tolist(), batching_of(config), WORLD_SIZE)
 
         def tokens(batch: list[int], is_flat: bool = planned.flat) -> int:
             return int(lengths[batch].sum() if is_flat else len(batch) * lengths[batch].max(initial=0))
 
         steps.append([list(map(tokens, batches)) for batches in planned.by_rank])
-    return training(steps, config.raft.epochs * int((lengths - 1).sum()), config)
+    return training(steps, config.raft.epochs * int((lengths - 1).sum()), config, num_trained)
 
 
 def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Phase:
     """As `ModelSource.score` computes each rank's texts of a part. A response's last token stands for the EOS."""
     source = ModelSource.__new__(ModelSource)
     source.batch_size = config.reward.batch_size
+    longest = LONGEST_PROMPT + config.generation.max_new_tokens
     passes: Passes = [[] for _ in range(WORLD_SIZE)]
     for first in range(0, len(samples), PART):
         part = list(range(len(samples)))[first : first + PART]
@@ -275,7 +342,7 @@ def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Pha
             texts = [samples[row] for row in rows]
             inputs = Inputs([[*text.prompt_ids.tolist(), *text.response_ids.tolist()] for text in texts], None, 0)
             groups = [list(group) for _, group in groupby(range(len(rows)), [t.prompt_key for t in texts].__getitem__)]
-            for batch in plan_passes(inputs, groups, config.reward.batch_size, LONGEST_PROMPT + LONGEST_RESPONSE):
+            for batch in plan_passes(inputs, groups, config.reward.batch_size, longest):
                 lengths = [len(inputs.token_ids[row]) for group in batch for row in group]
                 flat = flat_row(inputs, batch)
                 own.append(len(lengths) * max(lengths) if flat is None else len(flat.token_ids))
@@ -283,32 +350,62 @@ def count_rewards(config: Any, samples: Sequence[Sample], placement: Any) -> Pha
 
 
 def checkpoint_seconds(config: Any, num_bytes: int, work_seconds: float) -> float:
-    """The mean per iteration, with the spacing of train.save_every=auto. Each also writes two candidate policies."""
-    save_seconds = CHECKPOINT_BYTE * (num_bytes + 2 * torch.bfloat16.itemsize * model_size().total)
-    spacing = max(spacing_seconds(save_seconds), 0 if config.train.save_every else AUTOSAVE_SECONDS)
-    return save_seconds / math.ceil(spacing / work_seconds)
+    """The mean per iteration, with the spacing of train.save_every. Each also writes two candidate policies."""
+    save_seconds = CHECKPOINT_BYTE * (num_bytes + 2 * torch.bfloat16.itemsize * SIZE.total)
+    every = config.train.save_every
+    if not has_fixed_interval(every):
+        every = math.ceil(wait_seconds(every, save_seconds, num_bytes) / work_seconds)
+    return save_seconds / every
 
 
-def describe(stage: str, iteration: Iteration) -> str:
+# --- output
+
+
+def describe(run: str, iteration: Iteration) -> str:
     def row(name: str, phase: Phase) -> dict[str, str]:
-        tokens = {"tokens": f"{phase.computed:,}", "÷ needed": f"{phase.computed / phase.needed:.2f}"}
-        return {stage: name, **tokens, "passes": str(phase.passes), "estimated s": f"{phase.seconds:.2f}"}
+        ratio = f"{phase.computed / phase.needed:.2f}" if phase.needed else ""
+        tokens = {"tokens": f"{phase.computed:,.0f}", "÷ needed": ratio}
+        return {run: name, **tokens, "passes": f"{phase.passes:,.0f}", "estimated s": f"{phase.seconds:.2f}"}
 
-    rows = [row(name, phase) for name, phase in (iteration.phases | {"all": iteration.total}).items()]
-    read, padded = (count / iteration.needed_cache for count in (iteration.read_cache, iteration.padded_cache))
+    rows = [row(name, phase) for name, phase in (iteration.phases | {"all": iteration.total}).items() if phase.seconds]
+    read = iteration.read_cache / iteration.needed_cache
     fraction = iteration.checkpoint_seconds / iteration.seconds
     return (
-        f"{markdown(rows)}\n\nchosen: {iteration.options}\n"
-        f"KV cache: {iteration.read_cache / 1e12:.2f} TB read, {read:.2f} times the needed ({padded:.2f} if padded)\n"
+        f"{markdown(rows)}\n\nchosen: {iteration.options or 'nothing'}\n"
+        f"KV cache: {TOKEN_BYTES * iteration.read_cache / 1e12:.2f} TB read, {read:.2f} times the needed\n"
         f"with checkpoints: an estimated {iteration.seconds:.1f} s, of which they take {fraction:.1%}\n"
     )
 
 
+def summary(run: str, iteration: Iteration) -> dict[str, str]:
+    plan = iteration.config.iterations
+    return {
+        "run": run,
+        "engine": iteration.config.generation.engine,
+        "lag": str(plan.lag),
+        "iterations": str(plan.num_iterations),
+        "responses": f"{plan.num_responses:,}",
+        "estimated tokens/s per GPU": f"{iteration.tokens / iteration.seconds / WORLD_SIZE:,.0f}",
+        "estimated minutes": f"{plan.num_iterations * iteration.seconds / 60:.0f}",
+    }
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("stages", nargs="*", default=["ppo", "raft"], help="ppo or raft")
-    for stage in parser.parse_args().stages:
-        print(describe(stage, count_iteration(stage)), flush=True)
+    parser.add_argument("stages", nargs="*", help="ppo, grpo, raft or STAGE/RECIPE; KEY=VALUE applies to all of them")
+    words = parser.parse_args().stages
+    overrides = [word for word in words if "=" in word or word.startswith("~")]
+    rows = []
+    for run in [word for word in words if word not in overrides] or RUNS:
+        if run.partition("/")[0] not in RUNS:
+            parser.error(f"{run}: the stage must be ppo, grpo or raft")
+        try:
+            iteration = count_iteration(run, overrides)
+        except ConfigError as error:
+            parser.error(str(error))
+        print(describe(run, iteration), flush=True)
+        rows.append(summary(run, iteration))
+    print(markdown(rows))
 
 
 if __name__ == "__main__":

@@ -138,8 +138,9 @@ def test_raft(benchmark, tmp_path):
 def test_an_8b_iteration_computes_little_more_than_it_needs(stage, max_seconds):
     from iteration_counts import count_iteration
 
-    iteration = count_iteration(stage)
-    ratios = {name: phase.computed / phase.needed for name, phase in iteration.phases.items()}
+    short = ["generation.max_new_tokens=128", f"{stage}.num_iterations=4", "eval.num_prompts=8"]
+    iteration = count_iteration(stage, short, mean_response=160)
+    ratios = {name: phase.computed / phase.needed for name, phase in iteration.phases.items() if phase.needed}
     assert iteration.total.computed <= 1.1 * iteration.total.needed
     assert 0.99 <= ratios.pop("reward model") <= 1.1  # responses that start alike share those tokens too
     # Fewer passes and fewer CUDA graphs are worth some padding.
