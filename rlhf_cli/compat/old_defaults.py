@@ -47,6 +47,7 @@ FILES_0_6: Rows = [
     ("grpo/calculator grpo/sums_smollm2", "ppo.alarms.distinct_2_drop", 0.0),
     ("grpo/calculator", "train.eval_every", 0),
     ("grpo/qwen3_32b_lora", "optim.lr", 1e-5),
+    ("grpo/qwen3_8b grpo/qwen3_8b_lora grpo/qwen3_32b_lora", "ppo.lag", 0),
     ("method/grpo", "ppo.kl_coef", 0.0),
 ]
 # An option that is newer than 0.5.0 has the value of its `before`.

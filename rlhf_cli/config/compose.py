@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.automatic.block import as_arguments
 from rlhf_cli.automatic.composed import Chosen, PlannedCommand, read_chosen
 from rlhf_cli.automatic.rewards import is_grpo_preset
+from rlhf_cli.compat.recipe_lag import without_recipe_lag
 from rlhf_cli.config import automatic
 from rlhf_cli.config.choices import Origin, started_at
 from rlhf_cli.config.deepspeed_file import changes_since
@@ -240,7 +241,7 @@ def _typed(spelling: Spelling, merged: Merged, request: Request) -> tuple[Any, l
     """Like `collect`, with advice on unknown keys."""
     stage = spelling.stage
     known, unknown = split_unknown(stage.config, merged.values)
-    config, unfit, unmet = collect(stage.config, known)
+    config, unfit, unmet = collect(stage.config, without_recipe_lag(known, request.origin.given))
     texts = [str(layer.values) for layer in request.own_layers] + [str(request.words.written)]
     problems = []
     for key, message in unknown_options(spelling, unknown):
@@ -308,6 +309,7 @@ def compose_edited(
         if _continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
             raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
         origin = origin._replace(given=assigned(schema, to_dict(edited), initial, origin.given))
+        edited, unfit, unmet = collect(schema, without_recipe_lag(values, origin.given))
     if not unfit and _names_a_run(edited):
         origin = origin._replace(given=copy.deepcopy(origin.given))
         edited, unfit, unmet = collect(schema, with_reward_of_run(to_dict(edited), origin.given))

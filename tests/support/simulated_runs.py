@@ -266,6 +266,7 @@ def write_inputs(folder, stage, model, given):
         words += [f"reward.sources=[{{type: function, path: {folder / 'reward.py'}, function: score}}]"]
         words += [
             "ppo.num_mini_batches=2",
+            "ppo.lag=0",  # the other ranks' responses would be missing; vLLM's share does not depend on it
             "train.share_prompts=never",
             "eval.num_prompts=64",
         ]

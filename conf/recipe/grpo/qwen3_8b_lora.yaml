@@ -22,6 +22,7 @@ optim:
 ppo:
   num_iterations: 200
   rollout_batch_size: 1024
+  lag: 2 # later batches are generated while the longest responses finish
   importance_cap: 2.0
 train:
   micro_batch_size: 2
