@@ -38,13 +38,11 @@ class HeadKernels(NamedTuple):
     """The fast paths that runtime/compiled/ has checked on the device.
 
     compiled: the softmax work runs in ops/fused_softmax.py. wide_products: CUDA's low-precision products return fp32,
-    so that logits are not rounded and the weight's gradient is summed by the product itself. onednn: fp32 logits
-    come from ops/onednn.py.
+    so that logits are not rounded and the weight's gradient is summed by the product itself.
     """
 
     compiled: bool = False
     wide_products: bool = False
-    onednn: bool = False
 
 
 PLAIN = HeadKernels()
@@ -342,7 +340,7 @@ def chunk_logits(
     if kernels.wide_products:
         logits = torch.mm(hidden, weight.T, out_dtype=torch.float32)
         logits = logits if bias is None else logits.add_(bias)
-    elif kernels.onednn:
+    elif onednn.is_faster(weight.device, weight.dtype, *weight.shape) and not torch.is_grad_enabled():
         logits = onednn.product(hidden, weight, bias)
     else:
         logits = hidden @ weight.T if bias is None else torch.addmm(bias, hidden, weight.T)

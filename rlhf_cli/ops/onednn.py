@@ -1,7 +1,7 @@
 """fp32 matrix products through oneDNN, for CPUs on which torch's own choice is slower.
 
-torch multiplies fp32 with MKL, which does not use AVX-512 on AMD. On one core of an EPYC (Zen 4), the layers of
-SmolLM2-135M reach about 60 GFLOP/s with MKL and 80 with oneDNN.
+torch multiplies fp32 with MKL. On AMD, that does not use AVX-512, is slow for a weight as large as an output head, and
+gains nothing from a second thread on the few rows of a decoding step. scripts/benchmarks/cpu_products.py compares them.
 """
 
 from __future__ import annotations
@@ -17,15 +17,22 @@ MIN_WIDTH = 128  # narrower products, such as an adapter's, do not repay oneDNN'
 
 
 def is_faster(device: torch.device, dtype: torch.dtype, *widths: int) -> bool:
-    """Whether to use oneDNN for a layer. Not decided by timing: a resumed run must round as before."""
-    return device.type == "cpu" and dtype == torch.float32 and min(widths) >= MIN_WIDTH and _is_amd_with_avx512()
+    """Whether to use oneDNN for a head or a decoding step. Nothing is timed, so a resumed run rounds as before."""
+    return device.type == "cpu" and dtype == torch.float32 and min(widths) >= MIN_WIDTH and _amd_vectors() is not None
+
+
+def trains_faster(device: torch.device, dtype: torch.dtype, *widths: int) -> bool:
+    """Whether to use oneDNN for the forward and backward passes of any linear layer."""
+    return is_faster(device, dtype, *widths) and _amd_vectors() == "AVX512"
 
 
 @cache
-def _is_amd_with_avx512() -> bool:
-    if not torch.backends.mkldnn.is_available() or torch.backends.cpu.get_cpu_capability() != "AVX512":
-        return False
-    return "AuthenticAMD" in Path("/proc/cpuinfo").read_text(encoding="utf-8")
+def _amd_vectors() -> str | None:
+    """Return the vector instructions of an AMD CPU that oneDNN can use, or None."""
+    vectors = torch.backends.cpu.get_cpu_capability()
+    if not torch.backends.mkldnn.is_available() or vectors not in ("AVX2", "AVX512"):
+        return None
+    return vectors if "AuthenticAMD" in Path("/proc/cpuinfo").read_text(encoding="utf-8") else None
 
 
 def product(rows: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:

@@ -176,7 +176,7 @@ def test_adapters_tiles_and_checkpointing_keep_their_gradients():
 @pytest.mark.skipif(not torch.backends.mkldnn.is_available(), reason="torch has no oneDNN")
 @pytest.mark.parametrize("has_adapter", [False, True])
 def test_products_through_onednn_keep_the_gradients(has_adapter, monkeypatch):
-    monkeypatch.setattr(onednn, "_is_amd_with_avx512", lambda: True)
+    monkeypatch.setattr(onednn, "_amd_vectors", lambda: "AVX512")
     monkeypatch.setattr(onednn, "MIN_WIDTH", 16)
     model = family_model("qwen2")  # some of its layers have a bias
     model.set_attn_implementation("eager")  # for a single token, SDPA's gradient of the queries is rounding noise

@@ -43,6 +43,7 @@ from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.token_rows import head_logits, rows_of
 from rlhf_cli.models.vision.inputs import taking_images, vision_of
 from rlhf_cli.notices import notify
+from rlhf_cli.ops import onednn
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (
     IDENTITY,
@@ -254,10 +255,12 @@ def _linear_forward(
 
 
 def _logits(head: nn.Linear, hidden: Tensor) -> Tensor:
-    """As `head_logits`. A decode step on a CPU takes the vocabulary in blocks, which is faster there."""
+    """As `head_logits`. A decode step on a CPU uses oneDNN or takes the vocabulary in blocks, which is faster."""
     is_decoding = hidden.shape[-2:-1] == (1,) and not torch.is_grad_enabled()
     is_plain = head.bias is None and rows_of(head) is None
     if is_decoding and is_plain and hidden.device.type == "cpu" and hidden.dtype == torch.float32:
+        if onednn.is_faster(hidden.device, hidden.dtype, *head.weight.shape):
+            return onednn.product(hidden, head.weight)
         return torch.cat([F.linear(hidden, block) for block in head.weight.split(CPU_HEAD_BLOCK)], -1)
     return head_logits(head, hidden)
 

@@ -22,7 +22,7 @@ from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.logprobs import HeadKernels
-from rlhf_cli.runtime.compiled.forwards import Method, linear_forward, suspendable
+from rlhf_cli.runtime.compiled.forwards import Method, suspendable
 from rlhf_cli.runtime.compiled.head import has_wide_products, head_checks
 from rlhf_cli.runtime.compiled.sites import Check, as_list, find_sites, linear_sites
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
@@ -62,7 +62,7 @@ def compile_model(
         return False
     sites = find_sites(model, partial(_run_once, model, call, ranks.device)) + linear_sites(model, ranks.device)
     checks = [(site.part, check) for site in sites for check in site.checks]
-    kernels = HeadKernels(compiled=True, onednn=any(site.method is linear_forward for site in sites))
+    kernels = HeadKernels(compiled=True)
     checks += _head_checks(model, kernels, ranks.device)
     if not checks:
         say(f"{name}: has no layers that model.compile supports")

@@ -105,7 +105,7 @@ def linear_sites(model: nn.Module, device: torch.device) -> list[Site]:
         if type(layer) is not nn.Linear or "forward" in vars(layer):
             continue
         shape = (layer.out_features, layer.in_features)
-        if onednn.is_faster(device, layer.weight.dtype, *shape):
+        if onednn.trains_faster(device, layer.weight.dtype, *shape):
             shapes = ((1, None, shape[1]), shape, *([] if layer.bias is None else [shape[:1]]))
             inputs = tuple(Input(size, torch.float32) for size in shapes)
             check = Check((onednn.linear, inputs), inputs, nn.functional.linear, onednn.linear)
