@@ -107,17 +107,22 @@ def linear_logprobs(
     """(log softmax(logits)[targets], entropy of softmax(logits) in nats), each (N,) fp32.
 
     hidden (N, H), weight (V, H), bias (V,) or None, targets (N,) in [0, V); N may be 0. The backward computes each
-    chunk's logits again from hidden and the saved log-normaliser. The entropy has a gradient only with
-    `entropy_gradient`.
+    chunk's logits again from hidden and the saved log-normaliser, unless the head is frozen. The entropy has a gradient
+    only with `entropy_gradient`.
     """
     assert targets.shape == hidden.shape[:1], (hidden.shape, targets.shape)
     rows = chunk_size or chunk_rows(weight.shape[0], hidden.device.type == "cpu")
     ids, values = replaced or (None, None)
+    is_frozen = not any(part.requires_grad for part in (weight, bias, values) if part is not None)
+    # In fp16, small probabilities would vanish without the loss scale, which only the backward pass knows.
+    needs_logits_again = entropy_gradient or transform.softcap is not None or weight.dtype == torch.float16
+    if torch.is_grad_enabled() and hidden.requires_grad and is_frozen and not needs_logits_again:
+        return _FrozenHeadLogprobs.apply(hidden, weight, bias, replaced, targets, rows, transform, kernels)
     return _Logprobs.apply(hidden, weight, bias, values, ids, targets, rows, transform, entropy_gradient, kernels)
 
 
 def entropy_of(log_p: Tensor) -> Tensor:
-    """-Σ p log p of log-probabilities (C, V) -> (C,); overwrites log_p."""
+    """-Σ p log p of log-probabilities (C, V) -> (C,); it replaces -inf in log_p with the lowest finite number."""
     p = log_p.exp()
     # 0 · log 0 = 0: a logit of -inf, from a model that masks part of its vocabulary. torch.special.entr says the same,
     # but takes the logarithms again, which is three times slower.
@@ -248,6 +253,57 @@ class _Logprobs(torch.autograd.Function):
                 grad.add_(of_entropy)
             grads.add(transform_backward(grad, logits, ctx.transform), start, hidden, weight, replaced)
         return *grads.sums, *(None,) * 6
+
+
+class _FrozenHeadLogprobs(torch.autograd.Function):
+    """As `_Logprobs`, with two matrix products instead of three, if only the hidden states need a gradient.
+
+    A log-probability depends on its own row alone. Its gradient (H,) is thus computed while the logits exist, and the
+    backward pass only scales it.
+    """
+
+    @staticmethod
+    def forward(
+        ctx: Any,
+        hidden: Tensor,
+        weight: Tensor,
+        bias: Tensor | None,
+        replaced: ReplacedRows | None,
+        targets: Tensor,
+        rows: int,
+        transform: LogitTransform,
+        kernels: HeadKernels,
+    ) -> tuple[Tensor, Tensor]:
+        picked = hidden.new_empty(len(hidden), dtype=softmax_dtype(hidden.dtype))
+        entropy = torch.empty_like(picked)
+        grads = HeadGradients(hidden, weight, bias, replaced, (True, False, False, False), kernels)
+        for start in range(0, len(hidden), rows):
+            chunk = slice(start, start + rows)
+            logits = chunk_logits(hidden[chunk], weight, bias, replaced, transform, kernels)
+            if kernels.compiled:
+                picked[chunk], normaliser, chunk_entropy = softmax_statistics(logits, targets[chunk])
+                entropy[chunk] = chunk_entropy
+                weights = RowWeights(torch.ones_like(normaliser), torch.zeros_like(normaliser))
+                statistics = (normaliser, chunk_entropy)
+                grad = _fused_gradient(logits, targets[chunk], *statistics, weights, transform, weight.dtype)
+            else:
+                index = targets[chunk, None]
+                logits = torch.log_softmax(logits, -1, dtype=picked.dtype)
+                picked[chunk] = logits.gather(-1, index).squeeze(-1)
+                entropy[chunk] = entropy_of(logits)
+                # d log p[target] / d logits = onehot − p
+                grad = logits.exp_().scatter_add_(-1, index, logits.new_full(index.shape, -1.0))
+                grad.mul_(-transform.scale / transform.temperature)
+            grads.add(grad, start, hidden, weight, replaced)
+            del logits, grad  # so that two tensors (C, V) exist at a time
+        ctx.save_for_backward(grads.sums[0])
+        ctx.mark_non_differentiable(entropy)
+        return picked, entropy
+
+    @staticmethod
+    def backward(ctx: Any, *upstream: Tensor) -> Any:
+        (of_hidden,) = ctx.saved_tensors
+        return torch.mul(of_hidden, upstream[0][:, None], out=torch.empty_like(of_hidden)), *(None,) * 7
 
 
 def _fused_gradient(

@@ -1,5 +1,7 @@
 """The head's fast paths against autograd through all logits in fp64."""
 
+from unittest import mock
+
 import pytest
 import torch
 
@@ -64,3 +66,23 @@ def test_a_cpu_sums_the_bf16_gradient_in_blocks(monkeypatch):
     exact = leaves(torch.float64)
     found = linear_cross_entropy(hidden, weight, bias, TARGETS, 3, replaced=ReplacedRows(IDS, values))
     assert_same(found, ours, -direct(*exact, LogitTransform())[0].sum(), exact, 0.02)
+
+
+@pytest.mark.parametrize("kernels", [HeadKernels(), COMPILED])
+@pytest.mark.parametrize(("dtype", "tolerance"), [(torch.float32, 1e-5), (torch.bfloat16, 0.02)])
+@pytest.mark.parametrize(("softcap", "num_products"), [(None, 3), (3.0, 6)])
+def test_a_frozen_head_computes_its_logits_once(kernels, dtype, tolerance, softcap, num_products):
+    transform = LogitTransform(0.5, softcap, 0.7, (1, 4))
+    hidden, *head = leaves(dtype)
+    weight, bias, values = (part.detach() for part in head)
+    exact = leaves(torch.float64)
+    picked, entropy = direct(*exact, transform)
+    weights = torch.linspace(-1, 2, len(TARGETS))
+    with mock.patch.object(logprobs, "chunk_logits", wraps=logprobs.chunk_logits) as products:
+        ours = linear_logprobs(hidden, weight, bias, TARGETS, 3, transform, ReplacedRows(IDS, values), kernels=kernels)
+        assert_same((weights * ours[0]).sum(), [hidden], (weights * picked).sum(), exact[:1], tolerance)
+    assert products.call_count == num_products
+    assert (ours[1] - entropy).norm() <= tolerance * entropy.norm()
+    with torch.no_grad():
+        old = linear_logprobs(hidden, weight, bias, TARGETS, 3, transform, ReplacedRows(IDS, values), kernels=kernels)
+    assert torch.equal(ours[0], old[0]), "equal weights must give a KL of exactly zero"
