@@ -14,7 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.download.convert import CONVERTERS, VERSION, Written
+from rlhf_cli.download.convert import CONVERTERS, VERSIONS, Written
 from rlhf_cli.download.transfer import (
     DownloadError,
     Fetched,
@@ -46,6 +46,10 @@ class DataSet(NamedTuple):
     disk_mb: float
     converter: str
     files: dict[str, list[Original]]
+
+    @property
+    def version(self) -> int:
+        return VERSIONS.get(self.converter, 1)
 
     @property
     def originals(self) -> list[Original]:
@@ -221,7 +225,7 @@ def _is_whole(entry: DataSet, target: Path) -> bool:
     files = {str(file.relative_to(target)) for file in target.rglob("*") if file.is_file()} - {RECEIPT}
     changed = [name for name, sha256 in made.items() if name not in files or file_sha256(target / name) != sha256]
     current = {original.name: original.sha256 or sources.get(original.name) for original in entry.originals}
-    if not changed and sources == current and converter == [entry.converter, VERSION]:
+    if not changed and sources == current and converter == [entry.converter, entry.version]:
         return True
     if foreign := changed + sorted(files - made.keys()):
         raise DownloadError(
@@ -269,7 +273,7 @@ def _receipt(entry: DataSet, fetched: dict[Original, Fetched], folder: Path, wri
         "data_set": entry.name,
         "licence": entry.licence,
         "homepage": entry.homepage,
-        "converter": [entry.converter, VERSION],
+        "converter": [entry.converter, entry.version],
         "originals": [{"name": o.name, "url": o.url, "sha256": f.sha256} for o, f in fetched.items()],
         "files": {
             output.name: {

@@ -19,7 +19,8 @@ from typing import IO, Any, NamedTuple, TypeVar
 
 from rlhf_cli.download.transfer import DownloadError
 
-VERSION = 1  # goes up when a converter writes something else: data sets of an older one are made again
+# The converters whose output has changed since version 1. A dataset of an older version is converted again.
+VERSIONS = {"sentences": 2}
 TURN = re.compile(r"\n\n(Human|Assistant):")
 REVIEW = re.compile(r"aclImdb/(train|test)/(pos|neg)/(\d+)_\d+\.txt")
 SPLITS = ("train", "eval")
@@ -177,7 +178,10 @@ def tldr(sources: Sources, target: Path) -> list[Written]:
 
 
 def sentences(sources: Sources, target: Path) -> list[Written]:
-    """Convert three files of Hutto and Gilbert's archive (lines of id, rating and sentence) to rows of {"text"}."""
+    """Convert three files of Hutto and Gilbert's archive (lines of id, rating and sentence) to rows of {"text"}.
+
+    The files of the same names in rated/ also have each sentence's mean `rating`, from -4 to 4.
+    """
     (path,) = sources["archive"]
     written = []
     for name, member in SENTENCE_FILES.items():
@@ -185,13 +189,15 @@ def sentences(sources: Sources, target: Path) -> list[Written]:
             with tarfile.open(path, "r:gz") as archive:
                 content = archive.extractfile(member)
                 lines = content.read().splitlines() if content else []
-            texts = [line.decode("utf-8").split("\t")[2].strip() for line in lines]
-        except (tarfile.TarError, OSError, EOFError, zlib.error, UnicodeDecodeError, LookupError) as error:
+            records = [line.decode("utf-8").split("\t") for line in lines]
+            rows = [{"text": fields[2].strip(), "rating": float(fields[1])} for fields in records]
+        except (tarfile.TarError, OSError, EOFError, zlib.error, ValueError, LookupError) as error:
             raise DownloadError(f"{path}: {member} cannot be read: {error}") from error
-        with _create(target / name) as out:
-            for text in texts:
-                _put(out, {"text": text})
-        written.append(Written(name, len(texts), {}))
+        with _create(target / name) as plain, _create(target / "rated" / name) as rated:
+            for row in rows:
+                _put(plain, {"text": row["text"]})
+                _put(rated, row)
+        written += [Written(name, len(rows), {}), Written(f"rated/{name}", len(rows), {})]
     return written
 
 

@@ -11,6 +11,7 @@ import json
 import os
 import re
 import resource
+import shutil
 import signal
 import subprocess
 import sys
@@ -387,6 +388,15 @@ def test_sentences(place: Place) -> None:
     convert(place, "sentences", archive=archive)
     assert read(place.plays / "film.jsonl")[1] == [{"text": "A fine café."}, {"text": "Dull"}]
     assert read(place.plays / "editorials.jsonl")[1] == [{"text": "Taxes rise."}]
+    assert len(read(place.plays)[1]) == 4, "the directory does not include rated/"
+
+    shutil.rmtree(place.plays / "rated")  # as version 1 of the converter left it
+    receipt = json.loads((place.plays / ".downloaded.json").read_text())
+    files = {name: entry for name, entry in receipt["files"].items() if "/" not in name}
+    (place.plays / ".downloaded.json").write_text(json.dumps(receipt | {"converter": ["sentences", 1], "files": files}))
+    convert(place, "sentences", archive=archive)
+    rated = list(map(json.loads, (place.plays / "rated/film.jsonl").read_bytes().splitlines()))
+    assert rated == [{"text": "A fine café.", "rating": 2.5}, {"text": "Dull", "rating": -1}]
 
 
 def test_tldr_and_alpaca(place: Place) -> None:
