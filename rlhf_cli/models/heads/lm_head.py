@@ -358,7 +358,7 @@ def probe_head(
 
     # Classifiers look for padding.
     ids = torch.full(hidden.shape[:2], int(getattr(model.config.get_text_config(), "pad_token_id", None) == 0))
-    with torch.no_grad(), _forward_replaced(body, backbone_forward), _forward_replaced(head, head_forward):
+    with torch.no_grad(), forward_replaced(body, backbone_forward), forward_replaced(head, head_forward):
         try:
             logits = type(model).forward(model, input_ids=ids, use_cache=False).logits.float().cpu()
         except (AttributeError, TypeError, RuntimeError, LookupError):
@@ -374,7 +374,7 @@ class _BackboneOutput(BaseModelOutputWithPast):
 
 
 @contextmanager
-def _forward_replaced(module: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
+def forward_replaced(module: nn.Module, forward: Callable[..., Any]) -> Iterator[None]:
     own = module.__dict__.get("forward")  # enable_loss may have been here before
     module.forward = forward
     try:

@@ -26,6 +26,7 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
+from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
 from rlhf_cli.rollout.builtin.rows import RunningRows
@@ -134,6 +135,7 @@ def open_slots(
     with (
         torch.no_grad(),
         fast_decoding_attention(base),
+        fast_decoding_products(base),
         merged_adapters(base, full_rows, num_columns + max_kept_tokens // max(1, full_rows)),
         told_when_out_of_memory(full_rows),
     ):
