@@ -1,0 +1,60 @@
+# From people's ratings of film reviews to a model that writes favorable ones. Run it with ../run.sh.
+# It sets only LoRA and the size of each run. Learning rates, the KL penalty and length limits are automatic.
+defaults:
+  - lora@stages.rm.lora: r16
+  - lora@stages.ppo.lora: r16
+  - lora@stages.raft.lora: r16
+  - _self_
+
+vars:
+  model: distilbert/distilgpt2
+  classifier: distilbert/distilbert-base-uncased-finetuned-sst-2-english
+  seed: 0
+  example: examples/reviews
+  root: runs/reviews
+  data: ${vars.root}/data
+  runs: ${vars.root}/seed${vars.seed}
+
+stages:
+  sft:
+    run_dir: ${vars.runs}/sft
+    model: {path: "${vars.model}"}
+    data: {path: "${vars.data}/demonstrations.jsonl", limit: 320}
+    train: {seed: "${vars.seed}"}
+  rm:
+    run_dir: ${vars.runs}/rm
+    model: {path: "${stages.sft.run_dir}"}
+    data: {path: "${vars.data}/pairs.jsonl", limit: 800}
+    train: {seed: "${vars.seed}", max_steps: 24, eval_every: 24}
+  merge-lora:
+    run_dir: ${vars.runs}/rm_merged
+    merge: {adapter: "${stages.rm.run_dir}"}
+  ppo:
+    run_dir: ${vars.runs}/ppo
+    model: {path: "${stages.sft.run_dir}"}
+    data: {path: "${vars.data}/prompts.jsonl"}
+    reward: {sources: [{path: "${stages.merge-lora.run_dir}"}]}
+    lora: {alpha: 128}
+    ppo: {num_iterations: 18, rollout_batch_size: 32, num_mini_batches: 4, ppo_epochs: 1}
+    train: {seed: "${vars.seed}", eval_every: 6}
+  raft:
+    run_dir: ${vars.runs}/raft
+    model: {path: "${stages.sft.run_dir}"}
+    data: {path: "${vars.data}/prompts.jsonl"}
+    reward: {sources: [{path: "${stages.merge-lora.run_dir}"}]}
+    lora: {alpha: 128}
+    raft: {num_iterations: 6, batch_size: 20}
+    train: {seed: "${vars.seed}", global_batch_size: 4, eval_every: 2}
+  evaluate:
+    run_dir: ${vars.runs}/test
+    data: {path: "${vars.data}/test.jsonl"}
+    evaluate:
+      policies: ["${stages.sft.run_dir}", "${stages.ppo.run_dir}", "${stages.raft.run_dir}"]
+      seed: ${vars.seed}
+    reward:
+      sources:
+        - name: favorable
+          type: function
+          path: ${vars.example}/judge.py
+          function: favorable
+          kwargs: {classifier: "${vars.classifier}"}

@@ -1,0 +1,122 @@
+"""examples/reviews: its splits, its measures, and its script on tiny models."""
+
+import itertools
+import math
+import runpy
+import subprocess
+import sys
+from pathlib import Path
+from statistics import mean
+
+import pytest
+import torch
+from transformers import AutoModelForSequenceClassification
+
+from rlhf_cli.cli import main
+from tests.support import ROOT
+from tests.support.pipeline_scripts import RECORDER, write_tool
+from tests.support.rl_cases import rows
+from tests.support.stage_cases import write_rows
+from tests.support.tiny_models import tiny_model, tiny_tokenizer
+
+EXAMPLE = ROOT / "examples" / "reviews"
+TINY = """
+    vars.model=base vars.classifier=classifier stages.sft.train.max_steps=1 stages.sft.generation.num_prompts=0
+    stages.rm.data.limit=16 stages.rm.train.max_steps=1
+    stages.ppo.ppo.num_iterations=1 stages.ppo.ppo.rollout_batch_size=8 stages.ppo.ppo.num_mini_batches=1
+    stages.raft.raft.num_iterations=1 stages.raft.raft.batch_size=2 stages.evaluate.data.limit=12
+    stages.ppo.eval.num_prompts=4 stages.raft.eval.num_prompts=4 stages.ppo.generation.max_new_tokens=6
+    stages.raft.generation.max_new_tokens=6 stages.evaluate.generation.max_new_tokens=6
+"""
+
+
+@pytest.fixture
+def load(monkeypatch):
+    monkeypatch.syspath_prepend(EXAMPLE)
+    monkeypatch.delitem(sys.modules, "judge", raising=False)
+    yield lambda name: runpy.run_path(str(EXAMPLE / f"{name}.py"))
+    sys.modules.pop("judge", None)
+
+
+def rated_sentences():
+    """Return 343 openings with a good, a bad, a neutral and two long sentences each, and every sentence twice."""
+    openings = map(" ".join, itertools.product(["a", "an", "be", "he", "is", "it", "me"], repeat=3))
+    ends = {" is so good": 2.0, " is so bad": -0.75, " is so so": 0.7, " on" * 20: 3.0, " no" * 20: -3.0}
+    return 2 * [{"text": opening + end, "rating": rating} for opening in openings for end, rating in ends.items()]
+
+
+def save(model, folder):
+    model.save_pretrained(folder)
+    tiny_tokenizer().save_pretrained(folder)
+    return model.eval()
+
+
+def write_classifier(folder):
+    config = tiny_model("llama").config
+    config.id2label = {0: "NEGATIVE", 1: "POSITIVE"}
+    config.pad_token_id = tiny_tokenizer().pad_token_id
+    torch.manual_seed(0)
+    return save(AutoModelForSequenceClassification.from_config(config), folder)
+
+
+def test_ratings_order_the_pairs_and_no_text_is_in_two_files(load):
+    files = load("prepare")["split"](rated_sentences())
+    assert {(row["chosen"].split()[-1], row["rejected"].split()[-1]) for row in files["pairs"]} == {("good", "bad")}
+    sentences = [row["completion"] for row in files["demonstrations"]]
+    sentences += [row[side] for row in files["pairs"] for side in ("chosen", "rejected")]
+    assert len(sentences) == len(set(sentences))
+    prompts = [row["prompt"] for row in files["prompts"] + files["test"]]
+    assert len(prompts) == len(set(prompts)) == 343
+
+
+def test_the_judge_gives_each_review_its_own_label(load, tmp_path):
+    model = write_classifier(tmp_path)
+    responses = [" or not to be, that is", " so", " a question", "", " well met by night", " now!", " me", " so"]
+    inputs = [torch.tensor([tiny_tokenizer().encode("To be" + response)]) for response in responses]
+    expected = [float(model(ids).logits.argmax()) for ids in inputs]
+    assert set(expected) == {0.0, 1.0}
+    assert load("judge")["favorable"](["Review: To be"] * 8, responses, str(tmp_path)) == expected
+
+
+def test_the_perplexity_counts_only_the_tokens_of_responses(load, tmp_path):
+    model = save(tiny_model("llama"), tmp_path)
+    texts = {"To be": " or not to be", "To": " speak"}
+    losses = []
+    for prompt, response in texts.items():
+        ids = torch.tensor([tiny_tokenizer().encode(prompt + response)])
+        in_prompt = torch.arange(ids.shape[1]) < len(tiny_tokenizer().encode(prompt))
+        losses += [model(ids, labels=ids.masked_fill(in_prompt, -100)).loss.item()] * int((~in_prompt).sum())
+    reader = load("results")["Reader"](str(tmp_path))
+    responses = [{"prompt": prompt, "response": response} for prompt, response in (texts | {"Or so": ""}).items()]
+    assert reader.perplexity(responses) == pytest.approx(math.exp(mean(losses)), rel=1e-4)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_rank")
+def test_the_commands_of_the_script_give_its_table_and_chart(load, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("RLHF_CACHE", str(tmp_path / "cache"))
+    for tool in ("rlhf", "python"):
+        write_tool(tmp_path / "bin" / tool, RECORDER)
+    env = {"PATH": f"{tmp_path}/bin:/usr/bin:/bin", "CALLS": "calls", "RUNS": "my runs", "SEEDS": "3", "READER": "base"}
+    subprocess.run([EXAMPLE / "run.sh", *TINY.split()], env=env, check=True, capture_output=True)
+    download, prepare, chain, results = [call.split("\0")[:-1] for call in Path("calls").read_text().split("\n\0")[:-1]]
+
+    save(tiny_model("llama"), "base")
+    write_classifier("classifier")
+    rated = Path(download[-1], download[1], "rated")
+    rated.mkdir(parents=True)
+    write_rows(rated / "film.jsonl", rated_sentences())
+    subprocess.run([sys.executable, *prepare], check=True)
+    assert main(chain) == 0
+    load("results")["main"](results[1:])
+
+    lines = Path("my runs/results.md").read_text().split("\n")
+    table = {cells[0]: cells for cells in (line.replace("|", " ").split() for line in lines if line.startswith("|"))}
+    responses = rows(Path("my runs/seed3/test/responses.jsonl"))
+    for policy in ("sft", "ppo", "raft"):
+        own = [row for row in responses if row["policy"].endswith(policy)]
+        assert len(own) == 12
+        assert table[policy.upper()][1] == f"{mean(row['score'] for row in own):.0%}"
+        assert "  seed: 3\n" in Path(f"my runs/seed3/{policy}/config.yaml").read_text()
+    assert Path("my runs/favorable.png").read_bytes().startswith(b"\x89PNG")
