@@ -185,6 +185,8 @@ def stubbed_sampler(free_bytes: int, total_bytes: int) -> Iterator[None]:
 
     with ExitStack() as stack:
         stack.enter_context(mock.patch.multiple(sampler, **stubs))
+        # An earlier tree lacks this function.
+        stack.enter_context(mock.patch.object(sampler, "fast_decoding_products", nullcontext, create=True))
         stack.enter_context(mock.patch.object(decoder, "PromptImages", no_images))
         stack.enter_context(mock.patch("torch.cuda.mem_get_info", return_value=(free_bytes, total_bytes)))
         for by_device in (decoder.PREFILL_TOKENS, rows.STEPS_PER_LOOK):
