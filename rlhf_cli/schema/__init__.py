@@ -21,6 +21,7 @@ from rlhf_cli.schema.stages.kto import *
 from rlhf_cli.schema.stages.ppo import *
 from rlhf_cli.schema.stages.raft import *
 from rlhf_cli.schema.stages.rl import *
+from rlhf_cli.schema.stages.rl_maximizing import *
 from rlhf_cli.schema.stages.rm import *
 from rlhf_cli.schema.stages.sft import *
 from rlhf_cli.schema.stages.supervised import *

@@ -42,11 +42,10 @@ from rlhf_cli.schema.stages.rl import (
     ModelPlan,
     PpoOptimConfig,
     PtxConfig,
-    RewardMaximizingConfig,
-    RlMethodConfig,
     RlTrainConfig,
     SelectionPlan,
 )
+from rlhf_cli.schema.stages.rl_maximizing import RewardMaximizingConfig, RlMethodConfig
 
 LAG_CAP = 2.0
 GROUP_ESTIMATORS = ("rloo", "grpo")

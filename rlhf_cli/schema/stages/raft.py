@@ -14,11 +14,10 @@ from rlhf_cli.schema.stages.rl import (
     UNSCORED,
     IterationPlan,
     ModelPlan,
-    RewardMaximizingConfig,
-    RlMethodConfig,
     RlTrainConfig,
     SelectionPlan,
 )
+from rlhf_cli.schema.stages.rl_maximizing import RewardMaximizingConfig, RlMethodConfig
 
 WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number: 0.142857 is meant as 1/7
 
