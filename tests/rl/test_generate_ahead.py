@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.run_dir import has_progress
 from rlhf_cli.rl.evaluation.monitor import Monitor
 from rlhf_cli.rollout import driver
 from rlhf_cli.runtime.output.metrics import read_metrics
@@ -133,6 +134,31 @@ def test_an_evaluation_that_stops_the_run_discards_the_batch(run, tmp_path):
     assert run("run", halts_at=1) == [20, 20]
     assert [line["step"] for line in lines(tmp_path / "run")] == [1]
     assert not list(tmp_path.glob("run/samples/*iteration_02"))
+
+
+def test_a_reward_that_fails_in_the_first_evaluation_can_be_corrected(run_on_ranks, tmp_path):
+    raft = Runs("raft", tmp_path, run_on_ranks, num_held_out=4)
+    run_dir = tmp_path / "run"
+    rl_cases.function(tmp_path / "letters.py", "1 / 0")
+    assert "division by zero" in raft.run(run_dir, refused=True)
+    assert not has_progress(run_dir)
+    rl_cases.function(tmp_path / "letters.py", "len(response)")
+    assert "eval_reward" in raft.run(run_dir, "raft.num_iterations=1")
+
+
+@pytest.mark.parametrize("phase", ["publish", "tune"])
+def test_a_failed_first_evaluation_keeps_the_responses_of_an_earlier_start(phase, run_on_ranks, tmp_path):
+    raft = Runs("raft", tmp_path, run_on_ranks, num_held_out=4)
+    run_dir = tmp_path / "run"
+    weight = tmp_path / "weight"
+    weight.write_text("1")
+    rl_cases.function(tmp_path / "letters.py", f"len(response) / int(open('{weight}').read())")
+    raft.run(run_dir, phase=phase, how="kill")
+    stored = set(run_dir.glob("samples/*iteration_01/*"))
+    weight.write_text("0")
+    assert "division by zero" in raft.run(run_dir, refused=True)
+    assert stored
+    assert set(run_dir.glob("samples/*iteration_01/*")) == stored
 
 
 @pytest.mark.parametrize(

@@ -36,6 +36,7 @@ from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.models import Models
+from rlhf_cli.rl.scoring import CollectingFailed
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -78,7 +79,13 @@ ITERATION_SEED = 1_000_003  # iterations have other orders than their neighbours
 class RaftLoop(IterationLoop[RaftState]):
     def evaluate(self) -> dict[str, float]:
         """Also log the held-out reward beside RAFT's other rewards."""
-        metrics = super().evaluate()
+        try:
+            metrics = super().evaluate()
+        except CollectingFailed:
+            # Stored responses would bind a new run to its faulty reward, so that the corrected command is rejected.
+            if self.state.iteration == 0 and self.ahead and not self.clock.resumed:
+                from_main(lambda: discard_iterations_after(self.run.run_dir, 0))
+            raise
         names = {"eval_reward": "raft/reward_eval", "eval_reward_stderr": "raft/reward_eval_stderr"}
         return metrics | {own: metrics[name] for name, own in names.items() if name in metrics}
 
