@@ -58,7 +58,7 @@ def of_all_ranks(counts: Sequence[Counts]) -> Counts:
     return replace(
         sum(counts, Counts()),
         decode_steps=steps,
-        slots=steps * sum(rank.slots // max(1, rank.decode_steps) for rank in counts),
+        slots=sum(steps * rank.slots // max(1, rank.decode_steps) for rank in counts),
         prefill_passes=max(rank.prefill_passes for rank in counts),
         weight_loads=max(rank.weight_loads for rank in counts),
     )

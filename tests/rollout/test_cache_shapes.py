@@ -15,7 +15,7 @@ from rlhf_cli.models.load import meta_model, new_model
 from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, shapes_within
-from rlhf_cli.rollout.generation import Demand
+from rlhf_cli.rollout.generation import Demand, of_all_ranks
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.schema import RolloutConfig
 from tests.support import flash_stand_in, simulated_gpu
@@ -87,6 +87,14 @@ def test_a_long_prompt_limits_the_rows_only_while_it_runs(monkeypatch):
     asked = [Request(np.full(2 if key else 50, 5, np.int32), key, 3) for key in range(10)]
     _, counts = finish(model_of("llama"), asked)
     assert counts.decode_steps == 6  # 2 x 64, and then 8 x 16
+
+
+def test_slot_use_is_one_if_every_shape_is_full(monkeypatch):
+    use_small_cache(monkeypatch, 128)
+    asked = [Request(np.full(2 if key > 1 else 50, 5, np.int32), key, 3 if key > 1 else 4) for key in range(10)]
+    _, counts = finish(model_of("llama"), asked)
+    total = of_all_ranks([counts, counts])
+    assert total.slots == total.used_slots == 2 * (2 * 4 + 8 * 3)
 
 
 def test_no_shape_is_too_narrow_for_the_longest_row():
