@@ -7,7 +7,7 @@ the next `lag` batches. So each prompt is trained on once and in order, whatever
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple, cast
@@ -90,14 +90,27 @@ class Flight:
         prompts |= {key: job.prompt for key, job in held_out.items()}
         jobs |= self.generator.own_jobs(held_out)
         needed = jobs.keys() & {*indices, *held_out}
-        results = self.generator.run_jobs(
-            self.workload, jobs, prompts, self.config.generation, on_finished, on_poll, needed, iteration
-        )
+        results: dict[int, Sample | Progress] = {}
+        if held_out or self.needs_engine(wanted.values()):
+            results = self.generator.run_jobs(
+                self.workload, jobs, prompts, self.config.generation, on_finished, on_poll, needed, iteration
+            )
         held_out_samples = {key: cast(Sample, results.pop(key)) for key in held_out}
         self.responses |= {ids[key]: response for key, response in results.items()}
         samples = {index: cast(Sample, self.responses.pop(response_id)) for index, response_id in wanted.items()}
         self.generator.check_tasks(samples.values())
         return samples | held_out_samples
+
+    def needs_engine(self, wanted: Iterable[ResponseId]) -> bool:
+        """Return whether a batch may need further generation. All ranks get the same answer.
+
+        Episodes start their environments in a generation, and vLLM stays awake for all replacements of a batch.
+        """
+        config = self.config
+        may_replace = config.ppo.drop_equal_groups or any(rule.action == "discard" for rule in config.reward.rules)
+        if may_replace or config.environment.is_enabled:
+            return True
+        return not all(isinstance(self.responses.get(response_id), Sample) for response_id in wanted)
 
     def commit(self) -> None:
         """The iteration is finished. Until the next one is, a checkpoint gets the responses as they are now."""

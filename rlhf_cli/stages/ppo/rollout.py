@@ -100,8 +100,10 @@ def scored_batch(
     def prompt_of(index: int) -> Prompt:
         return loop.generator.take(ids[index].number // group_size, 1)[0]
 
+    is_ahead = bool(loop.ahead) and number == 0
+    is_finished = flight is not None and not flight.needs_engine(ids)
     with closing(EarlyRewards(loop.models, [range(len(ids))], group_size, prompt_of)) as early:
-        with nullcontext() if loop.ahead and number == 0 else _awake(loop):
+        with nullcontext() if is_ahead or is_finished else _awake(loop):
             samples, cursor, redrawn = generate_batch(loop, flight, ids, number, early)
         loop.clock.lap("generate")
         loop.run.phase("scoring")

@@ -11,8 +11,10 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
 from rlhf_cli.report.page import write_report
+from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.stages.ppo import dry_run, lag_advice, metrics
+from rlhf_cli.stages.ppo.flight import Flight
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, function, lines, rows
 from tests.support.stage_cases import write_rows
@@ -74,6 +76,32 @@ def test_with_fixed_weights_lag_changes_only_the_decode_steps(ppo, tmp_path):
     assert "ppo.lag" not in (tmp_path / "0" / "model" / "README.md").read_text()
     write_report([tmp_path / "2"], tmp_path / "report.html")
     assert "Lag: oldest token" in (tmp_path / "report.html").read_text()
+
+
+def count_engine_calls(ranks, run_dir, words, always_opens):
+    """Run PPO, and return how often it woke the engine and how often it opened it."""
+    with (
+        mock.patch.object(Flight, "needs_engine", (lambda *_: True) if always_opens else Flight.needs_engine),
+        mock.patch.object(BuiltinEngine, "awake", autospec=True, side_effect=BuiltinEngine.awake) as woken,
+        mock.patch.object(BuiltinEngine, "open", autospec=True, side_effect=BuiltinEngine.open) as opened,
+    ):
+        rl_cases.run(ranks, "ppo", run_dir, words)
+    return [woken.call_count, opened.call_count]
+
+
+def test_a_finished_batch_needs_no_engine(ppo, run_on_ranks, tmp_path):
+    options = [*VARIED, *GRPO, "ppo.lag=2", "generation.batch_size=24", "generation.stop=[a]", "train.eval_every=0"]
+    words = ppo.words(*options, "ppo.num_iterations=5")
+
+    def calls(name):
+        case = {"run_dir": str(tmp_path / name), "words": words, "always_opens": name == "always"}
+        return run_on_ranks(2, f"{__name__}:count_engine_calls", **case)[0]
+
+    always = calls("always")
+    num_finished = sum(line["rollout/decode_steps"] == 0 for line in lines(tmp_path / "always"))
+    assert num_finished > 0
+    assert calls("skipping") == [count - num_finished for count in always]
+    assert_same_run(tmp_path / "always", tmp_path / "skipping", "model")
 
 
 REPLACING = {
