@@ -48,6 +48,8 @@ FILES_0_6: Rows = [
     ("grpo/calculator", "train.eval_every", 0),
     ("grpo/qwen3_32b_lora", "optim.lr", 1e-5),
     ("grpo/qwen3_8b grpo/qwen3_8b_lora grpo/qwen3_32b_lora", "ppo.lag", 0),
+    ("grpo/qwen3_8b", "train.micro_batch_size", 2),
+    ("grpo/qwen3_8b", "train.save_every", 20),
     ("method/grpo", "ppo.kl_coef", 0.0),
 ]
 # An option that is newer than 0.5.0 has the value of its `before`.

@@ -93,7 +93,7 @@ def workloads() -> dict[str, Workload]:
         "long": Workload(
             "sft/llama3_8b_128k", LLAMA3_1_8B, chats[:110], [epochs[0], "train.global_batch_size=110"], []
         ),
-        "grpo": Workload("grpo/qwen3_8b", QWEN3_8B, questions, rollouts, []),
+        "grpo": Workload("grpo/qwen3_8b", QWEN3_8B, questions, rollouts, ["train.micro_batch_size=2"]),
     }
 
 

@@ -14,6 +14,12 @@ def test_earlier_defaults_have_no_lag(recipe):
     assert [api.compose("grpo", [f"conf={recipe}", f"defaults_of={name}"]).ppo.lag for name in releases] == [2, 0, 0]
 
 
+@pytest.mark.parametrize("release", ["0.6.0", "0.5.0"])
+def test_earlier_defaults_fix_the_8b_recipes_passes_and_checkpoints(release):
+    train = compose_stage("grpo", ["conf=qwen3_8b", f"defaults_of={release}"]).values["train"]
+    assert (train["micro_batch_size"], train["save_every"]) == (2, 20)
+
+
 def test_without_refill_only_the_users_own_lag_is_rejected():
     words = [*BUILT_IN, "generation.refill=false"]
     composed = compose_stage("grpo", words)

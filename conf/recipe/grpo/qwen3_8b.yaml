@@ -15,7 +15,7 @@ generation:
   max_new_tokens: 8192
   engine: vllm
   vllm:
-    offload_trainer: true # doubles the KV cache
+    offload_trainer: true # doubles the KV cache; false is faster for short responses
 reward:
   sources: [{type: math}]
 optim:
@@ -26,8 +26,6 @@ ppo:
   lag: 2 # later batches are generated while the longest responses finish
   importance_cap: 2.0
 train:
-  micro_batch_size: 2
   eval_every: 20
-  save_every: 20
 eval:
   num_prompts: 128
