@@ -37,9 +37,8 @@ POLL_SECONDS = 0.1
 GRACE_SECONDS = 3.0
 # How long after that another node may take to end its ranks, before it counts as lost.
 LOST_SECONDS = 30.0
-# Turns that a thread of GNU OpenMP waits for the others before it sleeps, some tens of microseconds. By default it is
-# milliseconds, so that two runs, or a run and a browser, on the same cores hold each other up: measured with two runs
-# of two threads on two cores, 58 s for what takes 17 s with this, and 6 s alone with or without it.
+# Turns that a thread of GNU OpenMP waits for the others before it sleeps. Its default of 300,000 is somewhat faster on
+# idle cores, but several times slower if another program uses them (docs/topics/speed.md).
 SPIN_COUNT = "10000"
 MAX_RESTARTS = 60  # a safeguard: the ranks give up earlier (run/out_of_memory.py)
 SETTLE_SECONDS = 0.5  # from reading the nodes' files to answering them, on a slow file system
