@@ -2,10 +2,14 @@
 """What `ppo.lag` does to the held-out reward.
 
     python scripts/benchmarks/lag.py --out runs/lag
+    python scripts/benchmarks/lag.py --out runs/lag_reviews --reviews runs/reviews/seed0
 
 It runs GRPO with LoRA on sums and differences, with as many slots as responses per batch. A response ends at its first
 period, so the lengths vary, and is rewarded if it has the result. Finished runs in --out are reused, so other settings
 need another directory. For decode steps and time, see `grpo.py --heavy-tail`.
+
+--reviews takes the models and prompts of examples/reviews instead. It has slots for all batches in flight, as a GPU
+does, so nearly every token is as old as the lag allows.
 """
 
 from __future__ import annotations
@@ -79,8 +83,26 @@ def tail(runs: list[Path]) -> str:
     return f"{median(max(lengths) / median(lengths) for lengths in batches):.1f}"
 
 
+def review_settings(runs: Path, lag: int) -> dict[str, Any]:
+    return {
+        "model.path": runs / "sft",
+        "lora.alpha": 128,
+        "data.path": runs.parent / "data/prompts.jsonl",
+        "data.eval_path": runs.parent / "data/test.jsonl",
+        "reward.sources": f"[{{path: {runs / 'rm_merged'}}}]",
+        "generation.stop": "[]",
+        "generation.max_new_tokens": 48,
+        "generation.batch_size": BATCH_SIZE * (lag + 1),
+        "ppo.samples_per_prompt": 4,
+        "eval.num_prompts": 64,
+        "train.eval_every": 0,
+    }
+
+
 def measure(options: argparse.Namespace, lag: int) -> dict[str, str]:
     settings = {"ppo.lag": lag, "data.eval_path": options.out / "held_out.jsonl", "eval.num_prompts": NUM_HELD_OUT}
+    if options.reviews:
+        settings |= review_settings(options.reviews, lag)
     runs = [train(options, f"lag{lag}_seed{seed}", settings | {"train.seed": seed}) for seed in options.seeds]
     lines = [read_rows(run / "metrics.jsonl") for run in runs]
     after = [run[-1]["eval_reward"] for run in lines]
@@ -90,6 +112,7 @@ def measure(options: argparse.Namespace, lag: int) -> dict[str, str]:
         "reward before": f"{mean(run[0]['eval_reward'] for run in lines):.2f}",
         "reward after ± standard error": f"{mean(after):.2f} ± {error:.2f}",
         "by seed": ", ".join(f"{reward:.2f}" for reward in after),
+        "KL": f"{mean(run[-1]['eval_kl'] for run in lines):.1f}",
         "mean lag": f"{per_iteration(runs, 'rollout/lag'):.2f}",
         "longest ÷ median": tail(runs),
     }
@@ -99,6 +122,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, required=True, help="directory for the data and the runs")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--reviews", type=Path, help="the runs of one seed of examples/reviews")
     parser.add_argument("--lags", type=int, nargs="+", default=[0, 2])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--iterations", type=int, default=10)
