@@ -7,7 +7,8 @@
 
 Both programs start from the example's SFT and reward models. They get the same prompts, LoRA (also on the critic),
 batches, optimizer steps, KL penalty, length limit and threads, in fp32, and neither evaluates nor saves. They run one
-after the other, so the machine must be idle.
+after the other, so the machine must be idle. TRL's PPO does not clip gradients, and its critic keeps the reward head.
+harness/peers/reviews_trl.py corrects TRL's step count, positions and end token, so that both learn the same task.
 
 No prompt is used twice, so the training responses measure the policy. After each iteration, the program is paused
 while the example's classifier judges them. The clock runs from the start of the process, without these pauses, until
@@ -15,7 +16,7 @@ the last --window responses reach the target. The KL, length and distinct-2 are 
 the sum of the peak resident sizes of the program's processes.
 
 With the first seed, each program tries every learning rate, and abandons one that takes longer than its best so far.
-Further seeds use its best rate. Finished trials in --work are reused if their settings are the same.
+Further seeds use its best rate. Arrival is noisy, so compare the numbers of responses as well as the times.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from harness.compare import HARNESS, ROOT, add_numbers, environment, load, markd
 from harness.race import Goal, Trial, race
 
 TRL = {"ppo": "trl[peft]==1.9.0", "grpo": "trl[peft]"}  # 1.9 is the last version with PPO
-# Our defaults under a reward model. PPO's is 0.05 times the standard deviation of the example's rewards.
-KL_COEFS = {"ppo": 0.12, "grpo": 0.04}
+# Our defaults under a reward model. PPO's is about 0.05 times the standard deviation of the example's rewards.
+KL_COEFS = {"ppo": 0.1, "grpo": 0.04}
 SIZES = {"batch": 32, "mini-batches": 4, "group-size": 4, "response": 48, "max-iterations": 30}
 PEER = "trl"
 OURS = "ours"
@@ -63,6 +64,8 @@ def our_command(job: dict[str, Any]) -> list[str]:
     }
     if job["method"] == "grpo":
         settings |= {"ppo.samples_per_prompt": job["group_size"], "ppo.kl_in": "loss", "ppo.kl_estimator": "k3"}
+    else:
+        settings["ppo.lam"] = 0.95  # as in TRL
     return [sys.executable, "-m", "rlhf_cli", job["method"], *(f"{key}={value}" for key, value in settings.items())]
 
 
@@ -80,13 +83,6 @@ def run_trial(options: argparse.Namespace, work: Path, program: str, lr: float, 
         "lr": lr,
         "seed": seed,
     }
-    settings = [job, options.threads, goal.target, goal.window]
-    record = work / f"{name}.json"
-    if record.is_file():
-        stored_settings, values = json.loads(record.read_text(encoding="utf-8"))
-        if stored_settings == settings:
-            return Trial(**values)
-
     if program == OURS:
         command = our_command(job)
     else:
@@ -95,7 +91,7 @@ def run_trial(options: argparse.Namespace, work: Path, program: str, lr: float, 
     shutil.rmtree(work / name, ignore_errors=True)
     shutil.rmtree(work / "cache", ignore_errors=True)
     trial = race(command, environment(options.threads, work), work / name, goal)
-    record.write_text(json.dumps([settings, trial._asdict()]), encoding="utf-8")
+    print(f"  {trial}", file=sys.stderr, flush=True)
     return trial
 
 
@@ -161,6 +157,8 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--work", type=Path, help="keep the trials here")
     options = parser.parse_args()
     options.trl = options.trl or TRL[options.method]
+    if options.mini_batches < 2:
+        parser.error("--mini-batches must be at least 2; otherwise TRL keeps no log-probabilities for the KL")
     if not (options.reviews / "rm_merged/model").is_dir():
         parser.error(f"{options.reviews} has no reward model; run examples/reviews/run.sh, or set --reviews")
     return options

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import json
 from pathlib import Path
-from statistics import mean
 from typing import Any
 
 import torch
 import trl
 from datasets import Dataset
 from peft import LoraConfig, get_peft_model
-from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, TrainerCallback
+from transformers import (
+    AutoModelForCausalLM,
+    AutoModelForSequenceClassification,
+    AutoTokenizer,
+    TrainerCallback,
+    set_seed,
+)
 
 from harness.probe import job_from_argv
 
@@ -24,21 +29,17 @@ class Recorder(TrainerCallback):
         self.steps_per_iteration = job["mini_batches"]
         self.iteration = 0
         self.rows: list[dict[str, str]] = []
-        self.length = 0.0
-        self.token_kls: list[float] = []
+        self.kl = 0.0
         (self.run_dir / "rollouts").mkdir(parents=True)
 
     def add(self, prompts: list[str], responses: list[str]) -> None:
         self.rows += [{"prompt": prompt, "response": text} for prompt, text in zip(prompts, responses, strict=True)]
 
-    def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
-        if "objective/kl" in logs:
+    def on_log(self, args: Any, state: Any, *_: Any, logs: dict[str, Any], **__: Any) -> None:
+        if "objective/kl" in logs:  # PPO logs once per iteration, and GRPO once per optimizer step
             self.finish_iteration(float(logs["objective/kl"]))
-        elif "kl" in logs:  # GRPO logs it per token and optimizer step
-            self.length = float(logs.get("completions/mean_length", self.length))
-            self.token_kls.append(float(logs["kl"]))
-            if len(self.token_kls) == self.steps_per_iteration:
-                self.finish_iteration(mean(self.token_kls) * self.length)
+        elif self.rows and state.global_step % self.steps_per_iteration == 0:
+            self.finish_iteration(self.kl)
 
     def finish_iteration(self, kl: float) -> None:
         self.iteration += 1
@@ -47,7 +48,6 @@ class Recorder(TrainerCallback):
         with (self.run_dir / "metrics.jsonl").open("a", encoding="utf-8") as file:
             file.write(json.dumps({"step": self.iteration, "objective/kl": kl}) + "\n")
         self.rows = []
-        self.token_kls = []
 
 
 def lora(task: str) -> LoraConfig:
@@ -130,6 +130,14 @@ def open_grpo(job: dict[str, Any], prompts: list[str], recorder: Recorder) -> An
         inputs = tokenizer(texts, padding=True, add_special_tokens=False, return_tensors="pt")
         return reward_model(**inputs, use_cache=False).logits[:, 0].tolist()
 
+    class RecordedTrainer(trl.GRPOTrainer):
+        def _generate_and_score_completions(self, inputs: Any) -> Any:
+            """Record the KL per response at sampling, as we do. TRL logs another estimate, during the updates."""
+            batch = super()._generate_and_score_completions(inputs)
+            log_ratios = batch["old_per_token_logps"] - batch["ref_per_token_logps"]
+            recorder.kl = (log_ratios * batch["completion_mask"]).sum(1).mean().item()
+            return batch
+
     settings = trl.GRPOConfig(
         **common_settings(job),
         model_init_kwargs={"dtype": "float32"},
@@ -143,14 +151,23 @@ def open_grpo(job: dict[str, Any], prompts: list[str], recorder: Recorder) -> An
         disable_dropout=True,
     )
     dataset = Dataset.from_dict({"prompt": prompts})
-    return trl.GRPOTrainer(
+    trainer = RecordedTrainer(
         job["model"], reward, settings, train_dataset=dataset, peft_config=lora("CAUSAL_LM"), callbacks=[recorder]
     )
+    trainer.model.get_base_model().base_model.register_forward_pre_hook(add_positions, with_kwargs=True)
+    return trainer
+
+
+def add_positions(_: Any, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """TRL scores left-padded prompts without positions. GPT-2's are absolute, so its gradients would be wrong."""
+    if kwargs.get("position_ids") is None:
+        kwargs["position_ids"] = (kwargs["attention_mask"].cumsum(-1) - 1).clamp(min=0)
+    return args, kwargs
 
 
 def main(job: dict[str, Any]) -> None:
     print(f"TRL {trl.__version__}", flush=True)
-    torch.manual_seed(job["seed"])
+    set_seed(job["seed"])
     prompts = [json.loads(line)["prompt"] for line in Path(job["data"]).read_bytes().splitlines()]
     open_trainer = open_ppo if job["method"] == "ppo" else open_grpo
     open_trainer(job, prompts, Recorder(job)).train()
