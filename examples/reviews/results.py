@@ -89,14 +89,14 @@ def table(results: dict[str, list[Result]], reader: Reader) -> str:
 
 
 def before_and_after(results: dict[str, list[Result]]) -> str:
-    """Show the first test prompts of the first seed that the SFT model continued unfavorably."""
+    """Show the first test prompts of the first seed."""
     responses = {policy: seeds[0].responses for policy, seeds in results.items()}
-    unfavorable = [number for number, row in enumerate(responses["sft"]) if not row["score"]]
-    lines = ["The first openings that the SFT model continued unfavorably:"]
-    for number in unfavorable[:NUM_SHOWN_PROMPTS]:
+    lines = ["The first test prompts (+ is favorable):"]
+    for number in range(min(NUM_SHOWN_PROMPTS, len(responses["sft"]))):
         lines += ["", f"    {responses['sft'][number]['prompt']}"]
         for policy, rows in responses.items():
-            text = f"{policy.upper():>10}  {rows[number]['response'].strip()}"
+            sign = "+" if rows[number]["score"] else "-"
+            text = f"{policy.upper():>9} {sign} {rows[number]['response'].strip()}"
             lines.append(textwrap.fill(text, WIDTH, subsequent_indent=" " * 12))
     return "\n".join(lines)
 

@@ -4,7 +4,7 @@
 #
 #   examples/reviews/run.sh                                   one seed, in runs/reviews
 #   SEEDS=0,1,2 examples/reviews/run.sh                       the mean over three seeds
-#   examples/reviews/run.sh stages.ppo.ppo.num_iterations=18  an option of conf/chain.yaml
+#   examples/reviews/run.sh stages.ppo.ppo.num_iterations=30  an option of conf/chain.yaml
 #
 # RUNS is the directory, and READER the language model that measures fluency.
 set -euo pipefail

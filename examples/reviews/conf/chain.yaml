@@ -1,5 +1,6 @@
 # From people's ratings of film reviews to a model that writes favorable ones. Run it with ../run.sh.
 # It sets only LoRA and the size of each run. Learning rates, the KL penalty and length limits are automatic.
+# An alpha of 128 instead of 32 moves the weights four times as far per step, which suits such short runs.
 defaults:
   - lora@stages.rm.lora: r16
   - lora@stages.ppo.lora: r16
@@ -20,11 +21,12 @@ stages:
     run_dir: ${vars.runs}/sft
     model: {path: "${vars.model}"}
     data: {path: "${vars.data}/demonstrations.jsonl", limit: 320}
-    train: {seed: "${vars.seed}"}
+    train: {seed: "${vars.seed}", global_batch_size: 16, epochs: 1}
+    generation: {num_prompts: 0}
   rm:
     run_dir: ${vars.runs}/rm
     model: {path: "${stages.sft.run_dir}"}
-    data: {path: "${vars.data}/pairs.jsonl", limit: 800}
+    data: {path: "${vars.data}/pairs.jsonl", limit: 1100}
     train: {seed: "${vars.seed}", max_steps: 24, eval_every: 24}
   merge-lora:
     run_dir: ${vars.runs}/rm_merged
@@ -35,7 +37,7 @@ stages:
     data: {path: "${vars.data}/prompts.jsonl"}
     reward: {sources: [{path: "${stages.merge-lora.run_dir}"}]}
     lora: {alpha: 128}
-    ppo: {num_iterations: 18, rollout_batch_size: 32, num_mini_batches: 4, ppo_epochs: 1}
+    ppo: {num_iterations: 16, rollout_batch_size: 32, num_mini_batches: 4, ppo_epochs: 1}
     train: {seed: "${vars.seed}", eval_every: 6}
   raft:
     run_dir: ${vars.runs}/raft
@@ -43,8 +45,8 @@ stages:
     data: {path: "${vars.data}/prompts.jsonl"}
     reward: {sources: [{path: "${stages.merge-lora.run_dir}"}]}
     lora: {alpha: 128}
-    raft: {num_iterations: 6, batch_size: 20}
-    train: {seed: "${vars.seed}", global_batch_size: 4, eval_every: 2}
+    raft: {num_iterations: 5, batch_size: 22}
+    train: {seed: "${vars.seed}", global_batch_size: 4, eval_every: 3}
   evaluate:
     run_dir: ${vars.runs}/test
     data: {path: "${vars.data}/test.jsonl"}
