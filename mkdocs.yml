@@ -28,6 +28,7 @@ nav:
   - Start:
       - start/install.md
       - start/getting-started.md
+      - start/reviews.md
       - start/quickstart.md
       - start/coming-from-trl.md
   - Guides:

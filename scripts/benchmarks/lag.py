@@ -9,7 +9,7 @@ period, so the lengths vary, and is rewarded if it has the result. Finished runs
 need another directory. For decode steps and time, see `grpo.py --heavy-tail`.
 
 --reviews takes the models and prompts of examples/reviews instead. It has slots for all batches in flight, as a GPU
-does, so nearly every token is as old as the lag allows.
+does, so most tokens come from an earlier policy.
 """
 
 from __future__ import annotations
