@@ -6,7 +6,7 @@ import io
 import json
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -26,6 +26,7 @@ from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo import algorithm as ppo
+from rlhf_cli.stages.ppo.flight import Flight
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.raft import rollout as raft_rollout
 from rlhf_cli.stages.raft.store import ResponseStore
@@ -177,6 +178,8 @@ def run_cut(
         mock.patch.object(module, "iterate", beginning),
         mock.patch.object(module, "generate_ahead", beginning_ahead),
         mock.patch.object(owner, name, cutting),
+        # A lagged batch that is already finished would skip the call in which the run is to be cut.
+        mock.patch.object(Flight, "needs_engine", return_value=True) if phase == "generate" else nullcontext(),
         mock.patch.object(sampler, "LOOKS_PER_POLL", 1),
     ):
         try:
