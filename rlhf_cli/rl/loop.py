@@ -228,6 +228,8 @@ class IterationLoop(Generic[StateT]):
                     break
                 if run.display is not None and state.iteration == first_iteration and not self.ahead:
                     run.display.restart_clock()
+                if not self.ahead:  # a separate evaluation is not part of the batch's rollout metrics
+                    self.generator.counts = Counts()
                 self.clock.lap("other")
                 iterate()
                 stopped = run.stop_requested()
