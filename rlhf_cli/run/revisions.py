@@ -29,6 +29,11 @@ def with_commits(config: Any, run_dir: Path, ranks: Ranks) -> Any:
     return config
 
 
+def inherit_commits(run_dir: Path, parent: Path) -> None:
+    """Give a branch the Hub commits of its parent."""
+    update_manifest(run_dir, commits=(read_manifest(parent).get("commits") or {}) | read_manifest(run_dir)["commits"])
+
+
 def pinned(model: T, run_dir: Path, ranks: Ranks) -> T:
     """The settings of a model with the revision of commit_of. All ranks call it."""
     revision = broadcast_object(commit_of(model, run_dir) if ranks.is_main else None)

@@ -27,9 +27,8 @@ from rlhf_cli.notices import notify
 from rlhf_cli.run.automatic import TITLE, apply_phase, check_given_length, read_history, start_facts, with_all_rewards
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.edited_code import read_code
-from rlhf_cli.run.model.branch import inherit_commits
 from rlhf_cli.run.out_of_memory import Failures, record_failure
-from rlhf_cli.run.revisions import with_commits
+from rlhf_cli.run.revisions import inherit_commits, with_commits
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.checkpoint import seed_everything
 from rlhf_cli.runtime.distributed import (

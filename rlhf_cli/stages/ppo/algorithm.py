@@ -28,12 +28,12 @@ from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.tax_text import warn_of_trained_rows
-from rlhf_cli.run.model.branch import branch_state, store_statistics
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
+from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
 from rlhf_cli.stages.ppo.critic import calibrate_critic
 from rlhf_cli.stages.ppo.flight import IN_FLIGHT, Flight
 from rlhf_cli.stages.ppo.losses import PolicyLoss

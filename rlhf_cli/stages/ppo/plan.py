@@ -7,9 +7,9 @@ from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
 from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.run.automatic import start_dry_run
-from rlhf_cli.run.model.branch import branch_state
 from rlhf_cli.schema import PpoConfig, PpoMethodConfig
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
+from rlhf_cli.stages.ppo.branch import branch_state
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 
 

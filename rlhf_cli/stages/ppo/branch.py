@@ -7,41 +7,19 @@ from typing import Any
 
 from rlhf_cli.artifacts import find
 from rlhf_cli.automatic.facts import EPISODES
-from rlhf_cli.automatic.resolver import Parent, Record, Resolver
-from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
-from rlhf_cli.files import read_yaml, write_json
+from rlhf_cli.automatic.resolver import Resolver
+from rlhf_cli.files import write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.reward.shaping import RunningMoments
-from rlhf_cli.run.outdated import compare_request, with_current_paths
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.schema import PpoConfig, RlConfig, to_dict
-from rlhf_cli.schema.options import collect, filled
-from rlhf_cli.schema.upgrade import upgraded
-from rlhf_cli.store.manifest import read_manifest, update_manifest, with_derived_values
+from rlhf_cli.schema import PpoConfig, to_dict
+from rlhf_cli.schema.options import collect
+from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.stored_heads import read_object
 
 STATISTICS = "reward_statistics.json"  # in a finished run
 REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values
-
-
-def inherit_commits(run_dir: Path, parent: Path) -> None:
-    """Give a branch the Hub commits of its parent."""
-    update_manifest(run_dir, commits=(read_manifest(parent).get("commits") or {}) | read_manifest(run_dir)["commits"])
-
-
-def read_parent(config: Any) -> Parent | None:
-    """Return the run that a config branches from, if there is one."""
-    if not isinstance(config, RlConfig) or config.models.continued_run is None:
-        return None
-    run_dir = Path(config.models.continued_run).expanduser()
-    manifest = read_manifest(run_dir)
-    values = to_dict(config)
-    stored = with_reasoning_shown(run_dir, upgraded(type(config), filled(read_yaml(run_dir / "config.yaml"))))
-    changed = [
-        named.option for named, state in compare_request(run_dir, manifest, values, stored) if state == "changed"
-    ]
-    return Parent(with_current_paths(run_dir, manifest, stored, values), Record.of(manifest), changed)
 
 
 def store_statistics(run_dir: Path, state: Any) -> None:
