@@ -48,10 +48,10 @@ HELP_ALL_FLAGS = {"--help-all", "--help_all"}
 # Modules with a `main(words) -> exit code` that parses its own arguments, including --help.
 TOOLS = {
     "browse": "rlhf_cli.browse.command",
-    "status": "rlhf_cli.report.status",
-    "clean": "rlhf_cli.report.clean",
-    "quickstart": "rlhf_cli.quickstart",
-    "init": "rlhf_cli.init",
+    "status": "rlhf_cli.commands.status",
+    "clean": "rlhf_cli.commands.clean",
+    "quickstart": "rlhf_cli.commands.quickstart",
+    "init": "rlhf_cli.commands.init",
     "download": "rlhf_cli.download.command",
     "install-vllm": "rlhf_cli.install.vllm",
     "check-gpu": "rlhf_cli.gpu_check",
@@ -97,7 +97,7 @@ def flushed(exit_code: int) -> int:
 
 
 def _dispatch(argv: list[str]) -> int:
-    from rlhf_cli import help
+    from rlhf_cli.commands import help
 
     command, words = (argv[0], argv[1:]) if argv else ("help", [])
     if command in ("help", *HELP_FLAGS) and words and words[0] in (*STAGES, *USAGE, *TOOLS, "chain"):
@@ -336,6 +336,6 @@ def _chat(words: list[str]) -> int:
     if problems:
         raise ConfigError(problems)
     tell(f"loading {', '.join(places)}")
-    from rlhf_cli.chat import chat  # loads torch
+    from rlhf_cli.commands.chat import chat  # loads torch
 
     return chat(config, places)

@@ -22,9 +22,9 @@ import yaml
 from rlhf_cli.automatic.models import MEMORY_OPTIONS
 from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.automatic.table import MODES, RULES, help_of
+from rlhf_cli.commands.help import default_text
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import conf_dir, default_choices, default_values, group_config, options, recipes
-from rlhf_cli.help import default_text
 from rlhf_cli.schema import STAGES, ChatConfig, flatten, known_keys
 from rlhf_cli.schema.options import describe_type, fixed_choices, item_class, takes_function
 

@@ -30,7 +30,7 @@ def test_exit_code_of_the_command_line_and_of_a_dry_run(error, tmp_path, monkeyp
         raise error
 
     expected = 2 if error in INPUT else 1
-    monkeypatch.setattr("rlhf_cli.help.overview", fail)
+    monkeypatch.setattr("rlhf_cli.commands.help.overview", fail)
     assert cli.main([]) == expected
     assert ("internal error" in capsys.readouterr().err) == (error in INTERNAL)
 

@@ -521,7 +521,7 @@ def test_what_is_damaged(
 
 
 def test_what_nobody_foresaw_says_where(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    monkeypatch.setattr("rlhf_cli.help.overview", lambda: 1 // 0)
+    monkeypatch.setattr("rlhf_cli.commands.help.overview", lambda: 1 // 0)
     assert cli.main([]) == 1
     told = capsys.readouterr().err
     assert told.startswith("error: ZeroDivisionError: ")

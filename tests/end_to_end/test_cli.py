@@ -13,7 +13,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.help import BASH_COMPLETION, completions
+from rlhf_cli.commands.help import BASH_COMPLETION, completions
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.output.metrics import read_metrics

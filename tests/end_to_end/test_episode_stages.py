@@ -10,7 +10,8 @@ import sys
 import pytest
 import torch
 
-from rlhf_cli import chat, cli
+from rlhf_cli import cli
+from rlhf_cli.commands import chat
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import resolve_template

@@ -17,13 +17,13 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import api, cli, errors, files
+from rlhf_cli.commands import status
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.report import status
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.run.partial import open_unfinished

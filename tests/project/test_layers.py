@@ -30,21 +30,8 @@ LAYERS = [
     ),
     *("sandbox", "user_code", "serving", "stats"),
     *("ops", "automatic", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
-    *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages", "terminal", "chat"),
-    *(
-        "config",
-        "report",
-        "launch",
-        "chain",
-        "browse",
-        "help",
-        "quickstart",
-        "init",
-        "gpu_check",
-        "api",
-        "cli",
-        "__main__",
-    ),
+    *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages"),
+    *("config", "report", "launch", "chain", "browse", "commands", "gpu_check", "api", "cli", "__main__"),
 ]
 
 

@@ -6,9 +6,9 @@ import re
 import numpy as np
 import pytest
 
+from rlhf_cli.commands import status
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import checked
-from rlhf_cli.report import status
 from rlhf_cli.report.ranking import rank_settings
 from rlhf_cli.report.results import results
 from rlhf_cli.report.runs import read_run

@@ -16,8 +16,9 @@ import pytest
 import torch
 from rich.console import Console
 
-from rlhf_cli import chat, cli
-from rlhf_cli.chat import Page, interruptible, open_all
+from rlhf_cli import cli
+from rlhf_cli.commands import chat
+from rlhf_cli.commands.chat import Page, interruptible, open_all
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message

@@ -9,7 +9,8 @@ import pytest
 import torch
 from transformers import AutoModelForImageTextToText
 
-from rlhf_cli import chat, cli
+from rlhf_cli import cli
+from rlhf_cli.commands import chat
 from rlhf_cli.data.images import load_image
 from rlhf_cli.data.read.attachments import user_message
 from rlhf_cli.data.rows import Message, images_in

@@ -23,6 +23,7 @@ import torch
 from rich.console import Console
 from transformers.utils import logging as transformers_logging
 
+from rlhf_cli.commands.terminal import Page, interruptible, remember_lines, typed_lines
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.attachments import read_image, typed_path, user_message
@@ -50,7 +51,6 @@ from rlhf_cli.runtime.process import LogFormatter, StopRequested
 from rlhf_cli.schema import ChatConfig, ReadModelConfig
 from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.schema.reward import unique_names
-from rlhf_cli.terminal import Page, interruptible, remember_lines, typed_lines
 
 COMMANDS = """\
 /again         sample another response to the last question

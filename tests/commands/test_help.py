@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from rlhf_cli import cli, help
+from rlhf_cli import cli
+from rlhf_cli.commands import help
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.spelling import canonical
