@@ -11,6 +11,7 @@ from rlhf_cli.notices import has_collapsed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
+from rlhf_cli.runtime.output.plots import Row
 from rlhf_cli.store.locate import find_input, find_parent
 
 BOX_WIDTH = 260
@@ -51,57 +52,85 @@ class Drawing(NamedTuple):
 
 
 def make_chain(runs: Sequence[RunRecord], outdated: Outdated | None = None) -> list[list[ChainBox]]:
-    """The runs, those that they were made from as far as they are still there, and the models at the very beginning;
-    a list for each step of the chain. A parent that has been replaced since gets a box of its own."""
-    outdated = outdated or Outdated()
-    boxes: dict[str, ChainBox] = {}
+    """Return the runs, their ancestors and their base models, in a list for each step of the chain.
 
-    def add(key: str, name: str, *fields: Any) -> ChainBox:
-        return boxes.setdefault(key, ChainBox(len(boxes), key, name, *fields))
+    A parent that has been replaced since gets a box of its own.
+    """
+    boxes = _Lineage(outdated or Outdated()).trace(runs)
+    for _ in boxes:  # enough for the longest chain, and finite if corrupt manifests form a cycle
+        for box in boxes:
+            box.depth = max((parent.depth + 1 for _, parent in box.parents if parent is not box), default=0)
+    depths = sorted({box.depth for box in boxes})
+    return [[box for box in boxes if box.depth == depth] for depth in depths]
 
-    def add_replaced(key: str) -> ChainBox:
-        name = boxes[key].name if key in boxes else _last_parts(key)
-        return add(f"{key} (replaced)", f"{name} (replaced)", "run", "gone")
 
-    waiting = [
-        (add(str(run.path), run.name, run.algorithm, run.status, key_metric(run), True), run.manifest) for run in runs
-    ]
-    while waiting:
-        box, manifest = waiting.pop()
-        box.is_outdated = bool(outdated.reasons(Path(box.key)))
+class _Lineage:
+    """Follows manifests from some runs to all that they were made from."""
+
+    def __init__(self, outdated: Outdated):
+        self._outdated = outdated
+        self._boxes: dict[str, ChainBox] = {}
+        self._unvisited: list[tuple[ChainBox, Row]] = []  # with their manifests
+
+    def trace(self, runs: Sequence[RunRecord]) -> list[ChainBox]:
+        """Return a box for each run and each ancestor, linked to its parents."""
+        for run in runs:
+            box = self._box(str(run.path), run.name, run.algorithm, run.status)
+            box.metric = key_metric(run)
+            box.listed = True
+            self._unvisited.append((box, run.manifest))
+        while self._unvisited:
+            self._visit(*self._unvisited.pop())
+        return list(self._boxes.values())
+
+    def _visit(self, box: ChainBox, manifest: Row) -> None:
+        run_dir = Path(box.key)
+        box.is_outdated = bool(self._outdated.reasons(run_dir))
         box.has_collapsed = has_collapsed(manifest)
-        replaced = {str(path) for path in outdated.replaced_parents(Path(box.key))}
+        replaced = {str(path) for path in self._outdated.replaced_parents(run_dir)}
         for entry in entries(manifest, "parents"):
             if isinstance(entry.get("run_dir"), str):
-                key = str(find_parent(Path(box.key), manifest, entry))
-                if key in replaced:
-                    box.parents.append((str(entry.get("role", "?")), add_replaced(key)))
-                    continue
-                if key not in boxes:
-                    # One that is damaged is shown like one that is gone; the report is not about it.
-                    found = manifest_of(Path(key), [])
-                    fields = (str(found.get("stage", "run")), str(found.get("status", "gone")))
-                    waiting.append((add(key, _last_parts(key), *fields), found))
-                box.parents.append((str(entry.get("role", "?")), boxes[key]))
+                parent = self._parent_run(str(find_parent(run_dir, manifest, entry)), replaced)
+                box.parents.append((str(entry.get("role", "?")), parent))
+        if base := self._base_model(run_dir, manifest, replaced):
+            box.parents.append(("base", base))
+        for path in _data_paths(run_dir, manifest, self._outdated):
+            producers = [str(place) for place in (path, *path.parents) if str(place) in self._boxes]
+            if producers:
+                box.parents.append(("data", self._parent_run(producers[0], replaced)))
+
+    def _parent_run(self, key: str, replaced: set[str]) -> ChainBox:
+        if key in replaced:
+            return self._replaced_run(key)
+        if key not in self._boxes:
+            manifest = manifest_of(Path(key), [])  # a corrupt parent is shown as gone, since the report is not about it
+            stage = str(manifest.get("stage", "run"))
+            status = str(manifest.get("status", "gone"))
+            self._unvisited.append((self._box(key, _last_parts(key), stage, status), manifest))
+        return self._boxes[key]
+
+    def _base_model(self, run_dir: Path, manifest: Row, replaced: set[str]) -> ChainBox | None:
+        """Return the box of a run's base model; None if it has none, or lists it among its parents."""
         base = manifest.get("base_model")
-        keys = [*replaced, *(str(entry.get("run_dir")) for entry in entries(manifest, "parents"))]
-        if isinstance(base, str) and not any(_ends_in(key, base) for key in keys):
-            if Path(base).is_absolute():
-                base = str(find_input(Path(box.key), manifest, base, Path.is_dir))
-            inside = str(Path(base).parent)  # the run that made it, if it is named by its model/
-            base = inside if inside in boxes else base
-            if makers := [key for key in replaced if _ends_in(f"{key}/model", base) or key == base]:
-                box.parents.append(("base", add_replaced(makers[0])))
-            else:
-                box.parents.append(("base", add(base, _last_parts(base), "model", "not made by rlhf")))
-        for path in _data_paths(Path(box.key), manifest, outdated):  # rows that a listed run has made, or its samples
-            makers = [str(place) for place in (path, *path.parents) if str(place) in boxes]
-            box.parents += [("data", add_replaced(key) if key in replaced else boxes[key]) for key in makers[:1]]
-    for _ in boxes:  # enough for the longest chain; circles, which only damaged manifests have, do not go on for ever
-        for box in boxes.values():
-            box.depth = max((parent.depth + 1 for _, parent in box.parents if parent is not box), default=0)
-    depths = sorted({box.depth for box in boxes.values()})
-    return [[box for box in boxes.values() if box.depth == depth] for depth in depths]
+        parents = [*replaced, *(str(entry.get("run_dir")) for entry in entries(manifest, "parents"))]
+        if not isinstance(base, str) or any(_ends_in(key, base) for key in parents):
+            return None
+        if Path(base).is_absolute():
+            base = str(find_input(run_dir, manifest, base, Path.is_dir))
+        if str(Path(base).parent) in self._boxes:  # a run that is named by its model/
+            base = str(Path(base).parent)
+        for key in replaced:
+            if key == base or _ends_in(f"{key}/model", base):
+                return self._replaced_run(key)
+        return self._box(base, _last_parts(base), "model", "not made by rlhf")
+
+    def _replaced_run(self, key: str) -> ChainBox:
+        name = self._boxes[key].name if key in self._boxes else _last_parts(key)
+        return self._box(f"{key} (replaced)", f"{name} (replaced)", "run", "gone")
+
+    def _box(self, key: str, name: str, stage: str, status: str) -> ChainBox:
+        """Return the box with this key, adding it if it is new."""
+        return self._boxes.setdefault(key, ChainBox(len(self._boxes), key, name, stage, status))
 
 
 def draw_chain(steps: Sequence[Sequence[ChainBox]]) -> Drawing:
