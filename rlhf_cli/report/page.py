@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
-from jinja2 import Environment, PackageLoader, StrictUndefined
+from jinja2 import Environment, PackageLoader, StrictUndefined, Template
 from markupsafe import Markup
 
 from rlhf_cli import __version__
@@ -49,8 +49,6 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     """The HTML document. Its charts are also written to `figures`, if that is given."""
     from rlhf_cli.report.findings import finding_tables  # other commands do not wait for numpy
 
-    rl = [run for run in runs if run.is_rl]
-    by_stage = [(stage, [run for run in runs if _command(run) == stage and run.config]) for stage in STAGES]
     times = {run.name: seconds for run in runs if (seconds := phases(run))}
     outdated = Outdated()
     findings = finding_tables(runs)  # it may add problems
@@ -61,43 +59,19 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
     if figures is not None:
         others = [(heading, chart) for heading, _, charts in curves for chart, _ in charts]
         write_figures([*(("", chart) for chart in gains), *others], figures)
-    environment = Environment(
-        loader=PackageLoader("rlhf_cli.report", "."),
-        autoescape=True,
-        undefined=StrictUndefined,
-        trim_blocks=True,
-        lstrip_blocks=True,
-        finalize=_shown,
-    )
-    document = environment.get_template("page.html").render(
+    document = _template().render(
         title=f"rlhf report: {runs[0].name if len(runs) == 1 else f'{len(runs)} runs'}",
         version=__version__,
         now=utc_words(utc_now()),
-        problems=[
-            (run.name, text)
-            for run in runs
-            for text in [*run.problems, *([f"failed with: {run.failure}"] if run.failure else [])]
-        ],
+        problems=list(_problems(runs)),
         ranking=ranking,
-        ranking_charts=[(chart, Markup(plots.as_svg(chart))) for chart in ranking_charts(ranking)] if ranking else [],
+        ranking_charts=_with_svg(ranking_charts(ranking)) if ranking else [],
         chain=draw_chain(make_chain(runs, outdated)),
         results=results(runs),
-        notes={
-            "Outdated": [f"{run.name}: {reason}" for run in runs for reason in outdated.reasons(run.path)],
-            "Code that changed during training": [
-                f"{run.name}: {change}" for run in runs for change in describe_code_changes(run.manifest)
-            ],
-            "Probes": [f"{run.name}: {text}" for run in runs for text in score_remarks(run.score_summary)],
-            "Judges": [f"{run.name}: {text}" for run in runs for text in judge_remarks(run.score_summary)],
-            "Saved policies": [f"{run.name}: {run.selection}" for run in rl if run.selection],
-            "Reward models": [f"{run.name}: {text}" for run in runs if (text := _verdict(run))],
-            "Not comparable": differences(rl),
-            "Warnings that affect the result": [text for run in runs for text in describe_notices(run, RESULT)],
-            "Other warnings": [text for run in runs for text in describe_notices(run, WARNING)],
-        },
+        notes=_notes(runs, outdated),
         opinions=[(run.name, run.opinion, run.case_images) for run in runs if run.opinion is not None],
         findings=findings,
-        gains=[(chart, Markup(plots.as_svg(chart, large=True))) for chart in gains],
+        gains=_with_svg(gains, large=True),
         gain_remarks=gain_remarks,
         curves=curves,
         comparisons=[*compare_responses([run for run in runs if run.samples]), *answers(runs)],
@@ -106,12 +80,65 @@ def render(runs: Sequence[RunRecord], figures: Path | None = None) -> str:
         longest=max((sum(seconds.values()) for seconds in times.values()), default=0.0),
         time=time_and_memory(runs),
         duration=duration,
-        settings=[settings(stage, those) for stage, those in by_stage if those],
+        settings=[settings(command, group) for command, group in _by_command(runs)],
         automatic=list(filter(None, map(automatic_values, runs))),
         provenance=provenance(runs),
         as_number=plots.as_number,
     )
     return document.strip() + "\n"
+
+
+def _problems(runs: Sequence[RunRecord]) -> Iterator[tuple[str, str]]:
+    """Yield the unreadable files and the failures, each with the name of its run."""
+    for run in runs:
+        for problem in run.problems:
+            yield run.name, problem
+        if run.failure:
+            yield run.name, f"failed with: {run.failure}"
+
+
+def _notes(runs: Sequence[RunRecord], outdated: Outdated) -> dict[str, list[str]]:
+    """Return the sentences that accompany the results, by heading."""
+
+    def of_each_run(describe: Callable[[RunRecord], Iterable[str]]) -> list[str]:
+        return [f"{run.name}: {text}" for run in runs for text in describe(run)]
+
+    rl = [run for run in runs if run.is_rl]
+    return {
+        "Outdated": of_each_run(lambda run: outdated.reasons(run.path)),
+        "Code that changed during training": of_each_run(lambda run: describe_code_changes(run.manifest)),
+        "Probes": of_each_run(lambda run: score_remarks(run.score_summary)),
+        "Judges": of_each_run(lambda run: judge_remarks(run.score_summary)),
+        "Saved policies": [f"{run.name}: {run.selection}" for run in rl if run.selection],
+        "Reward models": [f"{run.name}: {text}" for run in runs if (text := _verdict(run))],
+        "Not comparable": differences(rl),
+        "Warnings that affect the result": [text for run in runs for text in describe_notices(run, RESULT)],
+        "Other warnings": [text for run in runs for text in describe_notices(run, WARNING)],
+    }
+
+
+def _by_command(runs: Sequence[RunRecord]) -> Iterator[tuple[str, list[RunRecord]]]:
+    """Group the runs that have a config by their command."""
+    for command in STAGES:
+        if group := [run for run in runs if _command(run) == command and run.config]:
+            yield command, group
+
+
+def _with_svg(charts: Iterable[plots.Chart], large: bool = False) -> list[tuple[plots.Chart, Markup]]:
+    """Pair each chart with its SVG, whose text matplotlib has escaped."""
+    return [(chart, Markup(plots.as_svg(chart, large=large))) for chart in charts]
+
+
+def _template() -> Template:
+    environment = Environment(
+        loader=PackageLoader("rlhf_cli.report", "."),
+        autoescape=True,
+        undefined=StrictUndefined,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        finalize=_shown,
+    )
+    return environment.get_template("page.html")
 
 
 def _shown(value: object) -> object:
@@ -156,10 +183,9 @@ def chart_groups(runs: Sequence[RunRecord]) -> list[tuple[str, list[RunRecord], 
         calibration = plots.calibration_chart([(run.name, run.evaluation) for run in shown])
         charts = [*plots.make_charts(shown), *([calibration] if calibration.curves else [])]
         if charts:
-            # matplotlib escapes what it writes
-            groups.append((title, shown, [(chart, Markup(plots.as_svg(chart))) for chart in charts]))
+            groups.append((title, shown, _with_svg(charts)))
     scored = [run for run in runs if "best_of_n" in run.score_summary]
     charts = [chart for slot, run in enumerate(scored) for chart in best_of_n_charts(run.score_summary, slot, run.name)]
     if charts:
-        groups.append(("Best of n", scored, [(chart, Markup(plots.as_svg(chart))) for chart in charts]))
+        groups.append(("Best of n", scored, _with_svg(charts)))
     return groups
