@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property, partial
-from itertools import count, cycle, islice
+from itertools import chain, count, cycle, islice
 from statistics import fmean
 from typing import NamedTuple
 
@@ -75,19 +75,14 @@ def labeled_settings(runs: Sequence[RunRecord]) -> dict[str, list[RunRecord]]:
 def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
     """Rank the settings whose gains can be compared; None if no run has a gain. Unsound settings come last."""
     settings = [Setting(label, runs) for label, runs in groups.items()]
-    comparable: dict[GainConditions, list[Setting]] = {}
-    for setting in settings:
-        if (conditions := _read_gains(setting)) and setting.gain:
-            comparable.setdefault(conditions, []).append(setting)
-    if not comparable:
+    ranked = _comparable_groups(settings)
+    if not ranked:
         return None
-    ranked = [(conditions, sorted(members, key=_merit, reverse=True)) for conditions, members in comparable.items()]
-    ranked.sort(key=lambda pair: -len(pair[1]))
 
     verdicts = []
     winners = []
     rows = []
-    for number, (conditions, members) in enumerate(ranked, start=1):
+    for number, (conditions, members) in enumerate(ranked.items(), start=1):
         prefix = f"({number}) " if len(ranked) > 1 else ""
         rows += [_row(prefix, setting) for setting in members]
         if len(members) > 1:
@@ -95,13 +90,8 @@ def rank_settings(groups: Mapping[str, Sequence[RunRecord]]) -> Ranking | None:
             verdicts.append(prefix + verdict)
             winners += [winner] if winner else []
     if len(ranked) > 1:
-        columns = zip(GainConditions._fields, *(conditions for conditions, _ in ranked), strict=True)
-        differing = " and ".join(name.replace("_", " ") for name, *values in columns if len(set(values)) > 1)
-        verdicts.append(
-            f"Rows with different numbers are not ranked against each other, because of a difference in the"
-            f" {differing}. `rlhf evaluate` compares them under the same conditions."
-        )
-    ordered = [setting for _, members in ranked for setting in members]
+        verdicts.append(_describe_differences(list(ranked)))
+    ordered = list(chain.from_iterable(ranked.values()))
     others = [setting for setting in settings if setting not in ordered]
     if others:
         verdicts.append(f"Not ranked, for lack of a gain: {', '.join(setting.label for setting in others)}.")
@@ -142,6 +132,16 @@ def describe_notices(runs: Sequence[RunRecord]) -> str:
 
 
 # --- gains
+
+
+def _comparable_groups(settings: Sequence[Setting]) -> dict[GainConditions, list[Setting]]:
+    """Group the settings that have a gain by its conditions. The largest group and the best setting come first."""
+    groups: dict[GainConditions, list[Setting]] = {}
+    for setting in settings:
+        if (conditions := _read_gains(setting)) and setting.gain:
+            groups.setdefault(conditions, []).append(setting)
+    by_size = sorted(groups, key=lambda conditions: -len(groups[conditions]))
+    return {conditions: sorted(groups[conditions], key=_merit, reverse=True) for conditions in by_size}
 
 
 def _read_gains(setting: Setting) -> GainConditions | None:
@@ -220,12 +220,27 @@ def _verdict(settings: Sequence[Setting], measure: str) -> tuple[str, Setting | 
     else:
         rivals = "is ahead of every other stable setting" if leads else "is the only stable setting"
         verdict = f"Clear winner: {best.label} {gain}, and {rivals}."
+    return f"{verdict}{passed_over} {_caveat(settings)}", best if is_clear else None
+
+
+def _caveat(settings: Sequence[Setting]) -> str:
+    """State the limits of a comparison of these settings."""
     has_seeds = all(len(setting.gains) > 1 for setting in settings if setting.is_sound)
     caveat = "Intervals are 95%" + ("." if has_seeds else "; with one seed, they omit the variation between seeds.")
     measured = {repr(_measured_limits(run)) for setting in settings for run in setting.runs if run.status == "complete"}
     if len(measured) > 1:
         caveat += " The runs measured different response limits or treat truncation differently."
-    return f"{verdict}{passed_over} {caveat}", best if is_clear else None
+    return caveat
+
+
+def _describe_differences(conditions: Sequence[GainConditions]) -> str:
+    """Say why groups with these conditions are ranked separately."""
+    columns = zip(GainConditions._fields, *conditions, strict=True)
+    differing = " and ".join(name.replace("_", " ") for name, *values in columns if len(set(values)) > 1)
+    return (
+        f"Rows with different numbers are not ranked against each other, because of a difference in the"
+        f" {differing}. `rlhf evaluate` compares them under the same conditions."
+    )
 
 
 def _measured_limits(run: RunRecord) -> tuple[object, object]:
