@@ -33,6 +33,7 @@ SOURCE_TITLE = "Reward source: "
 COLOURS = ("#0072b2", "#d55e00", "#008a63", "#b5508c", "#a67a00", "#2f95cf", "#555d66", "#8a6d3b")
 GRID = "#d8dce1"
 MARKERS = "os^D"
+LINE_WIDTHS = {"path": 0.4, "seed": 1.2}  # of the curves that show no errors
 TOOLTIP = "tooltip:"  # begins the id of a line that has one
 STYLE = {"svg.fonttype": "none", "svg.hashsalt": "rlhf", "text.parse_math": False, "font.size": 9}
 LARGE = {"font.size": 11, "figure.constrained_layout.w_pad": 0.12, "figure.constrained_layout.h_pad": 0.12}
@@ -114,6 +115,10 @@ class Chart(NamedTuple):
     note: str = ""
     is_logarithmic: bool = False
 
+    @property
+    def points(self) -> list[Point]:
+        return [point for curve in self.curves for point in curve.points]
+
 
 def as_number(value: object) -> float | None:
     """A finite number, or None for whatever else a file may hold."""
@@ -130,21 +135,24 @@ def make_charts(runs: Sequence[RunMetrics]) -> list[Chart]:
     # For each chart, the panel of each run: the same function may have different metric names in two runs.
     rows = [[panel if panel in run.panels else None for run in runs] for panel in _merged_panels(runs)]
     rows += [[panels.get(title) for panels in source_panels] for title in _source_titles(source_panels)]
-    for row in filter(any, rows):
-        first = next(filter(None, row))
-        curves = []
-        x_label = first.against
-        for slot, (run, panel) in enumerate(zip(runs, row, strict=True)):
-            if panel is not None:
-                training = run.series(*panel.training, against=panel.against)
-                held_out = run.series(*panel.held_out, against=panel.against)
-                curves += [Curve(slot, run.name, "training", training), Curve(slot, run.name, "held-out", held_out)]
-                if run.info.iterates and panel.against == "step":
-                    x_label = "iteration"
-        slots = {curve.slot for curve in curves}
-        marks = [alarm for alarm in raised if alarm.slot in slots] if first.against == "step" else []
-        charts.append(Chart(first.title, x_label, first.y_label, [c for c in curves if c.points], marks))
-    return [chart for chart in charts if any(point.y for curve in chart.curves for point in curve.points)]
+    charts += [_shared_chart(runs, row, raised) for row in filter(any, rows)]
+    return [chart for chart in charts if any(point.y for point in chart.points)]
+
+
+def _shared_chart(runs: Sequence[RunMetrics], panels: Sequence[Panel | None], raised: Sequence[Alarm]) -> Chart:
+    """Combine one panel of each run into a chart. A run whose panel is None is omitted, as are its alarms."""
+    first = next(filter(None, panels))
+    curves = []
+    x_label = first.against
+    for slot, (run, panel) in enumerate(zip(runs, panels, strict=True)):
+        if panel is None:
+            continue
+        curves.append(Curve(slot, run.name, "training", run.series(*panel.training, against=panel.against)))
+        curves.append(Curve(slot, run.name, "held-out", run.series(*panel.held_out, against=panel.against)))
+        if run.info.iterates and panel.against == "step":
+            x_label = "iteration"
+    marks = [alarm for alarm in raised if panels[alarm.slot] is not None] if first.against == "step" else []
+    return Chart(first.title, x_label, first.y_label, [curve for curve in curves if curve.points], marks)
 
 
 def _merged_panels(runs: Sequence[RunMetrics]) -> list[Panel]:
@@ -296,51 +304,66 @@ def as_svg(chart: Chart, large: bool = False) -> str:
 
 
 def _draw(axes: Any, chart: Chart) -> None:
+    _draw_axes(axes, chart)
+    for curve in sorted(chart.curves, key=lambda curve: curve.kind != "training"):  # held-out ones on top
+        line = _draw_curve(axes, curve)
+        line.set_label(curve.kind)
+        tooltip = f"{curve.name}, {curve.kind}" if curve.kind in ("training", "held-out") else curve.name
+        line.set_gid(TOOLTIP + visible(tooltip))
+    for alarm in chart.alarms:
+        colour = COLOURS[alarm.slot % len(COLOURS)]
+        line = axes.axvline(alarm.step, color=colour, linestyle=":", linewidth=1, marker="^", markevery=[0])
+        line.set_gid(TOOLTIP + visible(alarm.text))
+
+
+def _draw_axes(axes: Any, chart: Chart) -> None:
+    """Set a chart's labels, scales and grid, and draw its reference lines."""
     axes.set(xlabel=chart.x_label, ylabel=chart.y_label)
     axes.grid(color=GRID, linewidth=0.7)
     axes.ticklabel_format(scilimits=(-2, 5))  # short labels
     axes.spines[["top", "right"]].set_visible(False)
     if chart.x_label in ("step", "iteration", "n"):
         axes.xaxis.get_major_locator().set_params(integer=True, min_n_ticks=1)
-    if chart.is_logarithmic and any(point.y > 10 for curve in chart.curves for point in curve.points):
+    if chart.is_logarithmic and any(point.y > 10 for point in chart.points):
         axes.set_yscale("symlog", linthresh=1)
         axes.yaxis.set_major_formatter("{x:g}")
     if chart.diagonal:
-        start = min((point.x for curve in chart.curves for point in curve.points), default=0.0)
+        start = min((point.x for point in chart.points), default=0.0)
         axes.plot([start, 1], [start, 1], ":", color="black", linewidth=0.8)
     if any(curve.kind == "gain" for curve in chart.curves):
         axes.set_axisbelow(True)
         axes.axhline(0, color="black", linewidth=0.8)
-    for curve in sorted(chart.curves, key=lambda c: c.kind != "training"):  # held-out ones on top
-        style = {"color": COLOURS[curve.slot % len(COLOURS)], "linestyle": "-" if curve.slot < len(COLOURS) else "--"}
-        marker = MARKERS[curve.slot % len(MARKERS)]
-        parts = _split(curve.points, MOST_POINTS)
-        x, y = [fmean(p.x for p in part) for part in parts], [fmean(p.y for p in part) for part in parts]
-        if curve.kind == "held-out":
-            errors = [fmean(p.error for p in part) for part in parts]
-            line = axes.errorbar(x, y, errors if any(errors) else None, marker=marker, markersize=4, **style)[0]
-        elif curve.kind == "gain":
-            line = _draw_gain(axes, curve.points, marker=marker, **style)
-        elif curve.kind in ("path", "seed"):
-            width = 0.4 if curve.kind == "path" else 1.2
-            (line,) = axes.plot(x, y, marker=marker, markersize=3, linewidth=width, **style)
-        else:
-            (line,) = axes.plot(x, y, linewidth=1, alpha=0.8, marker="." if len(x) == 1 else None, **style)
-            if len(parts) < len(curve.points):
-                low, high = [min(p.y for p in part) for part in parts], [max(p.y for p in part) for part in parts]
-                axes.fill_between(x, low, high, color=style["color"], alpha=0.16, linewidth=0)
-            elif any(point.error for point in curve.points):
-                low = [point.y - point.error for point in curve.points]
-                high = [point.y + point.error for point in curve.points]
-                axes.fill_between(x, low, high, color=style["color"], alpha=0.16, linewidth=0)
-        line.set_label(curve.kind)
-        line.set_gid(
-            TOOLTIP + visible(f"{curve.name}, {curve.kind}" if curve.kind in ("training", "held-out") else curve.name)
-        )
-    for alarm in chart.alarms:
-        colour = COLOURS[alarm.slot % len(COLOURS)]
-        line = axes.axvline(alarm.step, color=colour, linestyle=":", linewidth=1, marker="^", markevery=[0])
-        line.set_gid(TOOLTIP + visible(alarm.text))
+
+
+def _draw_curve(axes: Any, curve: Curve) -> Any:
+    """Draw a curve in the style of its kind and slot, and return its line."""
+    style = {"color": COLOURS[curve.slot % len(COLOURS)], "linestyle": "-" if curve.slot < len(COLOURS) else "--"}
+    marker = MARKERS[curve.slot % len(MARKERS)]
+    if curve.kind == "gain":
+        return _draw_gain(axes, curve.points, marker=marker, **style)
+    parts = _split(curve.points, MOST_POINTS)
+    means = [Point(*map(fmean, zip(*part, strict=True))) for part in parts]
+    x = [mean.x for mean in means]
+    y = [mean.y for mean in means]
+    if curve.kind == "held-out":
+        errors = [mean.error for mean in means]
+        return axes.errorbar(x, y, errors if any(errors) else None, marker=marker, markersize=4, **style)[0]
+    if curve.kind in LINE_WIDTHS:
+        return axes.plot(x, y, marker=marker, markersize=3, linewidth=LINE_WIDTHS[curve.kind], **style)[0]
+    (line,) = axes.plot(x, y, linewidth=1, alpha=0.8, marker="." if len(x) == 1 else None, **style)
+    if band := _band(curve.points, parts):
+        axes.fill_between(x, *band, color=style["color"], alpha=0.16, linewidth=0)
+    return line
+
+
+def _band(points: list[Point], parts: list[list[Point]]) -> tuple[list[float], list[float]] | None:
+    """Return the lower and upper edge around a training curve: the range of averaged points, or one standard error."""
+    if len(parts) < len(points):
+        values = [[point.y for point in part] for part in parts]
+        return [min(part) for part in values], [max(part) for part in values]
+    if any(point.error for point in points):
+        return [point.y - point.error for point in points], [point.y + point.error for point in points]
+    return None
 
 
 def _draw_gain(axes: Any, points: Sequence[Point], **style: str) -> Any:
