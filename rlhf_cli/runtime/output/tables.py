@@ -79,41 +79,57 @@ def short_names(paths: Sequence[Path]) -> list[str]:
 
 
 def comparison(evaluation: Mapping[str, Any], caption: str) -> Table:
-    """evaluation.json of `rlhf evaluate`: a column for each policy and a row for each measure, or the reverse."""
-    policies, win_rates = evaluation["policies"], evaluation["win_rates"]
-    wins = lambda measure: [share(win_rates.get(policy, {}).get(measure)) for policy in policies]
-
-    def means(measure: str) -> list[Cell]:
-        return [with_error(metrics.get(measure), metrics.get(f"{measure}_stderr")) for metrics in policies.values()]
-
-    rows: list[list[Cell]] = []
-    num_reward_rows = 0
-    for measure in dict.fromkeys(name for metrics in policies.values() for name in metrics):
-        if not measure.endswith("_stderr") and not measure.startswith(GAIN) and measure != "ended":
-            name = NAMES.get(measure, measure.removeprefix(f"{REWARD}/").replace(f"{ACCURACY}/", "accuracy of "))
-            rows.append([name, *means(measure)])
-            if measure.startswith(REWARD) and any(gains := means(GAIN + measure.removeprefix(REWARD))):
-                rows.append([f"gain in {name}", *gains])
-            if measure.startswith(REWARD) and win_rates:
-                rows.append([f"wins by {name}", *wins(measure)])
-            if measure.startswith(REWARD):
-                num_reward_rows = len(rows)
-    if any(fractions := [truncated(metrics.get("ended")) for metrics in policies.values()]):
-        rows.insert(num_reward_rows, ["truncated", *fractions])
-    if any(JUDGE in rates for rates in win_rates.values()):
-        rows.append([NAMES[JUDGE], *wins(JUDGE)])
-        rates = [win_rates.get(policy, {}).get(JUDGE, {}) for policy in policies]
-        agreed = [f"{found['agreed']}\u00a0of\u00a0{found['asked']}" if "asked" in found else None for found in rates]
-        rows.append(["same in both orders", *agreed])
+    """Tabulate evaluation.json with a column for each policy, or with a row for each if they are many."""
+    policies = evaluation["policies"]
+    rows = [*_measure_rows(evaluation), *_judge_rows(evaluation)]
     names = short_names([Path(name) for name in policies])
     if len(names) <= SIDE_BY_SIDE:
         return Table(caption, ["", *names], rows)
-    head, *by_policy = zip(["", *names], *rows, strict=True)
     if origins := evaluation.get("origins"):
         steps = [str(origins[policy]["step"]) if policy in origins else None for policy in policies]
-        head = ("", "step", *head[1:])
-        by_policy = [(name, step, *cells) for (name, *cells), step in zip(by_policy, steps, strict=True)]
+        rows.insert(0, ["step", *steps])
+    head, *by_policy = zip(["", *names], *rows, strict=True)
     return Table(caption, head, by_policy)
+
+
+def _measure_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:
+    """Return a row for each measure. Each reward has its gain and wins below it, and the last one the truncation."""
+    by_policy = evaluation["policies"].values()
+
+    def means(measure: str) -> list[Cell]:
+        return [with_error(metrics.get(measure), metrics.get(f"{measure}_stderr")) for metrics in by_policy]
+
+    rows: list[list[Cell]] = []
+    num_reward_rows = 0
+    for measure in dict.fromkeys(name for metrics in by_policy for name in metrics):
+        is_shown_elsewhere = measure.endswith("_stderr") or measure.startswith(GAIN) or measure == "ended"
+        if is_shown_elsewhere:
+            continue
+        name = NAMES.get(measure, measure.removeprefix(f"{REWARD}/").replace(f"{ACCURACY}/", "accuracy of "))
+        rows.append([name, *means(measure)])
+        if not measure.startswith(REWARD):
+            continue
+        if any(gains := means(GAIN + measure.removeprefix(REWARD))):
+            rows.append([f"gain in {name}", *gains])
+        if evaluation["win_rates"]:
+            rows.append([f"wins by {name}", *map(share, _win_rates(evaluation, measure))])
+        num_reward_rows = len(rows)
+    if any(fractions := [truncated(metrics.get("ended")) for metrics in by_policy]):
+        rows.insert(num_reward_rows, ["truncated", *fractions])
+    return rows
+
+
+def _judge_rows(evaluation: Mapping[str, Any]) -> list[list[Cell]]:
+    if not any(JUDGE in rates for rates in evaluation["win_rates"].values()):
+        return []
+    rates = _win_rates(evaluation, JUDGE)
+    agreed = [f"{rate['agreed']}\u00a0of\u00a0{rate['asked']}" if "asked" in rate else None for rate in rates]
+    return [[NAMES[JUDGE], *map(share, rates)], ["same in both orders", *agreed]]
+
+
+def _win_rates(evaluation: Mapping[str, Any], measure: str) -> list[Mapping[str, float]]:
+    """Return each policy's win rate by a measure. That of the baseline is empty."""
+    return [evaluation["win_rates"].get(policy, {}).get(measure, {}) for policy in evaluation["policies"]]
 
 
 def truncated(ended: float | None) -> Cell:
