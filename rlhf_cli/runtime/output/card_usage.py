@@ -16,6 +16,7 @@ from rlhf_cli.store.layout import ADAPTER, CONFIG
 
 QUESTION = '{"role": "user", "content": "Name a prime."}'
 RESPONSE = '{"role": "assistant", "content": "Seven."}'
+READER_CLASSES = {"tokenizer": "AutoTokenizer", "processor": "AutoProcessor"}
 GENERATE = "print({}.decode(model.generate(**inputs, max_new_tokens=64)[0]))"
 SCORE = "print(model(**inputs).logits)"
 
@@ -30,7 +31,12 @@ def adapter_usage(folder: Path, has_hub_base: bool) -> list[str]:
 
 
 def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, has_images: bool = False) -> list[str]:
-    """trusts_code: Whether the run loaded the model with trust_remote_code. has_images: It was trained on some."""
+    """Return the paragraphs for a full model.
+
+    Args:
+        trusts_code: Whether the run loaded the model with trust_remote_code.
+        has_images: Whether the model was trained on images.
+    """
     config = read_settings(folder / CONFIG)
     scores = manifest["output"].get("task") == "sequence_classification"
     has_code = bool(config.get("auto_map") or read_settings(folder / TOKENIZER_CONFIG).get("auto_map"))
@@ -40,18 +46,14 @@ def model_usage(folder: Path, manifest: Mapping[str, Any], trusts_code: bool, ha
         return ["transformers has no classifier class for this architecture. Use it as a reward source of `rlhf`."]
     arguments = (manifest.get("template_options") or {}).get("chat_template_kwargs") or {}
     shown = {name: value for name, value in arguments.items() if isinstance(value, int | float)}  # text may be private
-    has_chat = bool(stored_templates(folder)) and manifest.get("template") != "none"
-    if has_chat and not (manifest.get("reward") or {}).get("labels"):
-        inputs = _chat_inputs(manifest, shown, scores)
-    elif scores:
-        inputs = ['inputs = tokenizer("The text to score." + tokenizer.eos_token, return_tensors="pt")']
-    else:
-        inputs = ['inputs = tokenizer("Once upon a time", return_tensors="pt")']
-    reader, reader_class = "tokenizer", "AutoTokenizer"
     if has_images:
-        reader, reader_class = "processor", "AutoProcessor"
+        reader = "processor"
         inputs = _image_inputs(shown, scores)
         auto_class = auto_class if scores else "AutoModelForImageTextToText"
+    else:
+        reader = "tokenizer"
+        inputs = _text_inputs(folder, manifest, shown, scores)
+    reader_class = READER_CLASSES[reader]
     source = "repo, trust_remote_code=True" if runs_code else "repo"
     code = [
         f"from transformers import {auto_class}, {reader_class}",
@@ -89,6 +91,16 @@ def _image_inputs(arguments: Mapping[str, Any], scores: bool) -> list[str]:
         f"chat = [{question}, {response}]" if scores else f"chat = [{question}]",
         f"inputs = processor.apply_chat_template(chat, {', '.join(options)})",
     ]
+
+
+def _text_inputs(folder: Path, manifest: Mapping[str, Any], arguments: Mapping[str, Any], scores: bool) -> list[str]:
+    """Return the code that tokenizes a conversation, or plain text if the model was trained on that."""
+    has_chat = bool(stored_templates(folder)) and manifest.get("template") != "none"
+    if has_chat and not (manifest.get("reward") or {}).get("labels"):
+        return _chat_inputs(manifest, arguments, scores)
+    if scores:
+        return ['inputs = tokenizer("The text to score." + tokenizer.eos_token, return_tensors="pt")']
+    return ['inputs = tokenizer("Once upon a time", return_tensors="pt")']
 
 
 def _chat_inputs(manifest: Mapping[str, Any], arguments: Mapping[str, Any], scores: bool) -> list[str]:
