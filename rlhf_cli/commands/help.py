@@ -237,36 +237,47 @@ def default_text(field: dataclasses.Field[Any], default: object = None) -> str:
     return str(default)
 
 
-def completions(words: list[str]) -> list[str]:
-    """Candidates for the last word of a command line (the words after `rlhf`)."""
-    last = words[-1] if words else ""
-    if len(words) <= 1:
-        return [word for word in (*STAGES, *COMMANDS, "--help") if word.startswith(last)]
-    if words[0] == "chat" and last:  # without a letter the shell shows files
-        return [f"{key}=" for key in known_keys(ChatConfig) if key.startswith(last)]
-    if words[0] not in STAGES:
+def completions(arguments: list[str]) -> list[str]:
+    """Return the completions of the last argument of `rlhf`."""
+    *before, typed = arguments or [""]
+    return [candidate for candidate in _candidates(before, typed) if candidate.startswith(typed)]
+
+
+def _candidates(before: list[str], typed: str) -> list[str]:
+    """Return the commands, topics, keys or values that may follow the arguments `before`."""
+    if not before:
+        return [*STAGES, *COMMANDS, "--help"]
+    key, equals, _ = typed.partition("=")
+    if before[0] == "chat" and key and not equals:  # without a letter the shell shows files
+        return [f"{name}=" for name in known_keys(ChatConfig)]
+    if before[0] not in STAGES:
         return []
-    stage = STAGES[words[0]]
-    if words[-2] in ("--help", "-h"):
-        return [topic for topic in _topics(stage) if topic.startswith(last)]
-    known = applicable_options(stage)
-    known |= {aliased(stage, key): field for key, field in known.items()}
-    groups = default_choices(stage)
-    if "=" not in last:
-        keys = [f"{key}=" for key in ("conf", *groups, *known)]
-        flags = ("--help", "--help-all", "--cfg", "--info", "--config-dir", "--dry-run", "-m")
-        return [word for word in (*keys, *flags) if word.startswith(last)]
-    key, typed = last.split("=", 1)
-    hint = known[key].type if key in known else None
+    stage = STAGES[before[0]]
+    if before[-1] in ("--help", "-h"):
+        return _topics(stage)
+    if equals:
+        return [f"{key}={value}" for value in _choices(stage, key)]
+    keys = [f"{name}=" for name in ("conf", *default_choices(stage), *_options_with_aliases(stage))]
+    return [*keys, "--help", "--help-all", "--cfg", "--info", "--config-dir", "--dry-run", "-m"]
+
+
+def _choices(stage: StageInfo, key: str) -> list[str]:
+    """Return the values of a key that has a fixed set of them."""
     if key == "conf":
-        values = [r.name for r in recipes(stage)]
-    elif key in groups:
-        values = options(key, stage)
-    elif hint is bool:
-        values = ["true", "false"]
-    else:
-        values = [str(choice) for choice in fixed_choices(hint)]
-    return [f"{key}={v}" for v in values if v.startswith(typed)]
+        return [recipe.name for recipe in recipes(stage)]
+    if key in default_choices(stage):
+        return options(key, stage)
+    field = _options_with_aliases(stage).get(key)
+    if field is None:
+        return []
+    if field.type is bool:
+        return ["true", "false"]
+    return [str(choice) for choice in fixed_choices(field.type)]
+
+
+def _options_with_aliases(stage: StageInfo) -> dict[str, dataclasses.Field[Any]]:
+    known = applicable_options(stage)
+    return known | {aliased(stage, key): field for key, field in known.items()}
 
 
 def command_help(command: str, topic: str | None = None) -> str:
