@@ -6,11 +6,12 @@ import json
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
 from rlhf_cli.notices import affecting_result, notify, stored_notices
-from rlhf_cli.report.chain import make_chain
+from rlhf_cli.report.chain import ChainBox, make_chain
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import EVAL_REWARD, REWARD
@@ -29,66 +30,111 @@ COLUMNS = ("run", "stage", "state", "result", "parents", "size")
 MAX_PARENTS = 4  # in a row; the evaluation of a sweep has one for each run
 
 
-def main(words: list[str]) -> int:
-    """Print the table. Raises ConfigError for a flag, and DataError for a directory without runs."""
-    if {"--help", "-h"} & {*words}:
-        print(HELP)
-        return EXIT_DONE
-    if flags := [word for word in words if word.startswith("-") and word != "--json"]:
-        raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf status --help"))
-    places = [word for word in words if word != "--json"]
-    runs = read_runs(find_runs([Path(place).expanduser() for place in places or ["runs"]]))
-    outdated = Outdated()
-    boxes = {box.key: box for step in make_chain(runs, outdated) for box in step}
-    rows: list[Sequence[str]] = [COLUMNS]
-    notes = []
-    records = []
-    for run in runs:
-        box = boxes[str(run.path)]
-        is_missing = is_result_missing(run.path, run.manifest)
-        marks = {"collapsed": box.has_collapsed, "result missing": is_missing, "outdated": box.is_outdated}
-        state = ", ".join([run.status, *(name for name, is_set in marks.items() if is_set)])
-        names = list(dict.fromkeys(parent.name for _, parent in box.parents))
-        parents = ", ".join(names) if len(names) <= MAX_PARENTS else f"{', '.join(names[:2])} and {len(names) - 2} more"
-        size = _size(run.path)
-        result = box.metric or _other_result(run)
-        rows.append((run.name, run.algorithm, state, result, parents or "-", format_size(size)))
-        records.append(
-            {
-                "run": run.name,
-                "path": str(run.path),
-                "stage": run.algorithm,
-                "status": run.status,
-                "collapsed": box.has_collapsed,
-                "result_missing": is_missing,
-                "outdated": outdated.reasons(run.path),
-                "metrics": run.final_metrics,
-                "parents": [{"role": role, "path": parent.key} for role, parent in box.parents],
-                "size_bytes": size,
-            }
-        )
-        if is_missing:
+@dataclass(frozen=True)
+class RunStatus:
+    """A run, with its place in the chain and the state of its files."""
+
+    run: RunRecord
+    box: ChainBox
+    is_result_missing: bool
+    outdated_reasons: Sequence[str]
+    size_bytes: int
+
+    @property
+    def state(self) -> str:
+        marks = {
+            "collapsed": self.box.has_collapsed,
+            "result missing": self.is_result_missing,
+            "outdated": self.box.is_outdated,
+        }
+        return ", ".join([self.run.status, *(name for name, is_set in marks.items() if is_set)])
+
+    @property
+    def parents(self) -> str:
+        names = list(dict.fromkeys(parent.name for _, parent in self.box.parents))
+        if len(names) > MAX_PARENTS:
+            return f"{', '.join(names[:2])} and {len(names) - 2} more"
+        return ", ".join(names) or "-"
+
+    def row(self) -> list[str]:
+        """Return the cells under `COLUMNS`."""
+        result = self.box.metric or _other_result(self.run)
+        return [self.run.name, self.run.algorithm, self.state, result, self.parents, format_size(self.size_bytes)]
+
+    def notes(self) -> list[str]:
+        """Return the sentences for below the table."""
+        run = self.run
+        notes = []
+        if self.is_result_missing:
             notes.append(f"{run.name}: {run.manifest['output'].get('path')} is missing or incomplete")
-        notes += [f"{run.name} is outdated: {reason}" for reason in outdated.reasons(run.path)]
+        notes += [f"{run.name} is outdated: {reason}" for reason in self.outdated_reasons]
         warnings = affecting_result(stored_notices(run.manifest))
         if run.selection and (run.series(*EVAL_REWARD) or warnings):
             notes.append(f"{run.name}: {run.selection}")
-        notes += [f"{run.name}: {warning.recap}" for warning in warnings]
+        return [*notes, *(f"{run.name}: {warning.recap}" for warning in warnings)]
+
+    def as_json(self) -> dict[str, object]:
+        return {
+            "run": self.run.name,
+            "path": str(self.run.path),
+            "stage": self.run.algorithm,
+            "status": self.run.status,
+            "collapsed": self.box.has_collapsed,
+            "result_missing": self.is_result_missing,
+            "outdated": self.outdated_reasons,
+            "metrics": self.run.final_metrics,
+            "parents": [{"role": role, "path": parent.key} for role, parent in self.box.parents],
+            "size_bytes": self.size_bytes,
+        }
+
+
+def main(arguments: list[str]) -> int:
+    """Print the table. Raises ConfigError for a flag, and DataError for a directory without runs."""
+    if {"--help", "-h"} & {*arguments}:
+        print(HELP)
+        return EXIT_DONE
+    places = [argument for argument in arguments if argument != "--json"]
+    if flags := [place for place in places if place.startswith("-")]:
+        raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf status --help"))
+    statuses = _read_statuses([Path(place).expanduser() for place in places or ["runs"]])
+    if "--json" in arguments:
+        print(json.dumps([status.as_json() for status in statuses], indent=2))
+    else:
+        _print_table(statuses)
+    return EXIT_DONE
+
+
+def _read_statuses(places: Sequence[Path]) -> list[RunStatus]:
+    """Read the runs in or below these directories, and warn of the files that cannot be read."""
+    runs = read_runs(find_runs(places))
+    outdated = Outdated()
+    boxes = {box.key: box for step in make_chain(runs, outdated) for box in step}
+    statuses = []
+    for run in runs:
+        is_missing = is_result_missing(run.path, run.manifest)
+        statuses.append(RunStatus(run, boxes[str(run.path)], is_missing, outdated.reasons(run.path), _size(run.path)))
         for problem in run.problems:
             notify("unreadable_run", f"{run.name}: {problem}")
         if run.path in outdated.unchecked:
             notify("unreadable_run", f"{run.name}: its inputs could not be compared: {outdated.unchecked[run.path]}")
-    if "--json" in words:
-        print(json.dumps(records, indent=2))
-        return EXIT_DONE
-    for folder in sorted({run.path.parent / REPLACED for run in runs}):
+    return statuses
+
+
+def _print_table(statuses: Sequence[RunStatus]) -> None:
+    lines = _aligned([COLUMNS, *(status.row() for status in statuses)])
+    notes = [note for status in statuses for note in status.notes()]
+    for folder in sorted({status.run.path.parent / REPLACED for status in statuses}):
         if folder.is_dir():
             notes.append(f"{folder} holds {format_size(_size(folder))} of runs that were set aside")
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
-    for line in [*lines, *([""] if notes else []), *notes]:
+    if notes:
+        lines += ["", *notes]
+    for line in lines:
         print(message(line))
-    return EXIT_DONE
+
+
+def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
 
 
 def _other_result(run: RunRecord) -> str:
