@@ -39,76 +39,119 @@ PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-cor
 
 
 def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
-    """Start (or continue) a manifest with status `running`; the first start's time is kept.
+    """Write the manifest of a new or resumed run, with the status `running` and the time of its first start.
 
-    Raises CheckpointError when something that the run builds on is no longer what it was started from.
+    Raises:
+        CheckpointError: An input of a resumed run has changed since the run was started.
     """
-    old, found = read_manifest(run_dir), parents(config)
-    goes_on = has_checkpoint(run_dir) or has_iterations(run_dir)
-    # Stages that do not train keep their partial results instead of checkpoints.
-    keeps_results = goes_on or (bool(old) and "train" not in config)
+    old = read_manifest(run_dir)
+    parent_runs = parents(config)
+    is_resumed = has_checkpoint(run_dir) or has_iterations(run_dir)
+    # Entries taken from `resumed` are reset when a run starts over; those taken from `old` are kept.
+    resumed: Manifest = old if is_resumed else {}
     started = old.get("started") or utc_now()
     adapter = _start_adapter(config)
+
     # Partial results are discarded when an input changes, but checkpoints and judgements stay.
-    earlier = recorded_inputs(run_dir, old) if goes_on or (run_dir / JUDGEMENTS).is_file() else {}
+    keeps_inputs = is_resumed or (run_dir / JUDGEMENTS).is_file()
+    earlier = recorded_inputs(run_dir, old) if keeps_inputs else {}
     records = record_inputs(config, earlier)
-    names = variable_names(config) | ((old.get("made_from") or {}).get("names", {}) if goes_on else {})
-    edits = _edited_code(old, recorded_inputs(run_dir, old), records) if goes_on or "train" in config else []
-    if edits and not goes_on:  # as after a restart for lack of memory
-        changed = ", ".join(dict.fromkeys(edit["path"] for edit in edits))
-        notify("changed_input", f"{changed} has changed since the last start; training starts over with the new code")
-    elif edits and config.get("resume") != "edited":
-        problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"
-        advice = "set resume=edited to continue with the new code, or resume=redo to start over; or restore it"
-        raise CheckpointError(f"{problem}; {advice}")
+    names = variable_names(config) | (resumed.get("made_from") or {}).get("names", {})
+    edits = _accept_code_edits(run_dir, config, old, records, is_resumed)
+
     manifest: Manifest = {
-        "schema_version": old.get("schema_version", SCHEMA_VERSION) if goes_on else SCHEMA_VERSION,
+        "schema_version": resumed.get("schema_version", SCHEMA_VERSION),
         "stage": config["stage"],
         "status": "running",
         "output": None,
         "base_model": config.get("model", {}).get("path") if adapter is None else adapter.base,
-        "base_digest": _base_digest(config, found) if adapter is None else _adapter_base_digest(adapter),
+        "base_digest": _base_digest(config, parent_runs) if adapter is None else _adapter_base_digest(adapter),
         "commits": old.get("commits", {}),  # of models on the hub, see run/revisions.py
         "lengths": old.get("lengths", {}),
         "derived": old.get("derived", {}),
         "automatic": old.get("automatic", []),
         "template": None,
-        "parents": found,
-        "inputs": inputs(config, found),
+        "parents": parent_runs,
+        "inputs": inputs(config, parent_runs),
         "made_from": as_entry(run_dir, _as_first_read(earlier, records), names),
-        "input_runs": old.get("input_runs", {}) if goes_on else _input_runs(records),
+        "input_runs": old.get("input_runs", {}) if is_resumed else _input_runs(records),
         "reward": None,
         "data": old.get("data", []),
-        "data_changes": old.get("data_changes", []) if goes_on else [],  # see run/data/record.py
-        "code_changes": [*(old.get("code_changes") or []), *edits] if goes_on else [],  # see run/edited_code.py
-        "labels": old.get("labels") if goes_on else None,  # of a classifier
-        "token_rows": old.get("token_rows") if goes_on else None,  # see run/model/untrained_tokens.py
+        "data_changes": resumed.get("data_changes", []),  # see run/data/record.py
+        "code_changes": [*(resumed.get("code_changes") or []), *edits],  # see run/edited_code.py
+        "labels": resumed.get("labels"),  # of a classifier
+        "token_rows": resumed.get("token_rows"),  # see run/model/untrained_tokens.py
         "metrics": {},
         "alarms": [],  # a resumed run gets its earlier ones from its checkpoint or its partial results
         "world_size": world_size,
-        "seed": (config.get("train") or config.get(config["stage"]) or {}).get("seed"),
-        "versions": {"rlhf-cli": __version__, **{p: importlib.metadata.version(p) for p in PACKAGES}},
+        "seed": _seed(config),
+        "versions": _package_versions(),
         "git_commit": git_commit(),
-        "project": old.get("project") if goes_on else project_commit(),
+        "project": old.get("project") if is_resumed else project_commit(),
         "command": _command(run_dir),
         "records_imports": True,
         "started": started,
         "template_time": old.get("template_time") or _local_time(started),  # see data/render/clock.py
-        "started_by": stored_manifest(run_dir).get("started_by") if keeps_results else __version__,
+        "started_by": _started_by(run_dir, config, old, is_resumed),
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
     }
     manifest |= _history(old)
-    if goes_on and "fitted_head" in old:  # a reward model's verdict reads it
-        manifest["fitted_head"] = old["fitted_head"]
-    if goes_on:
-        edited = {edit["path"] for edit in edits}
-        unedited = {path: digest for path, digest in manifest["inputs"].items() if path not in edited}
-        _check_same_inputs(run_dir, old, manifest | {"inputs": unedited})
+    if "fitted_head" in resumed:  # a reward model's verdict reads it
+        manifest["fitted_head"] = resumed["fitted_head"]
+    if is_resumed:
+        _check_same_inputs(run_dir, old, _without_edited_inputs(manifest, edits))
     write_json(run_dir / MANIFEST, manifest)
     if base := _local_lora_base(config):
         mark_base(base, run_dir, manifest)
     return manifest
+
+
+def _accept_code_edits(
+    run_dir: Path, config: dict[str, Any], old: Manifest, records: dict[str, RecordedInput], is_resumed: bool
+) -> list[dict[str, Any]]:
+    """Return the new entries of `code_changes`. A run that starts over has none, and gets a notice instead.
+
+    Raises:
+        CheckpointError: The code of a resumed run has changed, and resume=edited is not set.
+    """
+    if not is_resumed and "train" not in config:
+        return []
+    edits = _edited_code(old, recorded_inputs(run_dir, old), records)
+    if not edits:
+        return []
+    if not is_resumed:  # as after a restart for lack of memory
+        changed = ", ".join(dict.fromkeys(edit["path"] for edit in edits))
+        notify("changed_input", f"{changed} has changed since the last start; training starts over with the new code")
+        return []
+    if config.get("resume") != "edited":
+        problem = f"{edits[0]['path']} has changed since {run_dir} was started from it"
+        advice = "set resume=edited to continue with the new code, or resume=redo to start over; or restore it"
+        raise CheckpointError(f"{problem}; {advice}")
+    return edits
+
+
+def _without_edited_inputs(manifest: Manifest, edits: list[dict[str, Any]]) -> Manifest:
+    edited = {edit["path"] for edit in edits}
+    return manifest | {"inputs": {path: digest for path, digest in manifest["inputs"].items() if path not in edited}}
+
+
+def _started_by(run_dir: Path, config: dict[str, Any], old: Manifest, is_resumed: bool) -> str | None:
+    """Return the release that started the run, or this release if the run keeps none of its results."""
+    # Stages that do not train keep their partial results instead of checkpoints.
+    keeps_partial_results = bool(old) and "train" not in config
+    if is_resumed or keeps_partial_results:
+        return stored_manifest(run_dir).get("started_by")
+    return __version__
+
+
+def _seed(config: dict[str, Any]) -> int | None:
+    section = config.get("train") or config.get(config["stage"]) or {}
+    return section.get("seed")
+
+
+def _package_versions() -> dict[str, str]:
+    return {"rlhf-cli": __version__} | {package: importlib.metadata.version(package) for package in PACKAGES}
 
 
 def _history(old: Manifest) -> Manifest:
