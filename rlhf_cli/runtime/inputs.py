@@ -91,49 +91,78 @@ def named_inputs(config: Mapping[str, Any]) -> list[Input]:
 
 
 def _named(settings: Mapping[str, Any]) -> Iterator[Input]:
-    stage = STAGES[settings["stage"]]
+    """Yield the inputs of a flattened config in the manifest's order. An unset option may give an empty path."""
+    yield from _model_inputs(settings)
+    yield from _data_inputs(settings)
+    yield from _reward_inputs(settings)
+    yield from _template_inputs(settings)
+    yield from _code_inputs(settings)
 
-    def entries(option: str) -> Iterator[tuple[str, str]]:
-        value = settings.get(option)
-        for number, path in enumerate(paths_of(value)):
-            yield (f"{option}[{number}]" if isinstance(value, list) else option), path
 
-    keywords = {model.option: model.keywords for model in stage.model_inputs}
+def _paths(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, str]]:
+    """Yield the key and the path of each value of an option. In a list, the key has an index."""
+    value = settings.get(option)
+    for number, path in enumerate(paths_of(value)):
+        key = f"{option}[{number}]" if isinstance(value, list) else option
+        yield key, path
+
+
+def _sections(settings: Mapping[str, Any], option: str) -> Iterator[tuple[str, Mapping[str, Any]]]:
+    """Yield the key and the options of each section in a list."""
+    for number, section in enumerate(settings.get(option) or []):
+        yield f"{option}[{number}]", section
+
+
+def _model_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
+    keywords = {model.option: model.keywords for model in STAGES[settings["stage"]].model_inputs}
     for option in ("model.path", "merge.adapter", "merge.base", *keywords):
-        yield from (Input(key, "model", path) for key, path in entries(option) if path not in keywords.get(option, ()))
+        for key, path in _paths(settings, option):
+            if path not in keywords.get(option, ()):
+                yield Input(key, "model", path)
     if settings.get("evaluate.checkpoints"):
-        for key, path in list(entries("evaluate.policies"))[1:]:
+        for key, path in list(_paths(settings, "evaluate.policies"))[1:]:
             yield Input(f"{key} (checkpoints)", "checkpoints", str(Path(path, "checkpoints")))
     yield Input("model.tokenizer.path", "tokenizer", settings.get("model.tokenizer.path") or "")
 
+
+def _data_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
     for option, split_options in DATA_OPTIONS.items():
         split = next(filter(None, map(settings.get, split_options)), "train")
-        yield from (Input(key, "data", path, split) for key, path in entries(option))
+        for key, path in _paths(settings, option):
+            yield Input(key, "data", path, split)
     if settings.get("data.eval_split") and not settings.get("data.eval_path"):
-        for key, path in entries("data.path"):
+        for key, path in _paths(settings, "data.path"):
             yield Input(f"data.eval_split of {key}", "data", path, settings["data.eval_split"])
 
-    templates = {key: value for key, value in settings.items() if key.endswith(".template")}
-    for number, source in enumerate(settings.get("reward.sources") or []):
-        key = f"reward.sources[{number}]"
+
+def _reward_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
+    for key, source in _sections(settings, "reward.sources"):
         if source.get("type") == "function":
             yield from _code(f"{key}.path", source.get("path"), source.get("function"))
         else:
             yield Input(f"{key}.path", "model", source.get("path") or "")
         yield Input(f"{key}.tokenizer", "tokenizer", source.get("tokenizer") or "")
+
+
+def _template_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
+    templates = {key: value for key, value in settings.items() if key.endswith(".template")}
+    for key, source in _sections(settings, "reward.sources"):
         templates[f"{key}.template"] = source.get("template")
     for key, value in templates.items():
         if str(value).endswith(TEMPLATE_EXTENSIONS):
             yield Input(key, "template", value)
 
-    for key, value in stage.custom_functions(settings).items():
+
+def _code_inputs(settings: Mapping[str, Any]) -> Iterator[Input]:
+    """Yield the Python files of the stage's custom functions and of its environment."""
+    for key, value in STAGES[settings["stage"]].custom_functions(settings).items():
         if function := split_function(value):
             yield from _code(key, function.file)
     if agent := split_function(settings.get("environment.agent")):
         yield from _code("environment.agent", agent.file)
     yield from _code("environment.path", settings.get("environment.path"), settings.get("environment.factory"))
-    for number, tool in enumerate(settings.get("environment.tools") or []):
-        yield from _code(f"environment.tools[{number}].path", tool.get("path"), tool.get("function"))
+    for key, tool in _sections(settings, "environment.tools"):
+        yield from _code(f"{key}.path", tool.get("path"), tool.get("function"))
 
 
 def _code(option: str, path: str | None, function: str | None = None) -> Iterator[Input]:
