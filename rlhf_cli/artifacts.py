@@ -19,21 +19,10 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.files import Stamps, digest_tree, stamp_files
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
-from rlhf_cli.store.layout import (
-    ADAPTER,
-    CONFIG,
-    LAST_MODEL,
-    MANIFEST,
-    model_files,
-)
-from rlhf_cli.store.locate import find_input, model_in, run_of
-from rlhf_cli.store.manifest import (
-    has_result,
-    read_json_object,
-    read_manifest,
-)
-from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.versions import in_other_versions, in_renamed_runs, set_aside_versions
+from rlhf_cli.store.layout import ADAPTER, CONFIG, MANIFEST, model_files
+from rlhf_cli.store.locate import find_input, model_in, output_at, run_of
+from rlhf_cli.store.manifest import read_json_object
+from rlhf_cli.store.versions import in_other_versions, in_renamed_runs
 from rlhf_cli.stored_heads import (
     GENERATES,
     VALUE_HEAD,
@@ -202,9 +191,9 @@ class Artifact(NamedTuple):
 
 
 def find(path: str | Path, *kinds: str) -> Artifact:
-    """What a path stands for. kinds: what it may be, if only these will do (policy, reward).
+    """Describe the model at a path. If `kinds` are given (policy, reward), it must be of one of them.
 
-    Raises ModelError for what is missing, for runs that are damaged or not finished, and for other kinds.
+    Raises ModelError for a missing path, a corrupt or unfinished run, and a model of another kind.
     """
     local = Path(path).expanduser()
     if local.is_file():
@@ -214,36 +203,28 @@ def find(path: str | Path, *kinds: str) -> Artifact:
             return Artifact(str(path), str(path))
         allowed = "a run directory, a model directory, or a hub id"
         raise ModelError(f"{path} does not exist{near(local)}; allowed: {allowed}")
-    manifest: Manifest = {}
-    folder = local
-    if run_dir := run_of(local):
-        manifest = read_manifest(run_dir)
-        stage, status, output = manifest.get("stage", "?"), manifest.get("status"), manifest.get("output")
-        if status != "complete":
-            wrong = f"{run_dir} is a run of `rlhf {stage}` that is not finished (status: {status or 'not started'})"
-            newest = max(run_dir.glob("checkpoints/step_*"), default=None)
-            instead = f", or name its newest checkpoint: {newest}" if newest else ""
-            if earlier := next(filter(has_result, set_aside_versions(run_dir)), None):
-                instead += f". Its last finished result is {earlier}"
-            raise ModelError(f"{wrong}; run its command again to finish it{instead}")
-        if not output or not {"kind", "path"} <= output.keys():
-            wrong = f"{run_dir / MANIFEST} is corrupt: it does not name the output of the run"
-            raise ModelError(f"{wrong}; run that stage again")
-        folder = run_dir / output["path"]
-        if not folder.exists():
-            raise ModelError(f"{run_dir} is finished, but {folder} is missing; run its command again")
-    elif local.resolve().name == LAST_MODEL and LAST_MODEL in (of_run := read_manifest(local.resolve().parent)):
-        manifest = of_run | of_run["last_model"]
+    folder, manifest = output_at(local)
     is_adapter = (folder / ADAPTER).is_file() and not any(folder.glob("model*.safetensors"))
-    settings = folder / (ADAPTER if is_adapter else CONFIG)
-    found = Artifact(str(path), str(folder), manifest, read_json_object(settings) if settings.is_file() else {})
+    settings_file = folder / (ADAPTER if is_adapter else CONFIG)
+    settings = read_json_object(settings_file) if settings_file.is_file() else {}
+    model = Artifact(str(path), str(folder), manifest, settings)
     if is_adapter:
-        found = _as_adapter(found)
-    if kinds and found.kind not in (*kinds, None) and not ("reward" in kinds and found.head):
-        if kinds == ("reward",) and not found.is_adapter and (folder / "pytorch_model.bin").is_file():
-            check_weights(folder)  # the pickle may hold a head
-        raise ModelError(_wrong_kind(found, kinds))
-    return found
+        model = _as_adapter(model)
+    if kinds:
+        _check_kind(model, kinds)
+    return model
+
+
+def _check_kind(model: Artifact, kinds: tuple[str, ...]) -> None:
+    """Raise ModelError if a model is known to be of none of these kinds."""
+    if model.kind in (*kinds, None):
+        return
+    if "reward" in kinds and model.head:  # a policy with a head can also score
+        return
+    folder = Path(model.path)
+    if kinds == ("reward",) and not model.is_adapter and (folder / "pytorch_model.bin").is_file():
+        check_weights(folder)  # the pickle may hold a head
+    raise ModelError(_wrong_kind(model, kinds))
 
 
 def _as_adapter(found: Artifact) -> Artifact:

@@ -10,9 +10,10 @@ from typing import Any
 
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import digest_tree, read_yaml
-from rlhf_cli.store.layout import CONFIG, MANIFEST, is_checkpoint
-from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.versions import current_place, is_set_aside
+from rlhf_cli.store.layout import CONFIG, LAST_MODEL, MANIFEST, is_checkpoint
+from rlhf_cli.store.manifest import has_result, read_manifest
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.versions import current_place, is_set_aside, set_aside_versions
 
 
 def run_of(place: Path) -> Path | None:
@@ -28,6 +29,45 @@ def model_in(place: Path) -> Path:
     with suppress(ModelError):
         return place / str((read_manifest(place).get("output") or {}).get("path", ""))
     return place
+
+
+def output_at(place: Path) -> tuple[Path, Manifest]:
+    """Return the output that a directory stands for, and its manifest, which is empty if no run made it.
+
+    Raises ModelError if the run is unfinished or corrupt, or has lost its output.
+    """
+    if run_dir := run_of(place):
+        manifest = read_manifest(run_dir)
+        return _finished_output(run_dir, manifest), manifest
+    if place.resolve().name == LAST_MODEL:
+        manifest = read_manifest(place.resolve().parent)
+        if LAST_MODEL in manifest:
+            return place, manifest | manifest["last_model"]
+    return place, {}
+
+
+def _finished_output(run_dir: Path, manifest: Manifest) -> Path:
+    if manifest.get("status") != "complete":
+        raise ModelError(_describe_unfinished(run_dir, manifest))
+    output = manifest.get("output")
+    if not output or not {"kind", "path"} <= output.keys():
+        problem = f"{run_dir / MANIFEST} is corrupt: it does not name the output of the run"
+        raise ModelError(f"{problem}; run that stage again")
+    folder = run_dir / output["path"]
+    if not folder.exists():
+        raise ModelError(f"{run_dir} is finished, but {folder} is missing; run its command again")
+    return folder
+
+
+def _describe_unfinished(run_dir: Path, manifest: Manifest) -> str:
+    stage = manifest.get("stage", "?")
+    status = manifest.get("status") or "not started"
+    advice = "run its command again to finish it"
+    if newest := max(run_dir.glob("checkpoints/step_*"), default=None):
+        advice += f", or name its newest checkpoint: {newest}"
+    if earlier := next(filter(has_result, set_aside_versions(run_dir)), None):
+        advice += f". Its last finished result is {earlier}"
+    return f"{run_dir} is a run of `rlhf {stage}` that is not finished (status: {status}); {advice}"
 
 
 def find_input(
