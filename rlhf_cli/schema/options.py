@@ -312,7 +312,7 @@ def _build(cls: Any, values: Any, prefix: str, problems: list[Problem], root: ty
 
 
 def _convert(value: Any, hint: Any, limits: Mapping[str, float]) -> Any:
-    """The value as the hinted type. Only loss-free changes: 1 -> 1.0, 1e3 -> 1000, "1e-5" -> 0.00001, "true" -> True.
+    """Convert a value to the hinted type without loss: 1 -> 1.0, 1e3 -> 1000, "1e-5" -> 0.00001, "true" -> True.
 
     Raises ValueError when it is of another type, and for a number beyond the limits; NaN always is.
     """
@@ -320,32 +320,44 @@ def _convert(value: Any, hint: Any, limits: Mapping[str, float]) -> Any:
         value = os.fspath(value)
     if hint is Any and isinstance(value, dict | list):  # it may hold paths
         hint = dict[str, Any] if isinstance(value, dict) else list[Any]
-    origin, args = typing.get_origin(hint), typing.get_args(hint)
-    is_number = isinstance(value, int | float) and not isinstance(value, bool)
+    origin = typing.get_origin(hint)
+    args = typing.get_args(hint)
+    if origin in UNIONS:
+        for kind in sorted(args, key=lambda kind: kind is float):  # 1 stays an integer where one is allowed
+            with contextlib.suppress(ValueError):
+                return _convert(value, kind, limits)
+    if origin is Literal:
+        choice = "none" if value is None else value  # as YAML reads a bare null
+        return args[args.index(choice)]  # the schema's string, since a choice from the environment is not a secret
+    if origin is list and isinstance(value, list | tuple):
+        return [_convert(entry, args[0], limits) for entry in value]
+    if origin is dict and isinstance(value, Mapping):
+        return {key: _convert(entry, args[1], limits) for key, entry in value.items()}
+    return _convert_scalar(value, hint, limits)
+
+
+def _convert_scalar(value: Any, hint: Any, limits: Mapping[str, float]) -> Any:
+    if hint in (int, float):
+        return _convert_number(value, hint, limits)
     if hint is bool and value in ("true", "false"):
         return value == "true"
     if hint is Any or (hint in (str, bool, type(None)) and isinstance(value, hint)):
         return value
     if hint is FunctionName and isinstance(value, str) and split_function(value):
         return value
-    if origin in UNIONS:
-        for kind in sorted(args, key=lambda kind: kind is float):  # 1 stays an integer where one is allowed
-            with contextlib.suppress(ValueError):
-                return _convert(value, kind, limits)
-    if origin is Literal:
-        word = "none" if value is None else value  # as YAML reads a bare null
-        if word in args:
-            return args[args.index(word)]  # and not a text from the environment: a choice is no secret
-    if origin is list and isinstance(value, list | tuple):
-        return [_convert(entry, args[0], limits) for entry in value]
-    if origin is dict and isinstance(value, Mapping):
-        return {key: _convert(entry, args[1], limits) for key, entry in value.items()}
-    is_whole = is_number and (isinstance(value, int) or value.is_integer())
-    if hint in (int, float) and (is_whole or (is_number and hint is float) or isinstance(value, str)):
-        number = hint(value)  # of a text, too: YAML 1.1 reads 1e-5 (no dot) as one, and a variable holds nothing else
-        if number == number and all(LIMITS[name][1](number, limit) for name, limit in limits.items()):
-            return number
-    raise ValueError(f"{value!r} is no {hint}")
+    raise ValueError(f"{value!r} is not of type {hint}")
+
+
+def _convert_number(value: Any, kind: type, limits: Mapping[str, float]) -> float:
+    """Convert a number or a string: YAML 1.1 reads 1e-5 as a string, and an environment variable is always one."""
+    if isinstance(value, bool) or not isinstance(value, int | float | str):
+        raise ValueError(f"{value!r} is not a number")
+    if kind is int and isinstance(value, float) and not value.is_integer():
+        raise ValueError(f"{value!r} is not an integer")
+    number = kind(value)
+    if number != number or not all(LIMITS[name][1](number, limit) for name, limit in limits.items()):
+        raise ValueError(f"{value!r} is NaN or out of range")
+    return number
 
 
 def _check(config: Any, prefix: str) -> Iterator[Problem]:
