@@ -88,7 +88,7 @@ def _read_choices(run_dir: Path) -> dict[str, Any] | None:
 def newly_chosen(
     origin: Origin, run_dir: Path, stored: Mapping[str, Any], is_complete: bool, is_branch: bool
 ) -> list[str]:
-    """The options that the user sets by naming a recipe or group that the run was not started with.
+    """Return the options that the user sets by naming a recipe or group that the run was not started with.
 
     Args:
         is_complete: The command names all that the user wants, so leaving out an earlier choice or option is a change.
@@ -98,13 +98,9 @@ def newly_chosen(
     known = list(known_keys(stage.config))
     given_before = []
     if recorded := _read_choices(run_dir):
-        same_recipes = [recorded["recipe"]] if is_complete else [recorded["recipe"], None]
-        # `rlhf ppo` and `rlhf grpo` choose an algorithm only in a command that could start a run on its own.
-        stands_alone = bool(origin.recipe) or ("model.path" in _given_options(origin) and not is_branch)
-        is_other_recipe = (stands_alone and origin.command != recorded["command"]) or origin.recipe not in same_recipes
+        is_other_recipe = _names_other_recipe(origin, recorded, is_complete, is_branch)
         before = recorded["groups"]
-        named = {*origin.groups, *before} if is_complete else origin.groups
-        groups = [group for group in named if before.get(group) != origin.groups.get(group)]
+        groups = _changed_groups(before, origin.groups, is_complete)
         # What one of the user's own files has set is unset by the choice of another file.
         left_own_file = any(before[group] not in options(group, stage) for group in groups if group in before)
         if is_complete or (left_own_file and not is_branch):
@@ -116,12 +112,31 @@ def newly_chosen(
         raise ConfigError(Problem("conf", f"{wrong}. A branch takes that run's settings; set only those that differ"))
     if is_other_recipe:
         return known
-    # Including what a group's other choices set, which the new choice leaves at its default.
-    keys = {
-        key for group in groups for choice in options(group, stage) for key, _ in flatten(group_config(group, choice))
-    }
-    keys |= set(given_before)
+    keys = _keys_of_groups(stage, groups) | set(given_before)
     return [option for option in known if any(f"{key}.".startswith(f"{option}.") for key in keys)]
+
+
+def _names_other_recipe(origin: Origin, recorded: Mapping[str, Any], is_complete: bool, is_branch: bool) -> bool:
+    """Return whether a command chooses another recipe or algorithm than the one in choices.json."""
+    # `rlhf ppo` and `rlhf grpo` choose an algorithm only in a command that could start a run on its own.
+    stands_alone = bool(origin.recipe) or ("model.path" in _given_options(origin) and not is_branch)
+    if stands_alone and origin.command != recorded["command"]:
+        return True
+    if origin.recipe is None and not is_complete:
+        return False
+    return origin.recipe != recorded["recipe"]
+
+
+def _changed_groups(before: Mapping[str, str], now: Mapping[str, str], is_complete: bool) -> list[str]:
+    """Return the groups whose choice differs. An omitted group counts only in a complete command."""
+    compared = {*now, *before} if is_complete else now
+    return [group for group in compared if before.get(group) != now.get(group)]
+
+
+def _keys_of_groups(stage: StageInfo, groups: list[str]) -> set[str]:
+    """Return the keys that any choice of these groups sets, since a new choice resets the keys of the others."""
+    presets = (group_config(group, choice) for group in groups for choice in options(group, stage))
+    return {key for preset in presets for key, _ in flatten(preset)}
 
 
 def _evident_changes(stage: StageInfo, origin: Origin, stored: Mapping[str, Any]) -> tuple[bool, list[str]]:
