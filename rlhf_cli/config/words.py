@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass, field
 from functools import cache
 from itertools import accumulate
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
@@ -58,6 +58,19 @@ class Words:
     problems: list[Problem] = field(default_factory=list)
 
 
+class _Argument(NamedTuple):
+    """One argument, split as PREFIX KEY=TEXT. The prefix consists of + and ~."""
+
+    prefix: str
+    key: str
+    text: str
+    has_value: bool
+
+    @property
+    def is_deletion(self) -> bool:
+        return self.prefix.endswith("~") and not self.key.startswith("/")  # ~/FILE is a misplaced path
+
+
 def parse_words(stage: StageInfo, words: list[str], search: SearchPath) -> Words:
     """A leading + or ++ makes no difference to an option: a mistyped one is an error however it is written."""
     parsed = Words()
@@ -76,8 +89,8 @@ def _read(
     rest = word.lstrip("+~")
     prefix = word.removesuffix(rest)
     key, equals, text = rest.partition("=")
-    is_deletion = prefix.endswith("~") and not key.startswith("/")  # ~/FILE is a misplaced path
-    if not key or not (equals or is_deletion):
+    argument = _Argument(prefix, key, text, has_value=bool(equals))
+    if not key or not (argument.has_value or argument.is_deletion):
         return _not_an_assignment(stage, word)
     if key.startswith(f"{BY_STAGE}."):
         return _read_for_stage(stage, prefix, rest, search, given, parsed)
@@ -85,42 +98,96 @@ def _read(
         return Problem(key, "is only used in a sweep; add -m, or remove it")
     if list_of(stage, dotted := re.sub(r"\[(-?\d+)\]", r".\1", key)):
         key = dotted
-        if is_deletion and key.rpartition(".")[2].lstrip("-").isdecimal():
+        if argument.is_deletion and key.rpartition(".")[2].lstrip("-").isdecimal():
             return Problem(key, "an entry cannot be deleted, as in Hydra; give the list without it")
     key = _with_deepspeed_file(stage, key, text, parsed)
-    name = canonical(stage, key)
-    hint = _type_of(stage, name)
+    return _read_override(stage, argument._replace(key=key), search, given, parsed)
+
+
+def _read_override(
+    stage: StageInfo, argument: _Argument, search: SearchPath, given: dict[str, str | None], parsed: Words
+) -> Problem | None:
+    """Add the choice of a group, a deletion or an assignment to `parsed`, or return what is wrong with it."""
+    prefix, key, text, has_value = argument
+    hint = _type_of(stage, canonical(stage, key))
+    target = _target_of(stage, argument, search)
+    if target is None:
+        return Problem(key, unknown_option(stage.name, key, given | {key: text}, quote_value=has_value))
+    override = _parse_single_value(argument, "str list" if target == "group" else hint)
+    if isinstance(override, Problem):
+        return override
+    if target == "group":
+        return _read_choice(stage, prefix, key, override, text, search, parsed)
+    if argument.is_deletion:
+        _add_deletion(stage, key, override.value() if has_value else ANY_VALUE, parsed)
+        return None
+
+    value = override.value()
+    if not isinstance(value, dict):
+        _drop_entry_edits(stage, key, parsed)
+    elif hint.startswith("list["):
+        return Problem(key, f"got one mapping; allowed: a list of them, in brackets: {key}=[{text}]")
+    values = _options_in(stage, key, value) if target == "section" else {key: value}
+    parsed.written |= values | _file_with_settings(parsed.written, values)
+    if prefix:
+        parsed.added |= values.keys()
+    return None
+
+
+def _target_of(
+    stage: StageInfo, argument: _Argument, search: SearchPath
+) -> Literal["option", "section", "group"] | None:
+    """Return what an argument changes, or None for an unknown key. A key such as `lora` is a section and a group."""
+    name = canonical(stage, argument.key)
     is_section = name == VARS or _is_section(stage, name)
-    is_mapping = text.startswith("{") and is_section
-    is_group = not hint and not is_mapping and _is_group(stage, key, search)
-    if not (hint or is_mapping or is_group or name.startswith(FREE_FORM) or (is_deletion and is_section)):
-        return Problem(key, unknown_option(stage.name, key, given | {key: text}, quote_value=bool(equals)))
-    if max(accumulate((char in "[{") - (char in "]}") for char in text), default=0) > MAX_YAML_LEVELS:
+    if is_section and argument.text.startswith("{"):
+        return "section"
+    if _type_of(stage, name):
+        return "option"
+    if _is_group(stage, argument.key, search):
+        return "group"
+    if name.startswith(FREE_FORM):
+        return "option"
+    if is_section and argument.is_deletion:
+        return "section"
+    return None
+
+
+def _parse_single_value(argument: _Argument, hint: str) -> Override | Problem:
+    """Parse an argument, or return a problem if its value is malformed or a sweep."""
+    _, key, text, has_value = argument
+    depth = max(accumulate((char in "[{") - (char in "]}") for char in text), default=0)
+    if depth > MAX_YAML_LEVELS:
         return Problem(key, f"is nested more than {MAX_YAML_LEVELS} levels deep")
+    hydra_key = f"~{key}" if argument.is_deletion else key
     try:
-        override = _parse(f"{'~' * is_deletion}{key}", text if equals else None, "str list" if is_group else hint)
+        override = _parse(hydra_key, text if has_value else None, hint)
     except HydraException as error:
         reason = str(error).splitlines()[0].removeprefix("Error parsing override ").strip()
         return Problem(key, f"cannot be read: {reason}. Quote values that contain , = or brackets: '{key}=\"...\"'")
     if override.is_sweep_override():
         return Problem(key, f"has several values ({text}); add -m for a sweep, or write a list: [{text}]")
-    if is_group:
-        return _read_choice(stage, prefix, key, override, text, search, parsed)
-    if is_deletion:
-        parsed.deleted[key] = override.value() if equals else ANY_VALUE
-    is_replaced = is_deletion or not isinstance(override.value(), dict)
-    for earlier in [k for k in parsed.written if f"{canonical(stage, k)}.".startswith(f"{name}.")]:
-        if is_deletion or (is_replaced and list_of(stage, earlier)):
+    return override
+
+
+def _add_deletion(stage: StageInfo, key: str, expected: Any, parsed: Words) -> None:
+    """Record ~KEY, which also cancels the earlier assignments under that key."""
+    parsed.deleted[key] = expected
+    for earlier in _written_under(stage, key, parsed):
+        del parsed.written[earlier]
+
+
+def _drop_entry_edits(stage: StageInfo, key: str, parsed: Words) -> None:
+    """Cancel the earlier assignments to list entries that a new value of `key` replaces."""
+    for earlier in _written_under(stage, key, parsed):
+        if list_of(stage, earlier):
             del parsed.written[earlier]
-    if is_deletion:
-        return None
-    if hint.startswith("list[") and isinstance(override.value(), dict):
-        return Problem(key, f"got one mapping; allowed: a list of them, in brackets: {key}=[{text}]")
-    values = _options_in(stage, key, override.value()) if is_mapping else {key: override.value()}
-    parsed.written |= values | _file_with_settings(parsed.written, values)
-    if prefix:
-        parsed.added |= values.keys()
-    return None
+
+
+def _written_under(stage: StageInfo, key: str, parsed: Words) -> list[str]:
+    """Return the assigned keys that name `key` or a part of it, in any spelling."""
+    start = f"{canonical(stage, key)}."
+    return [written for written in parsed.written if f"{canonical(stage, written)}.".startswith(start)]
 
 
 def _with_deepspeed_file(stage: StageInfo, key: str, text: str, parsed: Words) -> str:
