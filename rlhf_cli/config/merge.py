@@ -75,7 +75,8 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
             config.merge_with(layer.values)
         _note(sources, layer)
     with _located(lambda key: ""):
-        problems = _apply(stage, config, words, layers, sources)
+        problems = _apply_deletions(stage, config, words, layers, sources)
+        problems += _apply_assignments(stage, config, words, sources)
     if stage.alias:  # for ${grpo.NAME}
         config[stage.alias] = f"${{{stage.stage}}}"
 
@@ -145,10 +146,10 @@ def _located(where: Callable[[str], str]) -> Iterator[None]:
         raise ConfigError(Problem(key, f"cannot be merged: {str(error).splitlines()[0]}{where(key)}")) from None
 
 
-def _apply(
+def _apply_deletions(
     stage: StageInfo, config: DictConfig, words: Words, layers: Sequence[Layer], sources: Sources
 ) -> list[Problem]:
-    """Delete and set what the command line names. A deleted option has the stage's default again."""
+    """Apply each ~KEY of the command line. A deleted option has the stage's default again."""
     problems = []
     for written, expected in words.deleted.items():
         key = canonical(stage, written)
@@ -166,6 +167,12 @@ def _apply(
                 defaults.merge_with(*(layer.values for layer in layers if layer.is_preset))
                 OmegaConf.update(config, key, _unresolved_value(defaults, key))
             _note(sources, Layer({key: None}))
+    return problems
+
+
+def _apply_assignments(stage: StageInfo, config: DictConfig, words: Words, sources: Sources) -> list[Problem]:
+    """Apply each KEY=VALUE of the command line. Variables come first, since other values may refer to them."""
+    problems = []
     variables = {key: value for key, value in words.written.items() if key.startswith(f"{VARS}.")}
     for written, value in (variables | words.by_stage | words.written).items():
         key = canonical(stage, written)
@@ -173,16 +180,25 @@ def _apply(
             known = [name for name in sources.by_key if name.startswith(f"{VARS}.")]
             problems.append(Problem(key, f"is in no config file; {nearest(key, known)}to add it, write +{key}=..."))
         _copy_referenced_sections(config, key)
-        if option := list_of(stage, key):
-            index = key.removeprefix(f"{option}.").partition(".")[0]
-            if _unresolved_value(config, f"{option}.{index}") is ABSENT:
-                entries = _unresolved_value(config, option)
-                has = f"it has {len(entries)}, counted from 0" if isinstance(entries, list) else "it is not a list"
-                problems.append(Problem(written, f"{option} has no entry {index}: {has}; give the list first"))
-                continue
+        if message := _missing_entry(stage, config, key):
+            problems.append(Problem(written, message))
+            continue
         OmegaConf.update(config, key, value, merge=True, force_add=True)
         _note(sources, Layer({key: value}))
     return problems
+
+
+def _missing_entry(stage: StageInfo, config: DictConfig, key: str) -> str | None:
+    """Return an error message if a key names a list entry that does not exist."""
+    option = list_of(stage, key)
+    if option is None:
+        return None
+    index = key.removeprefix(f"{option}.").partition(".")[0]
+    if _unresolved_value(config, f"{option}.{index}") is not ABSENT:
+        return None
+    entries = _unresolved_value(config, option)
+    reason = f"it has {len(entries)}, counted from 0" if isinstance(entries, list) else "it is not a list"
+    return f"{option} has no entry {index}: {reason}; give the list first"
 
 
 def _copy_referenced_sections(config: DictConfig, key: str) -> None:
