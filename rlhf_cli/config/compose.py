@@ -108,6 +108,23 @@ class Composed(NamedTuple):
         return PlannedCommand(read_chosen(self.resumed) if self.resumed else self.origin.chosen, self.resumed)
 
 
+class _Draft(NamedTuple):
+    """A config between the steps of `compose_stage`. Attributes that `Composed` also has mean the same here.
+
+    Attributes:
+        unfit: Problems with unknown keys and with invalid or unresolved values.
+    """
+
+    request: Request
+    spelling: Spelling
+    merged: Merged
+    config: Any
+    unfit: list[Problem]
+    unmet: list[Problem]
+    origin: Origin
+    notes: list[str]
+
+
 def compose_stage(
     stage_name: str,
     words: list[str],
@@ -132,71 +149,116 @@ def compose_stage(
     stage = STAGES[stage_name]
     now = now or datetime.now()
     request = read_request(stage, words)
-    written = request.words.written
-    spelling = Spelling(stage, (*(key for layer in request.own_layers for key in layer.written), *written))
+    keys_in_files = [key for layer in request.own_layers for key in layer.written]
+    spelling = Spelling(stage, (*keys_in_files, *request.words.written))
     problems = [*request.words.problems, *request.file_problems]
-    notes = list(request.notes)
     try:
-        merged = merge_with_defaults(stage, request, now)
-        config, unfit, unmet = _typed(spelling, merged, request)
-        resumed = _resumed_run(config, run_dir) if resumes else stored_run
-        parent = _continued_run(config)
-        if (source := resumed or parent) and (lists := _stored_lists(stage, config, request, source)):
-            request = request._replace(layers=[*request.layers, Layer(nested(stage.config, lists))])
-            merged = merge_with_defaults(stage, request, now)
-            config, unfit, unmet = _typed(spelling, merged, request)
-        time = now
-        if resumed and merged.uses_time:
-            time = started_at(resumed) or now
-            merged = merge_with_defaults(stage, request, time)
-            merged.values["run_dir"] = config.run_dir
-            config, unfit, unmet = _typed(spelling, merged, request)
-        origin = request.origin._replace(time=time if merged.uses_time else None)
-        unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
-        if _names_a_run(config):
-            config, _, unmet = collect(stage.config, with_reward_of_run(to_dict(config), origin.given))
-        config, unmet, sweep_notes = _with_sweep_runs(config, unmet)
-        notes += sweep_notes
-        is_set = partial(is_set_by_user, sources=merged.sources, origin=origin)
-        values, chosen, kept = _choose(config, request._replace(origin=origin), merged.sources, spelling)
-        if resumed:
-            values, kept = _resume(values, origin, resumed, spelling, is_set)
-            kept += changes_since(resumed, origin.deepspeed_file, values)
-        notes += kept
-        origin = origin._replace(chosen=read_chosen(resumed) if resumed and config.resume != "redo" else chosen)
-        if resumed or parent or chosen.replaced:
-            config, stored_unfit, unmet = collect(stage.config, values)
-            unfit += [Problem(key, f"{message} (in {resumed or parent}/config.yaml)") for key, message in stored_unfit]
+        draft = _new_draft(request, spelling, merge_with_defaults(stage, request, now), now)
+        resumed = _resumed_run(draft.config, run_dir) if resumes else stored_run
+        parent = _continued_run(draft.config)
+        source_run = resumed or parent
+        if source_run:
+            draft = _with_stored_lists(draft, source_run, now)
+        if resumed and draft.merged.uses_time:
+            draft = _at_start_time(draft, started_at(resumed) or now)
+        draft = _with_named_runs(draft)
+        draft = _with_automatic_and_stored_values(draft, resumed, source_run)
     except ConfigError as error:
         raise ConfigError(problems + error.problems) from None
 
-    problems += merged.problems
-    given = {key: as_text(value) for key, value in written.items()}
-    for key, message in spelling.applied(unfit):
-        problems.append(Problem(key, message + misplaced_value(stage.name, key, given)))
-    if request.file_problems or merged.unresolved:
+    problems += _value_problems(draft)
+    if request.file_problems or draft.merged.unresolved:
         raise ConfigError(problems)
-    problems += spelling.applied(_with_place(p, merged.sources) for p in _switched_off(stage, config, request))
-    if not (resumed or parent):
-        problems += spelling.applied(_unread_normalize(config, request))
-    wrong = {canonical(stage, problem.key) for problem in problems}
-    unmet = spelling.applied(_with_place(problem, merged.sources) for problem in unmet if problem.key not in wrong)
-    fresh = partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False)
-    values = to_dict(config)
+    problems += _as_shown(draft, _switched_off(stage, draft.config, request))
+    if not source_run:
+        problems += spelling.applied(_unread_normalize(draft.config, request))
     return Composed(
-        config,
-        values,
-        request.name,
-        problems,
-        unmet,
-        origin,
-        notes,
-        spelling,
-        fresh,
-        merged.sources,
-        resumed,
+        config=draft.config,
+        values=to_dict(draft.config),
+        recipe=request.name,
+        problems=problems,
+        unmet=_unreported_unmet(draft, problems),
+        origin=draft.origin,
+        notes=draft.notes,
+        spelling=spelling,
+        fresh=partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False),
+        sources=draft.merged.sources,
+        resumed=resumed,
         ignored=request.ignored,
     )
+
+
+def _new_draft(request: Request, spelling: Spelling, merged: Merged, time: datetime) -> _Draft:
+    """Check merged values against the schema. `time` is the value that `${now:...}` has in them."""
+    config, unfit, unmet = _typed(spelling, merged, request)
+    unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
+    origin = request.origin._replace(time=time if merged.uses_time else None)
+    return _Draft(request, spelling, merged, config, unfit, unmet, origin, request.notes)
+
+
+def _with_stored_lists(draft: _Draft, run_dir: Path, now: datetime) -> _Draft:
+    """Merge again over a stored run's lists, if the command line sets entries of them."""
+    stage = draft.spelling.stage
+    lists = _stored_lists(stage, draft.config, draft.request, run_dir)
+    if not lists:
+        return draft
+    request = draft.request._replace(layers=[*draft.request.layers, Layer(nested(stage.config, lists))])
+    return _new_draft(request, draft.spelling, merge_with_defaults(stage, request, now), now)
+
+
+def _at_start_time(draft: _Draft, started: datetime) -> _Draft:
+    """Merge again with a resumed run's start as `${now:...}`, but keep the run directory."""
+    merged = merge_with_defaults(draft.spelling.stage, draft.request, started)
+    merged.values["run_dir"] = draft.config.run_dir
+    return _new_draft(draft.request, draft.spelling, merged, started)
+
+
+def _with_named_runs(draft: _Draft) -> _Draft:
+    """Fill in the reward of `reward.run`, and the runs of the sweeps among an evaluation's policies."""
+    config = draft.config
+    unmet = draft.unmet
+    if _names_a_run(config):
+        config, _, unmet = collect(type(config), with_reward_of_run(to_dict(config), draft.origin.given))
+    config, unmet, notes = _with_sweep_runs(config, unmet)
+    return draft._replace(config=config, unmet=unmet, notes=draft.notes + notes)
+
+
+def _with_automatic_and_stored_values(draft: _Draft, resumed: Path | None, source_run: Path | None) -> _Draft:
+    """Fill in the options that the user did not set. `source_run` is the resumed run, or else a branch's parent."""
+    origin = draft.origin
+    sources = draft.merged.sources
+    values, chosen, notes = _choose(draft.config, draft.request._replace(origin=origin), sources, draft.spelling)
+    if resumed:
+        is_set = partial(is_set_by_user, sources=sources, origin=origin)
+        values, notes = _resume(values, origin, resumed, draft.spelling, is_set)
+        notes += changes_since(resumed, origin.deepspeed_file, values)
+    origin = origin._replace(chosen=read_chosen(resumed) if resumed and draft.config.resume != "redo" else chosen)
+    draft = draft._replace(origin=origin, notes=draft.notes + notes)
+    if not source_run and not chosen.replaced:
+        return draft
+    config, unfit, unmet = collect(type(draft.config), values)
+    unfit = [Problem(key, f"{message} (in {source_run}/config.yaml)") for key, message in unfit]
+    return draft._replace(config=config, unfit=draft.unfit + unfit, unmet=unmet)
+
+
+def _value_problems(draft: _Draft) -> list[Problem]:
+    """Return the problems with single values, with a hint where a value belongs to another option."""
+    problems = list(draft.merged.problems)
+    given = {key: as_text(value) for key, value in draft.request.words.written.items()}
+    for key, message in draft.spelling.applied(draft.unfit):
+        problems.append(Problem(key, message + misplaced_value(draft.spelling.stage.name, key, given)))
+    return problems
+
+
+def _unreported_unmet(draft: _Draft, reported: list[Problem]) -> list[Problem]:
+    """Return the unmet conditions of the options that have no other problem."""
+    keys = {canonical(draft.spelling.stage, problem.key) for problem in reported}
+    return _as_shown(draft, [problem for problem in draft.unmet if problem.key not in keys])
+
+
+def _as_shown(draft: _Draft, problems: list[Problem]) -> list[Problem]:
+    """Return problems in the user's spelling, with their files and lines."""
+    return draft.spelling.applied(_with_place(problem, draft.merged.sources) for problem in problems)
 
 
 def _choose(
