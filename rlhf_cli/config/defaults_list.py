@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from hydra._internal.defaults_list import Overrides, _create_defaults_list
 from hydra.core.override_parser.types import Override
@@ -108,7 +108,7 @@ def _expand(
     typed: Sequence[Override],
     is_frozen: bool,
 ) -> DefaultsList:
-    """The stage's groups that no file lists, then the user's files, then the presets of the command line."""
+    """List the stage's groups that no file lists, then the user's files, then the presets of the command line."""
     overrides = Overrides(search, list(typed))
     typed_choices = dict(overrides.override_choices)
 
@@ -125,32 +125,50 @@ def _expand(
     own = expand(root)
     listed = dict(overrides.known_choices)
     unlisted = {group: option for group, option in (default_choices(stage) | presets).items() if group not in listed}
-    for group in unlisted.keys() - overrides.override_choices.keys():  # not named, so no file of the user's hides it
-        name = f"{group}/{unlisted[group]}"
-        if name not in search.files:
-            search.read(name, search.directories[-1] / f"{name}.yaml")
+    _read_default_presets(search, unlisted, overrides)
     last = expand_groups({group: unlisted[group] for group in typed_choices if group in unlisted})
-    used = unlisted.keys() & {*overrides.override_choices, *overrides.deletions} if is_frozen else unlisted
-    first = expand_groups({g: o for g, o in unlisted.items() if g in used and g not in overrides.known_choices})
-    moved = [entry for entry in own if entry.group in typed_choices and entry.file.is_shipped]
-    middle = [entry for entry in own if entry not in moved]
+    first = expand_groups(_remaining_groups(unlisted, overrides, is_frozen))
+    typed_presets = [entry for entry in own if entry.group in typed_choices and entry.file.is_shipped]
+    middle = [entry for entry in own if entry not in typed_presets]
     entries = [*middle, *first] if is_frozen else [*first, *middle]
 
     unknown_groups = _unknown_groups(stage, search, own, overrides)
     overrides.ensure_overrides_used()
     overrides.ensure_deletions_used()
     deleted = dict.fromkeys(overrides.deletions)
-    in_recipes = [entry for file in search.files.values() if file.is_recipe for entry in file.defaults]
-    by_recipes = [(group.lstrip("/"), option) for entry in in_recipes for group, option in entry.items()]
-    named = {group: option for group, option in listed.items() if (group, option) not in by_recipes}
+    named = _without_recipe_choices(search, listed)
     if not search.files[root].is_shipped:
         named = presets | named
     return DefaultsList(
-        [entry for entry in [*entries, *moved, *last] if entry.file.text],
+        [entry for entry in [*entries, *typed_presets, *last] if entry.file.text],
         _as_text(overrides.known_choices | deleted),
         _as_text(named | overrides.override_choices | deleted),
         unknown_groups,
     )
+
+
+def _read_default_presets(search: SearchPath, choices: dict[str, str], overrides: Overrides) -> None:
+    """Read the shipped file of each choice that no override names, so that a user's file cannot hide it."""
+    for group in choices.keys() - overrides.override_choices.keys():
+        name = f"{group}/{choices[group]}"
+        if name not in search.files:
+            search.read(name, search.directories[-1] / f"{name}.yaml")
+
+
+def _remaining_groups(choices: dict[str, str], overrides: Overrides, is_frozen: bool) -> dict[str, str]:
+    """Return the choices that are still to be expanded. A run's complete config needs only the changed groups."""
+    remaining = {group: option for group, option in choices.items() if group not in overrides.known_choices}
+    if not is_frozen:
+        return remaining
+    changed = {*overrides.override_choices, *overrides.deletions}
+    return {group: option for group, option in remaining.items() if group in changed}
+
+
+def _without_recipe_choices(search: SearchPath, choices: dict[str, Any]) -> dict[str, Any]:
+    """Drop the choices that a shipped recipe's defaults list makes."""
+    entries = [entry for file in search.files.values() if file.is_recipe for entry in file.defaults]
+    by_recipes = [(group.lstrip("/"), option) for entry in entries for group, option in entry.items()]
+    return {group: option for group, option in choices.items() if (group, option) not in by_recipes}
 
 
 def _as_text(choices: dict[str, object]) -> dict[str, str]:
