@@ -19,7 +19,8 @@ from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
 from rlhf_cli.chain.stand_ins import write_stand_in
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
-from rlhf_cli.config.checks import is_within, request_warnings
+from rlhf_cli.config.checks import is_within
+from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.request import owners_in
 from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
 from rlhf_cli.launch import job

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from importlib.util import find_spec
 from operator import attrgetter
 from pathlib import Path
@@ -29,7 +29,6 @@ from rlhf_cli.run.steps import checkpoints_of
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 from rlhf_cli.schema.reward import RlRewardConfig
-from rlhf_cli.schema.source_options import ignored_options
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
@@ -84,8 +83,8 @@ def check_request(
     """
     problems = Problems(pending)
     options = dict(schema.flatten(schema.to_dict(config)))
-    reward = _section(config, schema.RewardConfig)
-    environment = _section(config, schema.EnvironmentConfig)
+    reward = section_of(config, schema.RewardConfig)
+    environment = section_of(config, schema.EnvironmentConfig)
     for key in DATA_KEYS:
         for path in paths_of(options.get(key)):
             if is_within(path, pending):
@@ -134,37 +133,6 @@ def check_request(
     return problems
 
 
-def request_warnings(config: schema.StageConfig, given: dict[str, Any] | None = None) -> Iterator[Problem]:
-    """What a valid request sets or names, but the run will not use. `given` has the values that the user wrote."""
-    if isinstance(config, schema.ExportConfig):
-        found = Problems().ask("", artifacts.find, config.model.path)
-        if found and found.head:
-            yield Problem("model.path", f"{found.named} is exported as a policy, without its head {found.head.name}")
-    for policy, paths in _evaluated_checkpoints(config).items():
-        if not paths:
-            advice = "name the directory of a run with e.g. train.save_every=10 train.keep_checkpoints=8"
-            yield Problem("evaluate.checkpoints", f"{policy} has no checkpoint besides its model's step; {advice}")
-    reward = _section(config, schema.RewardConfig)
-    if reward is None:
-        return
-    written = (given or {}).get("reward")
-    sources = written.get("sources") if isinstance(written, dict) else None
-    for key, message in (*reward.ignored(), *ignored_options(reward.sources, sources)):
-        if not (key == "batch_size" and config.BATCHES_ALL_REWARDS):
-            yield Problem(f"reward.{key}", message)
-    is_rl = isinstance(config, schema.RlConfig)
-    shares_base = isinstance(config, schema.RlConfig) and config.models.shares_base
-    for number, source in enumerate(reward.sources):
-        key = f"reward.sources[{number}]"
-        if source.tokenizer and is_rl:
-            yield Problem(f"{key}.tokenizer", "has no effect in training, which passes the policy's tokens")
-        found = Problems().ask(key, artifacts.find, source.path) if source.is_model else None
-        if found and found.is_local and source.revision:
-            yield Problem(f"{key}.revision", f"has no effect, since {source.path} is a directory and not a Hub id")
-        if found and found.is_adapter and shares_base and source.dtype != "auto":
-            yield Problem(f"{key}.dtype", "has no effect on an adapter on the shared base, which has model.dtype")
-
-
 def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
     """The same for a talk with policies at these places."""
     problems = Problems()
@@ -178,7 +146,7 @@ def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
     return problems
 
 
-def _section(config: schema.StageConfig, kind: type[Section]) -> Section | None:
+def section_of(config: schema.StageConfig, kind: type[Section]) -> Section | None:
     """The config's top-level section of this type, if it has one."""
     return next((section for section in vars(config).values() if isinstance(section, kind)), None)
 
@@ -215,7 +183,7 @@ def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.
 
 def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool) -> None:
     """What a CPU cannot do, and whether vLLM is there."""
-    model = _section(config, schema.ModelLoadingConfig)
+    model = section_of(config, schema.ModelLoadingConfig)
     if model is not None and not has_gpu:
         kernel = model.attn_implementation
         if model.quantization == "nf4":
@@ -224,7 +192,7 @@ def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool
             problems.add("model.dtype", "fp16 needs a GPU and none is visible; use fp32 or bf16")
         if kernel.startswith("flash"):
             problems.add("model.attn_implementation", f"{kernel} needs a GPU and none is visible; use sdpa")
-    generation = _section(config, schema.WritingConfig)
+    generation = section_of(config, schema.WritingConfig)
     if generation is not None:
         vllm = generation.vllm
         if generation.engine == "vllm" and not vllm.python_path.is_file():
@@ -330,22 +298,22 @@ def _check_scores(
 
 def _check_frozen_policies(problems: Problems, config: schema.StageConfig, weights_needed: bool) -> None:
     """Check that each policy can be read and, if it generates, that its context is long enough."""
-    prompts = _section(config, schema.PromptSourceConfig)
-    generation = _section(config, schema.WritingConfig)
+    prompts = section_of(config, schema.PromptSourceConfig)
+    generation = section_of(config, schema.WritingConfig)
     for key, path in config.frozen_policies.items():
         policy = problems.ask(key, artifacts.find_readable, path, "policy", weights=weights_needed)
         if policy is not None and prompts is not None and generation is not None:
             _check_lengths(problems, prompts, generation, policy)
-    for paths in _evaluated_checkpoints(config).values():
+    for paths in evaluated_checkpoints(config).values():
         try:
             prepare_checkpoints(paths, read_stored)
         except ModelError as error:
             problems.add("evaluate.checkpoints", str(error))
 
 
-def _evaluated_checkpoints(config: schema.StageConfig) -> dict[str, list[str]]:
+def evaluated_checkpoints(config: schema.StageConfig) -> dict[str, list[str]]:
     """The checkpoints that evaluate.checkpoints adds, for each training run to which it applies."""
-    settings = _section(config, EvaluationConfig)
+    settings = section_of(config, EvaluationConfig)
     policies = settings.policies[1:] if settings and settings.checkpoints else []
     return {policy: paths for policy in policies if (paths := checkpoints_of(policy)) is not None}
 

@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 
 from rlhf_cli import notices
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
-from rlhf_cli.config.checks import check_request, request_warnings
+from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import Origin, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
+from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.redo import aside_path, restore_version, restoring, restoring_extension, set_aside
 from rlhf_cli.config.run_dir import OutdatedRun, RunStatus, acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen

@@ -8,8 +8,8 @@ import pytest
 import torch
 import yaml
 
-from rlhf_cli.config.checks import request_warnings
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.data.rows import Message
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import open_rewards

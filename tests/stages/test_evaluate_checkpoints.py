@@ -11,8 +11,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from rlhf_cli.config.checks import check_request, request_warnings
+from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.run_dir import OutdatedRun, run_status
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
