@@ -77,26 +77,17 @@ def is_within(path: str, directories: Sequence[Path]) -> bool:
 def check_request(
     config: schema.StageConfig, world_size: int, has_gpu: bool, weights_needed: bool, pending: Sequence[Path] = ()
 ) -> Problems:
-    """Everything that can be known to be wrong before a process starts.
+    """Return every problem that can be detected before a process starts.
 
-    weights_needed: False for a dry run, which needs a model's config only. pending: see `Problems`.
+    Args:
+        weights_needed: False for a dry run, which needs only a model's config.
+        pending: See `Problems`.
     """
     problems = Problems(pending)
     options = dict(schema.flatten(schema.to_dict(config)))
     reward = section_of(config, schema.RewardConfig)
     environment = section_of(config, schema.EnvironmentConfig)
-    for key in DATA_KEYS:
-        for path in paths_of(options.get(key)):
-            if is_within(path, pending):
-                continue
-            if config.READS_SAMPLES and (Path(path) / MANIFEST).is_file():
-                continue  # it takes samples of runs that have made no rows
-            try:
-                open_source(schema.SourceConfig(), path, key=key, split="")
-            except SourceError as error:
-                problems.append(error.problem)
-            except RlhfError as error:
-                problems.add(key, str(error))
+    _check_data(problems, config, options)
     if isinstance(config, schema.SupervisedConfig | schema.RlConfig):
         _check_batches(problems, config, world_size)
     if isinstance(config, schema.SupervisedConfig):
@@ -104,17 +95,11 @@ def check_request(
     if isinstance(config, schema.RlConfig):
         _check_rl(problems, config, weights_needed)
     if isinstance(config, schema.TrainingStageConfig):
-        for tracker in ("wandb", "mlflow", "trackio"):
-            if getattr(config.logging, tracker) and find_spec(tracker) is None:
-                problems.add(f"logging.{tracker}", f"needs a package that is not installed: {install_hint(tracker)}")
+        _check_trackers(problems, config.logging)
     elif reward is not None:
         _check_rewards(problems, reward)
-    for key, field in schema.known_keys(type(config)).items():
-        if field.name == "headers_env":
-            _check_headers(problems, key.removesuffix(".headers_env"), attrgetter(key)(config))
-    for key, value in schema.STAGES[config.stage].custom_functions(options).items():
-        if function := schema.split_function(value):
-            _check_python_file(problems, key, function.file)
+    _check_header_options(problems, config)
+    _check_custom_functions(problems, config, options)
     _check_frozen_policies(problems, config, weights_needed)
     if isinstance(config, schema.MergeLoraConfig):
         _check_merge(problems, config.merge)
@@ -126,10 +111,7 @@ def check_request(
         _check_environment_reward(problems, reward, environment)
     if weights_needed:
         _check_machine(problems, config, has_gpu)
-    if config.EXTRA is not None:
-        extra, modules = config.EXTRA
-        if not all(map(find_spec, modules)):
-            problems.add("", f"`rlhf {config.stage}` needs packages that are not installed: {install_hint(extra)}")
+    _check_extra(problems, config)
     return problems
 
 
@@ -149,6 +131,48 @@ def check_chat(config: schema.ChatConfig, policies: Sequence[str]) -> Problems:
 def section_of(config: schema.StageConfig, kind: type[Section]) -> Section | None:
     """The config's top-level section of this type, if it has one."""
     return next((section for section in vars(config).values() if isinstance(section, kind)), None)
+
+
+def _check_data(problems: Problems, config: schema.StageConfig, options: dict[str, Any]) -> None:
+    for key in DATA_KEYS:
+        for path in paths_of(options.get(key)):
+            if is_within(path, problems.pending):
+                continue
+            if config.READS_SAMPLES and (Path(path) / MANIFEST).is_file():
+                continue  # it takes samples of runs that have made no rows
+            try:
+                open_source(schema.SourceConfig(), path, key=key, split="")
+            except SourceError as error:
+                problems.append(error.problem)
+            except RlhfError as error:
+                problems.add(key, str(error))
+
+
+def _check_trackers(problems: Problems, logging: schema.LoggingConfig) -> None:
+    for tracker in ("wandb", "mlflow", "trackio"):
+        if getattr(logging, tracker) and find_spec(tracker) is None:
+            problems.add(f"logging.{tracker}", f"needs a package that is not installed: {install_hint(tracker)}")
+
+
+def _check_header_options(problems: Problems, config: schema.StageConfig) -> None:
+    for key, field in schema.known_keys(type(config)).items():
+        if field.name == "headers_env":
+            _check_headers(problems, key.removesuffix(".headers_env"), attrgetter(key)(config))
+
+
+def _check_custom_functions(problems: Problems, config: schema.StageConfig, options: dict[str, Any]) -> None:
+    for key, value in schema.STAGES[config.stage].custom_functions(options).items():
+        if function := schema.split_function(value):
+            _check_python_file(problems, key, function.file)
+
+
+def _check_extra(problems: Problems, config: schema.StageConfig) -> None:
+    """Check that the stage's optional packages are installed."""
+    if config.EXTRA is None:
+        return
+    extra, modules = config.EXTRA
+    if not all(map(find_spec, modules)):
+        problems.add("", f"`rlhf {config.stage}` needs packages that are not installed: {install_hint(extra)}")
 
 
 def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.RlConfig, world_size: int) -> None:
