@@ -110,45 +110,57 @@ def _own_flag(command: str, argument: Argument) -> str | None:
 
 
 def explain(command: str, words: list[str], known_flags: list[str]) -> list[str]:
-    """The lines of the error for a command with unknown flags.
+    """Return the lines of the error for a command with unknown flags.
 
     Args:
         command: A stage or "chat".
         words: Its arguments, without the flags that it knows.
         known_flags: Those flags.
     """
-    parsed = parse(command, words)
-    given = dict(parsed)
+    answers, own = _translate(command, parse(command, words))
+    answers = _without_contradictions(answers)
+    return [
+        f"error: `rlhf {command}` takes options as key=value, not as flags; nothing was started",
+        *_table(answers),
+        *_whole_command(command, answers, [*known_flags, *own]),
+        *_alias_note(command, answers),
+    ]
+
+
+def _translate(command: str, arguments: list[Argument]) -> tuple[dict[str, Advice], list[str]]:
+    """Return advice for each argument that must change, and the arguments to copy into the corrected command."""
+    is_chat = command == "chat"
+    given = dict(arguments)
     has_adapter = any(normalized(name) in ADAPTER_NAMES for name in given)
     answers: dict[str, Advice] = {}
     own: list[str] = []
-    for argument in parsed:
+    for argument in arguments:
         name, value = argument
         if flag := _own_flag(command, argument):
             answers[name] = Advice(note=f"did you mean {flag}?")
             own.append(flag)
-        elif command == "chat" and not is_flag(name) and value is None:
+        elif is_chat and not is_flag(name) and value is None:
             own.append(name)
-        elif command == "chat" and normalized(name) in BASE_NAMES and has_adapter:
+        elif is_chat and normalized(name) in BASE_NAMES and has_adapter:
             answers[name] = unneeded("the adapter names its base model")
-        elif command == "chat" and normalized(name) in MODEL_NAMES.split() and value:
+        elif is_chat and normalized(name) in MODEL_NAMES.split() and value:
             answers[name] = Advice(note="name the model without a key")
             own[:0] = as_list(value)
         elif not is_flag(name) and value is not None and _is_accepted(command, name.lstrip("+"), value):
             own.append(f"{name}={value}")
         else:
             answers[name] = spelled(command, _advice(command, argument, given), given, name_both=False)
-    answers = _without_contradictions(answers)
-    lines = [
-        f"error: `rlhf {command}` takes options as key=value, not as flags; nothing was started",
-        *_table(answers),
-        *_whole_command(command, answers, [*known_flags, *own]),
-    ]
-    if command in STAGES and (alias := STAGES[command].alias):
-        section = STAGES[command].stage
-        if any(key.startswith(f"{section}.") for advice in answers.values() for key in advice.settings):
-            lines.append(f"`rlhf {command}` takes {section}.* also as {alias}.*")
-    return lines
+    return answers, own
+
+
+def _alias_note(command: str, answers: dict[str, Advice]) -> list[str]:
+    """Return a line about the alias of the stage's section, if the advice names one of its options."""
+    stage = STAGES.get(command)
+    if stage is None or not stage.alias:
+        return []
+    if any(key.startswith(f"{stage.stage}.") for advice in answers.values() for key in advice.settings):
+        return [f"`rlhf {command}` takes {stage.stage}.* also as {stage.alias}.*"]
+    return []
 
 
 def _without_contradictions(answers: dict[str, Advice]) -> dict[str, Advice]:
