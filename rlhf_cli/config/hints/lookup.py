@@ -106,7 +106,7 @@ def _is_switched_off(needs: Mapping[str, str], request: Request) -> bool:
 
 
 def _exact(request: Request) -> Advice | None:
-    """By a name that we know: ours in another place, or that of another tool."""
+    """Return advice for a known name: an option of ours in another place, or an option of another tool."""
     command = request.command
     key = request.name
     if key == "resume" and request.value not in ("auto", "never"):
@@ -116,19 +116,31 @@ def _exact(request: Request) -> Advice | None:
     if entry := re.match(r"([\w.]+?)(\.\d+\b|\[\d+\])", key):  # in a file, or not a list
         whole = command.first(entry[1])
         return Advice({whole: UNKNOWN}, "only a list on the command line takes an index") if whole else None
-    siblings = [option for option in command.options if "." in key and _section(option) == _section(key)]
-    is_known = _is_ours(key) or key in _all_names()
-    if not is_known and (close := [option for option in siblings if is_typo(_leaf(key), _leaf(option))]):
-        return _typo(request, close[0])  # optim.beta is optim.betas, not TRL's beta
+    if sibling := _misspelled_sibling(command, key):
+        return _typo(request, sibling)  # optim.beta is optim.betas, not TRL's beta
     for name in _readings(key):
         is_leaf = name == _leaf(key) != key
-        if is_leaf and (key.count(".") > 1 or _section(key) not in _sections()) and name in GENERIC.split():
-            continue
-        if is_leaf and (_is_rejected(command, key) or ".ptx." in key or key.startswith("critic.")):
+        if is_leaf and _needs_its_section(command, key):
             continue
         if advice := _by_name(request._replace(name=name), is_leaf, key):
             return advice
     return None
+
+
+def _misspelled_sibling(command: Command, key: str) -> str | None:
+    """Return the option in the key's section that the key misspells. A known name is never a typo."""
+    if "." not in key or _is_ours(key) or key in _all_names():
+        return None
+    siblings = (option for option in command.options if _section(option) == _section(key))
+    return next((option for option in siblings if is_typo(_leaf(key), _leaf(option))), None)
+
+
+def _needs_its_section(command: Command, key: str) -> bool:
+    """Return whether the last part of a dotted key, on its own, would suggest an unrelated option."""
+    is_in_top_section = key.count(".") == 1 and _section(key) in _sections()
+    if _leaf(key) in GENERIC.split() and not is_in_top_section:
+        return True
+    return _is_rejected(command, key) or ".ptx." in key or key.startswith("critic.")
 
 
 def _by_name(request: Request, is_leaf: bool, key: str) -> Advice | None:
