@@ -100,29 +100,46 @@ class Imports:
         return any(found)
 
     def _follow_in(self, parts: list[str], folders: list[Path]) -> bool:
-        found = None
+        """Follow a dotted name through these folders. Returns whether they hold its top-level name."""
+        file = None
         for depth, part in enumerate(parts):
-            package = ".".join(parts[:depth])
-            if part == STAR and not (found and os.access(found, os.R_OK) and b"__all__" in found.read_bytes()):
+            if part == STAR and not _mentions_all(file):
                 break
             if part.endswith("*"):
-                stems = {path.stem for folder in folders for path in folder.glob(part.replace(STAR, "*"))}
-                for stem in sorted(stem for stem in stems if "." not in stem):
-                    self._follow(f"{package}.{stem}".replace("*", ""))
+                self._follow_matches(".".join(parts[:depth]), part, folders)
                 break
-            found, folders = _find(part, folders)
-            if found is None and not folders:
+            file, folders = _find(part, folders)
+            if file is None and not folders:
                 return depth > 0
-            if depth == 0 and found and _is_library(found.parents[len(folders)]):
+            if depth == 0 and file and _is_library(file.parents[len(folders)]):
                 break
             folders = [folder for folder in folders if not _is_library(folder.parent)]  # parts of a namespace package
-            key = "/".join([*parts[:depth], *([part] if folders else []), found.name]) if found else ""
-            while found and key in self.files and not found.samefile(self.files[key]):
-                key += "'"  # another module of this name, which may hide the first
-            if found and key not in self.files:
-                self.files[key] = found
-                self._scan(found, ".".join(parts[: depth + 1]) if folders else package)
+            if file:
+                package = parts[: depth + 1] if folders else parts[:depth]
+                self._add(file, package)
         return True
+
+    def _follow_matches(self, package: str, pattern: str, folders: list[Path]) -> None:
+        """Follow each module of a package whose name matches a pattern."""
+        stems = {path.stem for folder in folders for path in folder.glob(pattern.replace(STAR, "*"))}
+        for stem in sorted(stems):
+            if "." not in stem:
+                self._follow(f"{package}.{stem}".replace("*", ""))
+
+    def _add(self, file: Path, package: list[str]) -> None:
+        """Record a file of a package and follow its imports, unless it is recorded already."""
+        key = "/".join([*package, file.name])
+        while key in self.files:
+            if file.samefile(self.files[key]):
+                return
+            key += "'"  # another module of this name, which may hide the first
+        self.files[key] = file
+        self._scan(file, ".".join(package))
+
+
+def _mentions_all(file: Path | None) -> bool:
+    """Return whether a module may define `__all__`."""
+    return file is not None and os.access(file, os.R_OK) and b"__all__" in file.read_bytes()
 
 
 @cache
