@@ -42,9 +42,13 @@ class Layout(NamedTuple):
 
 
 def layout(launch: LaunchConfig | None) -> Layout:
-    """What launch.* means here: a hostfile, the same command on several nodes, a Slurm allocation, or this machine.
+    """Place the ranks on a hostfile's nodes, a Slurm allocation, or the nodes that run this command.
 
-    launch: None for a stage that is one process, on the first node. Raises ConfigError for what is impossible here.
+    Args:
+        launch: None for a stage that is one process, on the first node.
+
+    Raises:
+        ConfigError: The options do not fit the hostfile or the environment.
     """
     tasks = _copies_started_by_srun()
     if tasks > 1 and (launch is None or launch.nodes == "auto"):
@@ -53,23 +57,35 @@ def layout(launch: LaunchConfig | None) -> Layout:
     if launch is None:
         nodes, node = _same_command(LaunchConfig())
         return Layout("local", [1] + [0] * (nodes - 1), node=node)
-    how = {"elastic": "local", "deepspeed": "ssh"}.get(launch.launcher, launch.launcher)
     address = "" if launch.master_addr == "auto" else launch.master_addr
     port = 0 if launch.master_port == "auto" else launch.master_port
-    if how == "ssh" or launch.hostfile:
-        slots, count = _read_hostfile(Path(str(launch.hostfile)).expanduser()), launch.num_processes
-        small = [f"{host} slots={number}" for host, number in slots.items() if count != "auto" and number < count]
-        if small:
-            wrong = f"{count} ranks per node, but {launch.hostfile} has {', '.join(small)}"
-            raise _problem("num_processes", wrong)
-        ranks = list(slots.values()) if count == "auto" else [count] * len(slots)
-        return Layout("ssh", ranks, list(slots), 0, address, port)
-    if how == "slurm" or (how == "auto" and launch.nodes == "auto" and _allocated_nodes() > 1):
-        return Layout("slurm", [_slurm_ranks(launch)] * _allocated_nodes(), [], 0, address, port)
+    if launch.launcher in ("ssh", "deepspeed") or launch.hostfile:
+        ranks = _ranks_by_host(launch)
+        return Layout("ssh", list(ranks.values()), hosts=list(ranks), master_addr=address, master_port=port)
+    if _uses_slurm(launch):
+        return Layout("slurm", [_slurm_ranks(launch)] * _allocated_nodes(), master_addr=address, master_port=port)
     nodes, node = _same_command(launch)
     if nodes > 1:
-        address, port = address or _variable(MASTER_ADDR), port or int(_variable(MASTER_PORT) or 0)
-    return Layout("local", [num_processes(launch)] * nodes, [], node, address, port)
+        address = address or _variable(MASTER_ADDR)
+        port = port or int(_variable(MASTER_PORT) or 0)
+    return Layout("local", [num_processes(launch)] * nodes, node=node, master_addr=address, master_port=port)
+
+
+def _ranks_by_host(launch: LaunchConfig) -> dict[str, int]:
+    """Return the number of ranks on each node of the hostfile. Raises ConfigError if a node has too few slots."""
+    slots = _read_hostfile(Path(str(launch.hostfile)).expanduser())
+    num_ranks = launch.num_processes
+    if num_ranks == "auto":
+        return slots
+    if too_small := [f"{host} slots={number}" for host, number in slots.items() if number < num_ranks]:
+        raise _problem("num_processes", f"{num_ranks} ranks per node, but {launch.hostfile} has {', '.join(too_small)}")
+    return dict.fromkeys(slots, num_ranks)
+
+
+def _uses_slurm(launch: LaunchConfig) -> bool:
+    if launch.launcher == "auto":
+        return launch.nodes == "auto" and _allocated_nodes() > 1
+    return launch.launcher == "slurm"
 
 
 def _copies_started_by_srun() -> int:
