@@ -7,6 +7,7 @@ import datetime
 import gzip
 import io
 import json
+import os
 import re
 import tracemalloc
 import zipfile
@@ -291,6 +292,17 @@ def test_a_duplicate_key_names_both_lines(tmp_path):
         "a": {"x": 1},
         "b": {"x": 2},
     }
+
+
+def test_cached_yaml_is_neither_shared_nor_stale(tmp_path):
+    path = write(tmp_path / "a.yaml", "optim: {betas: [1]}")
+    read_yaml(path)["optim"]["betas"].append(2)
+    assert read_yaml(path) == {"optim": {"betas": [1]}}
+
+    before = path.stat()
+    write(path, "optim: {betas: [3]}")
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))  # only the content differs
+    assert read_yaml(path) == {"optim": {"betas": [3]}}
 
 
 def test_dotted_keys_are_nested_and_empty_sections_removed():
