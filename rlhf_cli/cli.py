@@ -29,6 +29,7 @@ from rlhf_cli.notices import notify
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
 from rlhf_cli.stage_prefix import naming_stages
+from rlhf_cli.wrapping import print_help
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
     flag: flag for flag in ("--help", "--dry-run", "--multirun", "--resolve")
@@ -103,20 +104,19 @@ def _dispatch(argv: list[str]) -> int:
     if command in ("help", *HELP_FLAGS) and words and words[0] in (*STAGES, *USAGE, *TOOLS, "chain"):
         return _dispatch([words[0], "--help", *words[1:]])
     if command in ("help", *HELP_FLAGS, *HELP_ALL_FLAGS):
-        text = help.overview()
+        print_help(help.overview())
     elif command == "--version":
-        text = f"rlhf {__version__}"
+        print(f"rlhf {__version__}")
     elif command == "completion":
-        text = help.BASH_COMPLETION
+        print(help.BASH_COMPLETION)
     elif command == "__complete":
-        text = "\n".join(help.completions(words))
+        print("\n".join(help.completions(words)))
     elif command in (*STAGES, *USAGE) and HELP_ALL_FLAGS & {*words}:
-        text = help.command_help(command, help.ALL)
+        print_help(help.command_help(command, help.ALL))
     elif command in (*STAGES, *USAGE) and any(word.partition("=")[0] in HELP_FLAGS for word in words):
-        text = help.command_help(command, _help_topic(words))
+        print_help(help.command_help(command, _help_topic(words)))
     else:
         return _run(command, words)
-    print(text)
     return EXIT_DONE
 
 
@@ -165,7 +165,7 @@ def _chain(words: list[str]) -> int:
     from rlhf_cli.chain import command
 
     if any(word.partition("=")[0] in HELP_FLAGS | HELP_ALL_FLAGS for word in words):
-        print(command.HELP)
+        print_help(command.HELP)
         return EXIT_DONE
     stages, arguments = command.split_stages(words)
     flags, overrides = _split_flags(arguments)

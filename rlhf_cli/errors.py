@@ -19,6 +19,7 @@ from concurrent.futures import TimeoutError as FutureTimeout
 from typing import NamedTuple, TypeVar
 
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.wrapping import terminal_width, wrap
 
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST = 0, 1, 2
 TRACEBACK_VARIABLE = "RLHF_TRACEBACK"
@@ -186,7 +187,7 @@ def message(text: str, longest: int = LONGEST) -> str:
 def tell(text: str, longest: int = LONGEST) -> None:
     """A message of the command line to the user: on standard error, so that standard output stays usable."""
     # In a terminal over the progress bar that a broken rank had no time to take away.
-    line = "\r\x1b[K" * sys.stderr.isatty() + message(text, longest) + "\n"
+    line = "\r\x1b[K" * sys.stderr.isatty() + wrap(message(text, longest), terminal_width(sys.stderr)) + "\n"
     print(line, end="", file=sys.stderr, flush=True)  # one write, since rank 0 shares the terminal
 
 

@@ -19,6 +19,7 @@ from rlhf_cli.browse.view import HELD_OUT, TRAINING
 from rlhf_cli.errors import EXIT_DONE, ConfigError, DataError, Problem, message, tell
 from rlhf_cli.report.runs import find_runs, read_runs
 from rlhf_cli.serving import read_keys
+from rlhf_cli.wrapping import print_help, print_wrapped
 
 DEFAULT_PORT = 8642
 SECRET_FOLDER = Path("~/.cache/rlhf/browse")
@@ -42,7 +43,7 @@ exit codes: 0 stopped with Ctrl-C, 2 invalid arguments or not an RL run"""
 def main(words: list[str]) -> int:
     """Serve the page until Ctrl-C."""
     if {"--help", "-h"} & {*words}:
-        print(HELP)
+        print_help(HELP)
         return EXIT_DONE
     run_dir, port = _read_arguments(words)
     num_files = len(training_files(run_dir)) + len(evaluation_files(run_dir))
@@ -54,7 +55,7 @@ def main(words: list[str]) -> int:
         index.update()
         counts = f"{index.num_responses(TRAINING):,} training and {index.num_responses(HELD_OUT):,} held-out responses"
         with suppress(KeyboardInterrupt):
-            print(message(f"{counts}. Open this address; Ctrl-C stops the server.\n{server.url}"), flush=True)
+            print_wrapped(message(f"{counts}. Open this address; Ctrl-C stops the server.\n{server.url}"))
             server.serve_forever()
     return EXIT_DONE
 

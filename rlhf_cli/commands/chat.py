@@ -51,6 +51,7 @@ from rlhf_cli.runtime.process import LogFormatter, StopRequested
 from rlhf_cli.schema import ChatConfig, ReadModelConfig
 from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.schema.reward import unique_names
+from rlhf_cli.wrapping import print_wrapped
 
 COMMANDS = """\
 /again         sample another response to the last question
@@ -267,7 +268,7 @@ class Talk:
                 self.system = line.removeprefix("/system").strip() or None
                 tell("system message removed" if self.system is None else f"system message: {self.system}")
             case "/help":
-                print(COMMANDS)
+                print_wrapped(COMMANDS)
             case "/exit":
                 return False
             case unknown:

@@ -13,6 +13,7 @@ from rlhf_cli.report.runs import find_runs
 from rlhf_cli.store.cleaning import Cleaner, Verdict, shown
 from rlhf_cli.store.layout import CHECKPOINTS, REPLACED
 from rlhf_cli.store.versions import current_place
+from rlhf_cli.wrapping import print_wrapped
 
 DESCRIPTION = """List the checkpoints of finished runs, and the weights of set-aside runs whose replacement is finished.
 Results, unfinished runs, the bases of adapters, checkpoints that were used as models, weights that a nearby run has
@@ -43,21 +44,21 @@ def main(words: list[str]) -> int:
     for run in dict.fromkeys([*found, *replaced]):
         if run != run.resolve() or not any(map(run.is_relative_to, roots)) or (run / ".lock").is_symlink():
             if run in found:
-                print(message(f"{shown(run)}: kept: {LINKED_LOCK if (run / '.lock').is_symlink() else LINKED}"))
+                print_wrapped(message(f"{shown(run)}: kept: {LINKED_LOCK if (run / '.lock').is_symlink() else LINKED}"))
             continue
         try:
             for verdict in cleaner.clean(run):
                 _report(verdict, sizes)
         except RlhfError as error:  # it is in use, or corrupt
-            print(message(f"{shown(run)}: kept: {error}"))
+            print_wrapped(message(f"{shown(run)}: kept: {error}"))
         except OSError as error:
-            print(message(f"{shown(run)}: cannot be cleaned: {error}"))
+            print_wrapped(message(f"{shown(run)}: cannot be cleaned: {error}"))
             exit_code = EXIT_FAILED
     for kind, size in sizes.items():
-        print(f"\n{kind}: {format_size(size)}. {LOST[kind]}")
+        print_wrapped(f"\n{kind}: {format_size(size)}. {LOST[kind]}")
     total = format_size(sum(sizes.values()))
     summary = f"\ndeleted {total}" if arguments.delete else f"\nadd --delete to free {total}; nothing was deleted"
-    print(summary if sizes else "nothing to delete")
+    print_wrapped(summary if sizes else "nothing to delete")
     return exit_code
 
 
@@ -79,7 +80,7 @@ def _set_aside_in(folders: set[Path]) -> list[Path]:
 def _report(verdict: Verdict, sizes: Counter[str]) -> None:
     """Print a verdict, and add its bytes to those of its kind."""
     if verdict.kept_because:
-        print(message(f"{shown(verdict.folder)}: kept: {verdict.kept_because}"))
+        print_wrapped(message(f"{shown(verdict.folder)}: kept: {verdict.kept_because}"))
         return
     sizes["checkpoints" if verdict.folder.parent.name == CHECKPOINTS else "replaced weights"] += verdict.num_bytes
-    print(message(f"{shown(verdict.folder)}: {format_size(verdict.num_bytes)}"))
+    print_wrapped(message(f"{shown(verdict.folder)}: {format_size(verdict.num_bytes)}"))

@@ -6,8 +6,7 @@ import dataclasses
 import json
 import re
 import shutil
-import textwrap
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from rlhf_cli import __version__
@@ -18,6 +17,7 @@ from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, ChatConfig, StageInfo, known_keys
 from rlhf_cli.schema.options import describe_type, fixed_choices, item_class
+from rlhf_cli.wrapping import wrap_line
 
 ALL = "all"  # the topic of --help-all
 EXIT_CODES = (
@@ -178,15 +178,16 @@ def _stage_option_lines(
     stage: StageInfo, fields: Mapping[str, dataclasses.Field[Any]], with_entries: bool = True
 ) -> list[str]:
     """`option_lines` with the stage's defaults, and its own names for options: grpo.* in `rlhf grpo`."""
-    text = "\n".join(option_lines(fields, default_values(stage), with_entries, stage.stage))
-    return re.sub(r"\b\w+(?=\.[a-z])", lambda section: aliased(stage, section[0]), text).splitlines()
+
+    def spelled(text: str) -> str:
+        return re.sub(r"\b\w+(?=\.[a-z])", lambda section: aliased(stage, section[0]), text)
+
+    return option_lines(fields, default_values(stage), with_entries, stage.stage, spelled)
 
 
 def _wrapped(text: str, indent: int) -> list[str]:
     width = max(60, min(110, shutil.get_terminal_size((110, 24)).columns))
-    return textwrap.wrap(
-        text, width, initial_indent=" " * indent, subsequent_indent=" " * indent, break_on_hyphens=False
-    )
+    return [" " * indent + line for line in wrap_line(text, width - indent)]
 
 
 def _section_of(key: str) -> str:
@@ -208,6 +209,7 @@ def option_lines(
     defaults: Mapping[str, Any],
     with_entries: bool = True,
     stage: str = "",
+    spelled: Callable[[str], str] = str,
 ) -> list[str]:
     """Format options with their type, default and help text.
 
@@ -216,15 +218,16 @@ def option_lines(
         defaults: Defaults by full key, where they differ from the schema's.
         with_entries: For a list of sections, such as `reward.sources`, also show the options of an entry.
         stage: The stage whose automatic values are described.
+        spelled: Renames the options in a text, before it is wrapped.
     """
     lines: list[str] = []
     for key, field in fields.items():
         item = item_class(field.type)
         allowed = "a list" if item else describe_type(field.type, field.metadata["limits"])
-        lines.append(f"  {key}  ({allowed}, default {default_text(field, defaults.get(key))})")
-        lines += _wrapped(help_of(stage, key, field.metadata["help"]), indent=6)
+        lines.append(spelled(f"  {key}  ({allowed}, default {default_text(field, defaults.get(key))})"))
+        lines += _wrapped(spelled(help_of(stage, key, field.metadata["help"])), indent=6)
         if item and with_entries:
-            lines += option_lines(known_keys(item, f"{key}[]."), {})
+            lines += option_lines(known_keys(item, f"{key}[]."), {}, spelled=spelled)
     return lines
 
 

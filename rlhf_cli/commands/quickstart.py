@@ -13,6 +13,7 @@ from rlhf_cli.files import write_text
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.report.page import write_report
+from rlhf_cli.wrapping import print_help
 
 DEFAULT_RUNS = "runs/quickstart"
 TRAINING_STAGES = ("sft", "rm", "ppo", "raft")
@@ -39,7 +40,7 @@ examples:
 def main(words: list[str]) -> int:
     """Run or resume every stage, stopping at the first that fails. Returns the exit code."""
     if {"--help", "-h"} & {*words}:
-        print(HELP)
+        print_help(HELP)
         return EXIT_DONE
     if flags := [word for word in words if word.startswith("-")]:
         raise ConfigError(Problem("", f"unknown flag {flags[0]!r}; see rlhf quickstart --help"))

@@ -17,6 +17,7 @@ from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import EVAL_REWARD, REWARD
 from rlhf_cli.store.layout import REPLACED
 from rlhf_cli.store.manifest import is_result_missing
+from rlhf_cli.wrapping import print_help
 
 HELP = """\
 usage: rlhf status [DIR ...] [--json]
@@ -91,7 +92,7 @@ class RunStatus:
 def main(arguments: list[str]) -> int:
     """Print the table. Raises ConfigError for a flag, and DataError for a directory without runs."""
     if {"--help", "-h"} & {*arguments}:
-        print(HELP)
+        print_help(HELP)
         return EXIT_DONE
     places = [argument for argument in arguments if argument != "--json"]
     if flags := [place for place in places if place.startswith("-")]:

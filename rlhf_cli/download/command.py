@@ -27,6 +27,7 @@ from rlhf_cli.download.transfer import (
     is_full,
     locked,
 )
+from rlhf_cli.wrapping import print_wrapped, terminal_width, wrap
 
 HERE = Path(__file__).resolve().parent
 STORE = ".originals"
@@ -68,7 +69,7 @@ def main(words: list[str], default_root: Path = Path("data")) -> int:
         wanted = _wanted(options.names, catalogue)
         return _provide_all(wanted, root, Patience(options.retries, options.wait))
     except DownloadError as error:
-        print(f"error: {error}", file=sys.stderr)
+        print_wrapped(f"error: {error}", sys.stderr)
         return error.exit_code
     except KeyboardInterrupt:
         print("\nstopped; run the same command to resume the download", file=sys.stderr)
@@ -166,8 +167,11 @@ def _print_list(catalogue: dict[str, DataSet], root: Path) -> None:
     width = max(map(len, catalogue), default=0)
     for entry in catalogue.values():
         there = "there" if (root / entry.name / RECEIPT).exists() else "     "
-        print(f"{entry.name:<{width}}  {there}  {entry.download_mb:>4g} MB, {entry.disk_mb:>4g} on disk  {entry.about}")
-        print(f"{'':<{width}}         license: {entry.licence}; {entry.homepage}")
+        sizes = f"{entry.download_mb:>4g} MB, {entry.disk_mb:>4g} on disk"
+        indent = " " * (width + 9)
+        gap = f"\n{indent}" if sys.stdout.isatty() else "  "
+        print_wrapped(f"{entry.name:<{width}}  {there}  {sizes}{gap}{entry.about}")
+        print_wrapped(f"{indent}license: {entry.licence}; {entry.homepage}")
 
 
 def _provide_all(wanted: list[DataSet], root: Path, patience: Patience) -> int:
@@ -177,13 +181,13 @@ def _provide_all(wanted: list[DataSet], root: Path, patience: Patience) -> int:
         try:
             _provide(entry, root, patience)
         except DownloadError as error:
-            print(f"error: {entry.name}: {error}", file=sys.stderr)
+            print_wrapped(f"error: {entry.name}: {error}", sys.stderr)
             code = max(code, error.exit_code)
         except OSError as error:
             what = "no space left" if is_full(error) else str(error.strerror or error)
-            print(
+            print_wrapped(
                 f"error: {entry.name}: {error.filename or root}: {what}; try another directory with --to",
-                file=sys.stderr,
+                sys.stderr,
             )
             code = 1
     return code
@@ -289,4 +293,8 @@ def _receipt(entry: DataSet, fetched: dict[Original, Fetched], folder: Path, wri
 
 def _say(line: str) -> None:
     # a terminal may show an unfinished line of progress
-    print(("\r\x1b[K" if sys.stderr.isatty() else "") + line, file=sys.stderr, flush=True)
+    print(
+        ("\r\x1b[K" if sys.stderr.isatty() else "") + wrap(line, terminal_width(sys.stderr)),
+        file=sys.stderr,
+        flush=True,
+    )

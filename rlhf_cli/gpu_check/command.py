@@ -14,6 +14,7 @@ from rlhf_cli.files import write_text
 from rlhf_cli.gpu_check.sizes import SIZES, largest_size
 from rlhf_cli.launch.layout import visible_gpus
 from rlhf_cli.schema.generation import VllmConfig
+from rlhf_cli.wrapping import print_help
 
 HELP = """\
 rlhf check-gpu: test this node's GPUs, and compare their speed and memory with the estimates
@@ -40,7 +41,7 @@ WEIGHTS = ("model", "critic", "best_policy", "last_policy", "last_sound_policy",
 def main(words: list[str]) -> int:
     """Run every case, also after one has failed, and print the report. Returns the exit code."""
     if {"--help", "-h"} & {*words}:
-        print(HELP)
+        print_help(HELP)
         return EXIT_DONE
     size_name, names, folder, overrides = _parse(words)
     composed = compose_stage("sft", overrides)

@@ -21,6 +21,7 @@ from rlhf_cli.launch.signals import COMMAND_SIGNALS, caught_signals, handling_si
 from rlhf_cli.launch.sweep_words import PARALLEL
 from rlhf_cli.runtime.process import PR_SET_PDEATHSIG
 from rlhf_cli.schema import LaunchConfig
+from rlhf_cli.wrapping import terminal_width, wrap_line
 
 
 class Resources(NamedTuple):
@@ -135,8 +136,10 @@ class _Pipe:
 
     def _show(self, lines: list[bytes]) -> None:
         with contextlib.suppress(OSError):  # a closed terminal or pipe; the runs continue
+            width = terminal_width(self.stream) - len(self.prefix) - 1
             for line in filter(None, lines):
-                print(self.prefix, line.decode(errors="replace"), file=self.stream, flush=True)
+                for part in wrap_line(line.decode(errors="replace"), width):
+                    print(self.prefix, part, file=self.stream, flush=True)
 
 
 @dataclass

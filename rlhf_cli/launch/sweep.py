@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -34,6 +33,7 @@ from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.wrapping import terminal_width
 
 
 def run_sweep(stage: str, words: list[str]) -> int:
@@ -64,7 +64,7 @@ def run_sweep(stage: str, words: list[str]) -> int:
     if stop_code:
         return stop_code
     rows = [results[index] for index in sorted(results)]
-    width = shutil.get_terminal_size().columns if sys.stderr.isatty() else sys.maxsize
+    width = terminal_width(sys.stderr)
     for line in summary(rows, plan.table.parent, width):  # each a message, whose length has a limit
         tell(line)
     return EXIT_FAILED if any(row["exit_code"] for row in rows) else EXIT_DONE

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shlex
-import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +16,7 @@ from rlhf_cli.report.runs import RunRecord, read_run
 from rlhf_cli.runtime.output.tables import Cell, Table, with_error
 from rlhf_cli.schema.stages.info import KL, REWARD
 from rlhf_cli.stats.means import mean_of
+from rlhf_cli.wrapping import wrap_line
 
 SEED = re.compile(r"\bseed=\d+")
 METRICS = (
@@ -45,7 +45,7 @@ def summary(rows: Sequence[Mapping[str, Any]], directory: Path, width: int) -> l
     ranking = rank_settings(settings)
     lines = [*_as_text(ranking.table if ranking else _means(settings), width), *failures]
     for verdict in ranking.verdicts if ranking else ():
-        lines += textwrap.wrap(verdict, width, break_long_words=False, break_on_hyphens=False)
+        lines += wrap_line(verdict, width)
     if ranking and ranking.settings[0].is_sound:
         lines += ["the runs of the first row:", *(f"  {run.path}" for run in ranking.settings[0].runs)]
     return ["", *lines, f"next: {shlex.join(['rlhf', 'report', str(directory)])}"]

@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 import traceback
+from collections.abc import Iterator
 from datetime import datetime, timezone
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, TextIO, cast
@@ -184,6 +185,7 @@ class Terminal(io.TextIOBase):
         self.log = log
         self._lost = False
         self._line = ""  # not finished yet
+        self._unlogged_thread: int | None = None
         self._isatty = os.isatty(fd)  # asked once: progress bars ask at each frame
 
     @property
@@ -193,8 +195,20 @@ class Terminal(io.TextIOBase):
     def isatty(self) -> bool:
         return self._isatty
 
+    @contextlib.contextmanager
+    def logged_as(self, text: str) -> Iterator[None]:
+        """Log this text in place of the lines that the calling thread writes in the body."""
+        self.log.write(f"{text}\n")
+        self._unlogged_thread = threading.get_ident()
+        try:
+            yield
+        finally:
+            self._unlogged_thread = None
+
     def write(self, text: str) -> int:
         *finished, self._line = (self._line + text).split("\n")
+        if threading.get_ident() == self._unlogged_thread:
+            finished = []
         for line in finished:
             # "\r\n" is one line end; any other "\r" starts the line again.
             self.log.write(ESCAPES.sub("", line.rstrip("\r").rpartition("\r")[2]) + "\n")

@@ -17,6 +17,7 @@ PACKAGE = ROOT / "rlhf_cli"
 LAYERS = [
     *(
         "stage_prefix",
+        "wrapping",
         "errors",
         "notices",
         "bundled",

@@ -14,6 +14,7 @@ from rlhf_cli.errors import message
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema.stages.info import REWARD
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.wrapping import wrap_line
 
 MAX_LINES = 12
 HELD_OUT = {
@@ -90,8 +91,6 @@ def show_closing(
 
 
 def _wrap(line: str, width: int) -> list[str]:
-    if len(line) <= width:
-        return [line]
-    if line.startswith(" "):
+    if line.startswith(" ") and len(line) > width:
         return [f"{line[: width - 4]} ..."]
-    return textwrap.wrap(line, width, break_long_words=False, break_on_hyphens=False)
+    return wrap_line(line, width)

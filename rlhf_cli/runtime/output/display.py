@@ -17,6 +17,7 @@ from rich.text import Text
 from rlhf_cli.errors import message, visible
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import Terminal
+from rlhf_cli.wrapping import wrap
 
 LINE_SECONDS = 10.0  # between two lines when there is no bar
 ROWS_PER_HEAD = 20  # so that a screen of 24 lines shows the names of the columns
@@ -203,11 +204,22 @@ class Display:
     # --- messages and tables
 
     def say(self, text: str) -> None:
-        self._print(Text(message(text)))
+        """Print a message, wrapped between words. The log gets its lines whole, so that they can be searched."""
+        text = message(text)
+        wrapped = wrap(text, self.width)
+        terminal: object = self.console.file
+        if wrapped != text and isinstance(terminal, Terminal):
+            with terminal.logged_as(text):
+                self._print(Text(wrapped))
+        else:
+            self._print(Text(wrapped))
 
     def detail(self, text: str) -> None:
         """Write a line to the log, and with logging.verbose to the terminal too."""
-        self._print(Text(message(text)), is_detail=True)
+        if self._details is self.console:
+            self.say(text)
+        else:
+            self._print(Text(message(text)), is_detail=True)
 
     def table(self, title: str, rows: list[tuple[str, str]], is_detail: bool = False) -> None:
         """A two-column summary."""
