@@ -26,6 +26,7 @@ from rlhf_cli.errors import (
 )
 from rlhf_cli.install.system import require_linux
 from rlhf_cli.notices import notify
+from rlhf_cli.runtime.output.next_commands import without_next_commands
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
 from rlhf_cli.stage_prefix import naming_stages
@@ -140,7 +141,8 @@ def _run(command: str, words: list[str]) -> int:
     if command in STAGES:
         return _stage(command, words)
     if command == "chain":
-        return _chain(words)
+        with without_next_commands():
+            return _chain(words)
     if command in TOOLS:
         return _tool(command, words)
     if command not in USAGE:

@@ -13,6 +13,7 @@ from rlhf_cli.files import write_text
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.report.page import write_report
+from rlhf_cli.runtime.output.next_commands import without_next_commands
 from rlhf_cli.wrapping import print_help
 
 DEFAULT_RUNS = "runs/quickstart"
@@ -52,7 +53,8 @@ def main(words: list[str]) -> int:
     _copy_data()
     for stage, *arguments in chain:
         _show([stage, *arguments])
-        outcome = job.run(stage, arguments)
+        with without_next_commands():
+            outcome = job.run(stage, arguments)
         if outcome.exit_code:
             return outcome.exit_code
         if outcome.signals:  # they came after the stage's last step

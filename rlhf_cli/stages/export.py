@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shlex
 import shutil
 import sys
 from contextlib import suppress
@@ -23,6 +24,7 @@ from rlhf_cli.export.gguf import (
     write_gguf,
     write_modelfile,
 )
+from rlhf_cli.export.llama_cpp import SERVER, find_program
 from rlhf_cli.export.merge import parent_entry
 from rlhf_cli.export.modelfile import OllamaChat, derive_chat
 from rlhf_cli.export.projector import projector_name, write_projector
@@ -111,6 +113,19 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
         hub=uploaded,
         output=OUTPUTS[settings.format] | projector,
     )
+    display.say(f"next: {shlex.join(_next_command(settings, output, record['files'], record.get('projector')))}")
+
+
+def _next_command(settings: ExportTargetConfig, output: Path, files: list[str], projector: str | None) -> list[str]:
+    """Return a command that loads the export. Ollama is suggested only if llama.cpp's server is not installed."""
+    if settings.format == "hf":
+        return ["rlhf", "chat", str(output)]
+    server = find_program(settings, SERVER)
+    if server is None and "Modelfile" in files:
+        return ["ollama", "create", "my-model", "-f", str(output / "Modelfile")]
+    model = next(name for name in files if name.endswith(".gguf") and name != projector)
+    command = [server or SERVER, "--model", str(output / model), "--jinja"]
+    return [*command, "--mmproj", str(output / projector)] if projector else command
 
 
 def dry_run(config: ExportConfig, world_size: int) -> None:

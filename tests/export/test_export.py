@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import math
+import shlex
 import shutil
 
 import pytest
@@ -96,6 +97,19 @@ def names(folder):
 
 def passed(run_dir):
     return {check["name"]: check["passed"] for check in read_manifest(run_dir)["verification"]["checks"]}
+
+
+def test_an_export_ends_with_one_command_that_loads_it(tmp_path, trained, llama):
+    def next_command(*arguments):
+        _, command = run(*arguments).split("next: ")
+        return shlex.split(command)
+
+    out = tmp_path / "my export"
+    server, *arguments = next_command(out, trained, llama)
+    assert arguments == ["--model", str(next(out.glob("gguf/*.gguf"))), "--jinja"]
+    shutil.move(server, tmp_path / "uninstalled")
+    assert next_command(out, trained, llama) == ["ollama", "create", "my-model", "-f", f"{out}/gguf/Modelfile"]
+    assert next_command(tmp_path / "hf", trained) == ["rlhf", "chat", f"{tmp_path}/hf/model"]
 
 
 def test_an_adapter_becomes_a_checked_gguf_file(tmp_path, llama):

@@ -4,11 +4,13 @@ import io
 import math
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rlhf_cli import cli
 from rlhf_cli.notices import Handler, Notice, install
 from rlhf_cli.runtime.output.closing import describe_metrics, show_closing
 from rlhf_cli.runtime.output.display import Display
@@ -144,6 +146,23 @@ def test_a_run_ends_with_at_most_12_lines_and_loses_no_word(reason, warnings, ex
     assert all(set(notice.message.split()) <= set(screen.sent.split()) for notice in notices)
     assert set(sentence("why", reason).split()) <= set(screen.sent.split())
     assert set(" ".join(paragraphs).split()) <= set(f"{screen.sent} {screen.log.getvalue()}".split())
+
+
+@pytest.mark.parametrize("command", [["chain", "sft"], ["quickstart"]])
+def test_only_a_stage_outside_a_chain_prints_next_commands(command, monkeypatch, tmp_path):
+    display, screen = opened()
+
+    def run(stage, arguments):
+        show_closing(display, [stage], [], ["rlhf rm", "rlhf chat"], LOG)
+        return SimpleNamespace(exit_code=1)
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("rlhf_cli.launch.job.run", run)
+    monkeypatch.setattr("rlhf_cli.chain.command._is_first_node", lambda *_: False)
+    cli.main(command)
+    assert screen.lines == ["", "sft", f"details: {LOG}"]
+    cli.main(["sft"])
+    assert screen.lines[-2:] == ["next: rlhf rm", "      rlhf chat"]
 
 
 def test_the_main_metrics_say_whether_they_are_held_out():

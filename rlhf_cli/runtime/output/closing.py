@@ -12,6 +12,7 @@ from rich.cells import cell_len
 from rlhf_cli import notices
 from rlhf_cli.errors import message
 from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.runtime.output.next_commands import shows_next_commands
 from rlhf_cli.schema.stages.info import REWARD
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.wrapping import wrap_line
@@ -52,9 +53,10 @@ def show_closing(
         result: Paragraphs, of which the last may be shortened.
         extras: Paragraphs that are added in this order, as far as they fit, and otherwise logged. Indented lines are
             cut, not wrapped.
-        commands: The first is always shown. They are never wrapped, so that they can be pasted.
+        commands: The first is always shown, except in a chain. They are never wrapped, so that they can be pasted.
     """
     width = display.width
+    commands = commands if shows_next_commands() else []
     result = [with_stage(text) for text in result]
     extras = [with_stage(text) for text in extras]
     warnings = notices.affecting_result(notices.handler.notices)
@@ -67,7 +69,7 @@ def show_closing(
 
     lines = wrapped(*result)
     recaps = wrapped(*(notice.recap for notice in warnings))
-    ending = [f"details: {log}", f"next: {commands[0]}"]
+    ending = [f"details: {log}", *(f"next: {command}" for command in commands[:1])]
     above = []
     if warnings and room(lines, recaps, ending) < 0:
         above = recaps

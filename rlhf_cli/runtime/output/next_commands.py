@@ -1,0 +1,23 @@
+"""Whether a stage ends with `next:` commands. In a chain it does not, since the chain runs the next stage itself."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+VARIABLE = "RLHF_IN_CHAIN"  # the environment reaches every rank and node
+
+
+@contextmanager
+def without_next_commands() -> Iterator[None]:
+    """Hide the `next:` commands of the stages that the body starts."""
+    os.environ[VARIABLE] = "1"
+    try:
+        yield
+    finally:
+        os.environ.pop(VARIABLE, None)
+
+
+def shows_next_commands() -> bool:
+    return VARIABLE not in os.environ
