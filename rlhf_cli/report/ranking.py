@@ -107,7 +107,7 @@ def ranking_charts(ranking: Ranking) -> list[Chart]:
     for title, unit, names in (
         ("Held-out reward", "reward", EVAL_REWARD),
         ("Reward in training", "reward", REWARD),
-        ("KL to the reference", "nats per response", KL),
+        ("KL in training", "nats per response", KL),
     ):
         curves = [
             Curve(slot, run.name, "seed", [point._replace(error=0.0) for point in points])

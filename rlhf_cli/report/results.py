@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
 from statistics import fmean
 
@@ -33,6 +35,23 @@ def _last(form: str, *names: str) -> Callable[[RunRecord], Cell]:
     return lambda run: None if (value := run.last(*names)) is None else format(value, form)
 
 
+def _held_out(name: str, in_training: Sequence[str], digits: int) -> Callable[[RunRecord], Cell]:
+    """Return the column of a held-out metric. A run without it shows its value in training, and says so."""
+
+    def cell(run: RunRecord) -> Cell:
+        if held_out := _estimate(run, name, digits=digits):
+            return held_out
+        training = _estimate(run, *in_training, digits=digits)
+        return training and f"{training} in training"
+
+    return cell
+
+
+def _estimate(run: RunRecord, *names: str, digits: int = 3) -> Cell:
+    """Return the first of these metrics that the run has, with its standard error."""
+    return with_error(run.last(*names), run.last(*(f"{name}_stderr" for name in names)), digits)
+
+
 def _mean(form: str, name: str) -> Callable[[RunRecord], Cell]:
     """A column: the mean over all logged steps."""
 
@@ -52,9 +71,9 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "gain": _gain,
         "best": _best,
         "reward in training": _last(".3f", *REWARD),
-        "KL": _kl,
-        "distinct-2": _last(".3f", *DISTINCT_2),
-        "length": _last(".1f", *LENGTH),
+        "KL": _held_out("eval_kl", KL, digits=2),
+        "distinct-2": _held_out("eval_distinct_2", DISTINCT_2, digits=3),
+        "length": _held_out("eval_length", LENGTH, digits=1),
         "loss on held-out text": _last(".4f", "eval_loss"),
         "time": _time,
         "responses": _last(",.0f", "episode"),
@@ -88,7 +107,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "held-out KL to the teacher, before → after": _kl_change,
         "held-out reward, before → after": reward_change,
         "training loss": _last(".4f", "loss"),
-        "length": _last(".1f", *LENGTH),
+        "length": _held_out("eval_length", LENGTH, digits=1),
         "time": _time,
         "responses": _last(",.0f", "episode"),
     }
@@ -98,13 +117,18 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
 
     tables = [
         _table(
-            "Policies: metrics of the result, or the latest ones (± standard error; KL in nats per response)",
+            "Policies: held-out metrics of the result, or the latest ones (± standard error; KL in nats per response)",
             policies,
             runs_in("policies"),
             words=3,
         ),
         _table("Students: latest metrics (± standard error; nats per token)", students, runs_in("students"), words=3),
-        _table("Supervised stages: latest metrics", supervised, runs_in("supervised"), words=3),
+        _table(
+            "Supervised stages: latest metrics (± standard error, or a 95% interval)",
+            supervised,
+            runs_in("supervised"),
+            words=3,
+        ),
         _table("Other stages", others, runs_in("others"), words=4),
     ]
     tables += [run.comparison for run in runs if run.comparison is not None]
@@ -116,8 +140,10 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
 def key_metric(run: RunRecord) -> Cell:
     """The metric that stands for a run."""
     if run.info.has_teacher:
-        kls = [f"{point.y:.3f}" for point in run.series("eval_kl_per_token") or run.series("distill/reverse_kl")]
-        return f"KL {' → '.join(dict.fromkeys([kls[0], kls[-1]]))}" if kls else None
+        held_out = run.series("eval_kl_per_token")
+        kls = [f"{point.y:.3f}" for point in held_out or run.series("distill/reverse_kl")]
+        label = "KL/token" if held_out else "training KL/token"
+        return f"{label} {' → '.join(dict.fromkeys([kls[0], kls[-1]]))}" if kls else None
     if run.is_rl:
         rewards = [f"{point.y:.3f}" for point in _up_to_result(run, _comparable(run, *EVAL_REWARD))]
         earlier = "" if run.earlier_result is None else f" (iteration {run.earlier_result})"
@@ -149,13 +175,14 @@ def _up_to_result(run: RunRecord, points: list[Point]) -> list[Point]:
     return [point for point in points if run.earlier_result is None or point.x <= run.earlier_result]
 
 
-def _kl(run: RunRecord) -> Cell:
-    error = run.last(*(f"{name}_stderr" for name in KL))
-    return with_error(run.last(*KL), error or None, 2)
-
-
 def _accuracy(run: RunRecord) -> Cell:
-    return with_error(run.last(run.info.accuracy), run.last(f"{run.info.accuracy}_stderr"))
+    """Return the accuracy with the 95% interval of the run's verdict, or else with its standard error."""
+    accuracy = run.last(run.info.accuracy)
+    with suppress(LookupError, TypeError, ValueError):  # no verdict, or a corrupt one
+        stated = run.manifest["reward"]["verdict"]["accuracy"]
+        if accuracy is not None and math.isclose(stated["mean"], accuracy, abs_tol=1e-6):  # it may be class-balanced
+            return "{mean:.3f} ({low:.3f} to {high:.3f})".format_map(stated).replace(" ", "\u00a0")
+    return _estimate(run, run.info.accuracy)
 
 
 def _length_baseline(run: RunRecord) -> Cell:
@@ -166,13 +193,13 @@ def _length_baseline(run: RunRecord) -> Cell:
 
 
 def _auc(run: RunRecord) -> Cell:
-    return with_error(run.last(AUC), run.last(f"{AUC}_stderr"))
+    return _estimate(run, AUC)
 
 
 def _tax(run: RunRecord) -> Cell:
     if run.final_metrics and "alignment_tax" not in run.final_metrics:  # its text changed during the run
         return None
-    return with_error(run.last("alignment_tax"), run.last("alignment_tax_stderr"))
+    return _estimate(run, "alignment_tax")
 
 
 def _time(run: RunRecord) -> Cell:
@@ -250,7 +277,7 @@ def time_and_memory(runs: Sequence[RunRecord]) -> Table:
         **{phase: lambda run, phase=phase: duration(phases(run).get(phase)) for phase in (*PHASES, OTHER)},  # type: ignore[misc]
         "tokens/s": _mean(",.0f", "perf/tokens_per_s"),
         "MFU": _mean(".3f", "perf/mfu"),
-        "peak memory (GB)": _peak_memory,
+        "peak memory (GiB)": _peak_memory,
         "ranks": lambda run: str(run.manifest.get("world_size") or "–"),
         "memory plan": lambda run: describe_memory_plan(run.manifest) or None,
     }

@@ -191,7 +191,7 @@ def test_a_sweep_runs_every_combination_and_prints_a_table(monkeypatch, capsys):
     ]
     assert [" ".join(line.split()) for line in capsys.readouterr().err.splitlines()[-6:]] == [
         "setting seeds loss eval_accuracy notices",
-        "optim.lr=0.01 2 1.0000 ± 0.5000 0.7500 ± 0.0000",
+        "optim.lr=0.01 2 1.0000 ± 0.5000 0.7500",
         "optim.lr=0.001 0 - - failed",
         "failed with exit code 2: optim.lr=0.001 train.seed=0",
         "failed with exit code 2: optim.lr=0.001 train.seed=1",

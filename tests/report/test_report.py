@@ -132,11 +132,11 @@ def test_a_row_for_each_run(tmp_path: Path) -> None:
     ]
     policies, supervised, others = (plain(table.rows) for table in results(runs))
     assert policies == [
-        ["ppo", "ppo", "2", "-1.500 ± 0.250 → -0.500 ± 0.125", "-0.500 after 2", "-0.750", "4.00", "0.500", "20.0",
-         "3.5000", "17 min 1 s", "1,064"],
+        ["ppo", "ppo", "2", "-1.500 ± 0.250 → -0.500 ± 0.125", "-0.500 after 2", "-0.750", "4.00 in training",
+         "0.500 in training", "20.0 in training", "3.5000", "17 min 1 s", "1,064"],
         ["groups", "grpo", "0", "-1.500 ± 0.250 → –", "-1.500 after 0", "–", "–", "–", "–", "3.2500", "–", "0"],
-        ["raft", "raft", "1 (running)", "-1.500 ± 0.250 → -1.000 ± 0.250", "-1.000 after 1", "-1.250", "0.00", "0.875",
-         "17.0", "–", "7.0 s", "64"],
+        ["raft", "raft", "1 (running)", "-1.500 ± 0.250 → -1.000 ± 0.250", "-1.000 after 1", "-1.250",
+         "0.00 in training", "0.875 in training", "17.0 in training", "–", "7.0 s", "64"],
     ]  # fmt: skip
     assert supervised == [
         ["sft", "sft", "10", "4.5000 → 3.7500", "3.5000", "–", "–", "–", "–", "–", "–", "–", "4.0 s"],

@@ -11,7 +11,7 @@ from rlhf_cli.rl.evaluation.record import paired_gain
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.tables import measure_name, with_error, with_interval
+from rlhf_cli.runtime.output.tables import kl_cell, measure_name, with_error, with_interval
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import SelectionPlan
 
@@ -25,7 +25,7 @@ def show_evaluation(display: Display, plan: SelectionPlan | None, state: RlState
     line = "  ".join(f"{name} {value:.4f}" for name, value in named.items() if not name.endswith("/num_prompts"))
     display.detail(f"evaluation after iteration {state.iteration}: {line}")
     cells = {"reward": with_error(named.get("reward"), None)}
-    cells["KL"] = with_error(named.get("kl"), named.get("kl_stderr"), 2)
+    cells["KL"] = kl_cell(named["kl"], named.get("kl_stderr")) if "kl" in named else None
     cells["length"] = with_error(named.get("length"), None, 0)
     if plan and state.iteration and (gain := paired_gain(state.evaluations, state.iteration, plan.measure)):
         labels = {"reward": "gain", "score": "gain after penalties"}

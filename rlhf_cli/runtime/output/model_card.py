@@ -6,7 +6,6 @@ not at all.
 
 from __future__ import annotations
 
-import math
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -26,7 +25,7 @@ from rlhf_cli.models.heads.pooled_head import POOLED
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.notices import Notice, affecting_result, notify, stored_notices
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
-from rlhf_cli.runtime.output.tables import gain_cell, measure_name, with_error
+from rlhf_cli.runtime.output.tables import gain_cell, is_shown, measure_name, with_error
 from rlhf_cli.schema import STAGES, StageInfo, TrainingStageConfig, flatten, split_function
 from rlhf_cli.schema.stages.info import CONTINUED, applying
 from rlhf_cli.store.layout import ADAPTER, CONFIG
@@ -407,7 +406,7 @@ def _results(stages: Sequence[Stage]) -> list[str]:
     rows = [
         [_code(name), f"{value:,.0f}" if float(value).is_integer() else f"{value:.4g}"]
         for name, value in metrics.items()
-        if isinstance(value, int | float) and math.isfinite(value) and not name.startswith("perf/")
+        if isinstance(value, int | float) and is_shown(name, value) and not name.startswith("perf/")
     ]
     note = f"Metrics of stage {trained[-1]}" + (", before the merge." if trained[-1] < len(stages) else ".")
     if any(name.startswith("eval_") for name in metrics):
@@ -415,6 +414,7 @@ def _results(stages: Sequence[Stage]) -> list[str]:
         if "best_iteration" in metrics:
             which = "delivered policy's"
         note += f" The `eval_` metrics are from its {which} evaluation, or its first if they end in `_before`."
+        note += " A loss, accuracy, reward or KL without that prefix was measured on training batches."
     if "alignment_tax" in metrics:
         note += " `alignment_tax` is the increase of the loss on held-out text during that stage, in nats per token."
     if stages[trained[-1] - 1].settings.get("ppo.ema") and "best_iteration" not in metrics:

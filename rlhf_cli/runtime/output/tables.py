@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import visible
-from rlhf_cli.stats.means import Z_95, Mean, stderr_from_std, t_quantile
+from rlhf_cli.stats.means import ROUNDING, Z_95, Mean, stderr_from_std, t_quantile
 
 Cell = str | None  # None: not known, shown as –
 # What has a win rate: the reward (of several sources each one, as reward/NAME), and the judge.
@@ -61,13 +61,13 @@ def for_tensorboard(head: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
 
 def summary_rows(metrics: Mapping[str, float]) -> list[tuple[str, str]]:
     """Final metrics for a summary table. Of the perf/ metrics, only speed and memory are shown."""
-    finite = {name: value for name, value in metrics.items() if math.isfinite(value)}
+    shown = {name: value for name, value in metrics.items() if is_shown(name, value)}
     rows = [
         (name, f"{value:,.4f}".rstrip("0").rstrip("."))
-        for name, value in finite.items()
+        for name, value in shown.items()
         if name != "seconds" and not name.startswith("perf/")
     ]
-    parts = [text.format(finite[name]) for name, text in PERFORMANCE.items() if name in finite]
+    parts = [text.format(shown[name]) for name, text in PERFORMANCE.items() if name in shown]
     return [*rows, ("performance", ", ".join(parts))] if parts else rows
 
 
@@ -163,10 +163,25 @@ def cut(text: str, longest: int = LONGEST) -> str:
 
 
 def with_error(value: float | None, error: float | None, digits: int = 3) -> Cell:
-    """A mean with its standard error, where that is known."""
-    if value is None or error is None:
-        return None if value is None else f"{value:.{digits}f}"
+    """Format a mean with its standard error.
+
+    An error of 0 is omitted. It shows only that all values were equal, and 20 correct answers prove no accuracy of 1.
+    """
+    if value is None:
+        return None
+    if error is None or error < ROUNDING:
+        return f"{value:.{digits}f}"
     return f"{value:.{digits}f}\u00a0±\u00a0{error:.{digits}f}"
+
+
+def kl_cell(kl: float, error: float | None) -> str:
+    """Format a KL for the progress table. It starts at exactly 0, so that error is shown, and the column stays."""
+    return f"{kl:.2f}" if error is None else f"{kl:.2f}\u00a0±\u00a0{error:.2f}"
+
+
+def is_shown(name: str, value: float) -> bool:
+    """Return whether a list of metrics includes this one. Like `with_error`, it omits a standard error of 0."""
+    return math.isfinite(value) and not (name.endswith("_stderr") and value < ROUNDING)
 
 
 def with_interval(gain: Mean) -> str:

@@ -18,7 +18,7 @@ from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.metrics import reward_metrics, text_metrics
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
-from rlhf_cli.runtime.output.tables import with_error
+from rlhf_cli.runtime.output.tables import kl_cell
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
@@ -133,7 +133,7 @@ def progress_line(line: dict[str, float], has_reward: bool) -> dict[str, str]:
     """The metrics of the iteration's row, by label."""
     return {
         **({"reward": f"{line['train_reward']:.3f}"} if has_reward else {}),
-        "KL": str(with_error(line["objective/kl"], line.get("objective/kl_stderr"), 2)),
+        "KL": kl_cell(line["objective/kl"], line.get("objective/kl_stderr")),
         "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
     }

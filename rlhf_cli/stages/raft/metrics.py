@@ -13,7 +13,7 @@ from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
 from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.metrics import reward_metrics, text_metrics
-from rlhf_cli.runtime.output.tables import with_error
+from rlhf_cli.runtime.output.tables import kl_cell
 from rlhf_cli.schema import RaftConfig
 from rlhf_cli.stages.raft.selection import Selection, response_columns
 from rlhf_cli.stages.raft.state import RaftState
@@ -38,7 +38,7 @@ def report_iteration(
     loop.monitor.watch(watched_metrics(mean_of(selection.kl.tolist()), text, samples, without_kl), unranked)
     shown = {
         "reward": f"{line['train_reward']:.3f}",
-        "KL": str(with_error(line["raft/kl"], line.get("raft/kl_stderr"), 2)),
+        "KL": kl_cell(line["raft/kl"], line.get("raft/kl_stderr")),
         "selected": f"{line['raft/reward_selected']:.3f}",
         "length": f"{line['raft/length']:.0f}",
         "tokens/s": f"{line['perf/rollout_tokens_per_s']:,.0f}",
