@@ -4,30 +4,35 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
+import sys
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
-from rlhf_cli.notices import affecting_result, notify, stored_notices
+from rlhf_cli.notices import WARNING, Notice, affecting_result, notify, stored_notices
 from rlhf_cli.report.chain import ChainBox, make_chain
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
-from rlhf_cli.schema.stages.info import EVAL_REWARD, REWARD
+from rlhf_cli.schema.stages.info import REWARD
 from rlhf_cli.store.layout import REPLACED
 from rlhf_cli.store.manifest import is_result_missing
-from rlhf_cli.wrapping import print_help
+from rlhf_cli.wrapping import print_help, print_wrapped, terminal_width, text_width, wrap_line
 
 HELP = """\
 usage: rlhf status [DIR ...] [--json]
 
 List the runs in or below the directories (default: runs), with their state, main result, parents and size on disk.
---json prints a list with one object per run, which also has its final metrics.
+A narrow terminal omits the parents, and then other columns. --json prints a list with one object per run, which also
+has its final metrics and all warnings that affect its result.
 
 A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Repeat its
 command with resume=redo to run it again, or with resume=keep to accept it."""
 COLUMNS = ("run", "stage", "state", "result", "parents", "size")
+EXPENDABLE = ("parents", "size", "stage")  # omitted in this order until the table fits the terminal
+ELLIPSIS = " ..."
 MAX_PARENTS = 4  # in a row; the evaluation of a sweep has one for each run
 
 
@@ -62,17 +67,16 @@ class RunStatus:
         result = self.box.metric or _other_result(self.run)
         return [self.run.name, self.run.algorithm, self.state, result, self.parents, format_size(self.size_bytes)]
 
-    def notes(self) -> list[str]:
-        """Return the sentences for below the table."""
-        run = self.run
-        notes = []
+    @property
+    def warnings(self) -> list[Notice]:
+        return affecting_result(stored_notices(self.run.manifest))
+
+    def remarks(self) -> Iterator[str]:
+        """Say if the result is missing, and why it is an earlier policy than the last."""
         if self.is_result_missing:
-            notes.append(f"{run.name}: {run.manifest['output'].get('path')} is missing or incomplete")
-        notes += [f"{run.name} is outdated: {reason}" for reason in self.outdated_reasons]
-        warnings = affecting_result(stored_notices(run.manifest))
-        if run.selection and (run.series(*EVAL_REWARD) or warnings):
-            notes.append(f"{run.name}: {run.selection}")
-        return [*notes, *(f"{run.name}: {warning.recap}" for warning in warnings)]
+            yield f"{self.run.manifest['output'].get('path')} is missing or incomplete"
+        if self.run.selection and self.run.earlier_result is not None:
+            yield self.run.selection
 
     def as_json(self) -> dict[str, object]:
         return {
@@ -86,6 +90,7 @@ class RunStatus:
             "metrics": self.run.final_metrics,
             "parents": [{"role": role, "path": parent.key} for role, parent in self.box.parents],
             "size_bytes": self.size_bytes,
+            "warnings": [{"code": warning.name, "message": warning.details} for warning in self.warnings],
         }
 
 
@@ -122,20 +127,80 @@ def _read_statuses(places: Sequence[Path]) -> list[RunStatus]:
 
 
 def _print_table(statuses: Sequence[RunStatus]) -> None:
-    lines = _aligned([COLUMNS, *(status.row() for status in statuses)])
-    notes = [note for status in statuses for note in status.notes()]
+    for line in _fitted([status.row() for status in statuses], terminal_width(sys.stdout)):
+        print(message(line))
+    if notes := [*_state_notes(statuses), *_warning_notes(statuses), *_disk_notes(statuses)]:
+        print_wrapped("\n".join(["", *map(message, notes)]))
+
+
+def _fitted(rows: Sequence[Sequence[str]], width: int) -> list[str]:
+    """Return the head and a line for each row, with the columns that fit. Names and states are never cut."""
+    columns = {cells[0]: list(cells) for cells in zip(COLUMNS, *rows, strict=True)}
+
+    def excess() -> int:
+        return max(map(text_width, _aligned(columns.values()))) - width
+
+    for name in EXPENDABLE:
+        if excess() > 0:
+            del columns[name]
+    if excess() > 0:
+        result_width = max(map(text_width, columns["result"])) - excess()
+        columns["result"] = [_shortened(cell, result_width) for cell in columns["result"]]
+    if excess() > 0:
+        del columns["result"]
+    return _aligned(columns.values())
+
+
+def _shortened(cell: str, width: int) -> str:
+    return cell if text_width(cell) <= width else wrap_line(cell, width - len(ELLIPSIS))[0] + ELLIPSIS
+
+
+def _aligned(columns: Iterable[Sequence[str]]) -> list[str]:
+    padded = []
+    for cells in columns:
+        width = max(map(text_width, cells))
+        padded.append([cell + " " * (width - text_width(cell)) for cell in cells])
+    return ["  ".join(row).rstrip() for row in zip(*padded, strict=True)]
+
+
+def _state_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
+    """State each remark and each reason to be outdated once, after the runs that it concerns."""
+    remarks = defaultdict(list)
+    reasons = defaultdict(list)
+    for status in statuses:
+        for remark in status.remarks():
+            remarks[remark].append(status.run.name)
+        for reason in status.outdated_reasons:
+            reasons[reason].append(status.run.name)
+    for remark, names in remarks.items():
+        yield f"{', '.join(names)}: {remark}"
+    for reason, names in reasons.items():
+        yield f"{', '.join(names)} {'is' if len(names) == 1 else 'are'} outdated: {reason}"
+
+
+def _warning_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
+    """State each kind of warning once. Where runs differ in its details, its summary stands for them."""
+    by_code: dict[str, list[tuple[str, Notice]]] = defaultdict(list)
+    for status in statuses:
+        for warning in status.warnings:
+            by_code[warning.name].append((status.run.name, warning))
+    is_summarized = False
+    for code, raised in by_code.items():
+        names = dict.fromkeys(name for name, _ in raised)
+        texts = list(dict.fromkeys(warning.recap for _, warning in raised))
+        if len(names) > 1 and len(texts) > 1:
+            _, first = raised[0]
+            texts = [f"{WARNING}: {first.kind.summary} ({code})"]
+            is_summarized = True
+        yield from (f"{', '.join(names)}: {text}" for text in texts)
+    if is_summarized:
+        yield "`rlhf status RUN_DIR` shows one run's warnings in full."
+
+
+def _disk_notes(statuses: Sequence[RunStatus]) -> Iterator[str]:
     for folder in sorted({status.run.path.parent / REPLACED for status in statuses}):
         if folder.is_dir():
-            notes.append(f"{folder} holds {format_size(_size(folder))} of runs that were set aside")
-    if notes:
-        lines += ["", *notes]
-    for line in lines:
-        print(message(line))
-
-
-def _aligned(rows: Sequence[Sequence[str]]) -> list[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(cell.ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip() for row in rows]
+            yield f"{folder} holds {format_size(_size(folder))} of runs that were set aside"
 
 
 def _other_result(run: RunRecord) -> str:

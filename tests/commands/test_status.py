@@ -1,0 +1,51 @@
+"""The layout of `rlhf status`."""
+
+import json
+
+import pytest
+
+from rlhf_cli.notices import KINDS
+from tests.support.report_cases import PPO, make_run
+from tests.support.terminals import output_of
+
+FINISHED = {
+    "metrics": {"eval_gain": 1.25, "eval_gain_stderr": 0.5, "eval_truncated": 0.0},
+    "selection": {"iteration": 2, "reason": "the last policy, from iteration 2."},
+}
+
+
+@pytest.mark.parametrize(
+    ("name_length", "head", "ending"),
+    [
+        (5, "run stage state result parents size", "0.0 MB"),
+        (20, "run stage state result size", "0.0 MB"),
+        (25, "run stage state result", "0% truncated"),
+        (36, "run state result", "0% truncated"),
+        (45, "run state result", "0.500, ..."),
+        (68, "run state", "complete"),
+    ],
+)
+def test_a_run_takes_one_line(name_length, head, ending, tmp_path):
+    name = "x" * name_length
+    make_run(tmp_path / name, "ppo", PPO, manifest=FINISHED)
+    first, row = output_of("status", tmp_path).splitlines()
+    assert first.split() == head.split()
+    assert row.startswith(name)
+    assert row.endswith(ending)
+    assert len(row) <= 80
+    assert len(output_of("status", tmp_path, in_terminal=False).splitlines()[0].split()) == 6
+
+
+def test_each_warning_is_stated_once(tmp_path):
+    shared = " ".join(["the reward model is weak"] * 5)
+    for name in "abc":
+        alarms = [{"name": "weak_reward_model", "message": shared}, {"name": "unscored", "message": f"only in {name}"}]
+        make_run(tmp_path / name, "ppo", PPO, manifest=FINISHED | {"alarms": alarms})
+    assert output_of("status", tmp_path, in_terminal=False).splitlines()[5:-1] == [
+        f"a, b, c: warning: {shared}",
+        f"a, b, c: warning: {KINDS['unscored'].summary} (unscored)",
+    ]
+    assert max(map(len, output_of("status", tmp_path).splitlines())) <= 80
+    assert "b: warning: only in b" in output_of("status", tmp_path / "b")
+    records = json.loads(output_of("status", tmp_path, "--json"))
+    assert records[2]["warnings"][1] == {"code": "unscored", "message": "only in c"}
