@@ -31,6 +31,7 @@ UNIT = re.compile(rf"( *)({'|'.join(UNBREAKABLE)})")
 COMMAND_LINE = re.compile(rf"next: |details: |\$ | +(?:[A-Z_]+={QUOTED} |echo .*\| )?rlhf ")
 TRACEBACK_LINE = re.compile(r'  File "| {4}[^ ]')
 LABEL = re.compile(r" +- | +[^ ]+(?: [^ ]+)? {2,}| +\w+= ")  # a bullet, or the first of two columns
+ENTRY = re.compile(r" +[^ ]+: ")  # an item of a list without bullets
 
 
 def terminal_width(stream: TextIO) -> int:
@@ -56,13 +57,14 @@ def wrap_line(line: str, width: int) -> list[str]:
         return [line]
     label = LABEL.match(line)
     margin = label.end() if label and label.end() <= width // 2 else len(line) - len(line.lstrip(" "))
+    indent = " " * (margin + 2 if ENTRY.match(line) and not label else margin)
     lines = [line[:margin]]
     for blanks, unit in UNIT.findall(line, margin):
         longer = lines[-1] + blanks + unit
         if text_width(longer) <= width or not blanks:
             lines[-1] = longer
         else:
-            lines.append(" " * margin + unit)
+            lines.append(indent + unit)
     return lines
 
 

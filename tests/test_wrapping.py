@@ -68,6 +68,7 @@ def test_paths_and_commands_stay_whole(whole):
     "lines",
     [
         ["  - one two three", "    four"],
+        ["  --flag: one two", "    three"],
         ["  sft   one two", "        three four"],
         ["床前明月光", "疑是地上霜"],
         ["next: ollama create my-model -f Modelfile"],
