@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
 
 from rlhf_cli.data.images import ImageRef, image_ref
 from rlhf_cli.data.parse.blocks import media_kind, with_typed_parts
@@ -41,6 +41,9 @@ READ_KEYS = {*PLAIN_KEYS, "tool_calls", "function_call", *REASONING_KEYS, *LOSS_
 CONTENT_KEYS = {"content", "value", "tool_calls", "function_call"}
 XTUNER_ROLES = {"system": "system", "input": "user", "output": "assistant"}
 TEXT_PARTS = (None, "text", "input_text", "output_text")
+REASONING_PARTS = ("thinking", "reasoning")
+CALL_PARTS = ("tool_call", "tool_use", "function_call")
+ARGUMENT_KEYS = ("arguments", "parameters", "input", "args")
 FLAGS = {"true": True, "1": True, "1.0": True, "false": False, "0": False, "0.0": False}
 # Set by transformers for every rendering, so a template argument cannot have these names.
 RESERVED_ARGUMENTS = {
@@ -57,6 +60,15 @@ TAGGED_CALL = re.compile(r"<tool_call>(.*?)</tool_call>", re.DOTALL)
 
 class BadMessage(ValueError):
     """The arguments are a reason that can be counted, such as "an unknown role", and the details."""
+
+
+class _Body(NamedTuple):
+    """The content of a message, separated from its reasoning, tool calls and images. It may not be text yet."""
+
+    content: Any
+    reasoning: str | None
+    calls: tuple[dict[str, Any], ...]
+    images: tuple[PlacedImage, ...] = ()
 
 
 def image_at_path(part: Mapping[str, Any]) -> ImageRef:
@@ -184,25 +196,37 @@ def _parse_arguments(value: Any, source: str) -> dict[str, Any] | None:
     return {name: argument for name, argument in arguments.items() if argument is not None}
 
 
-def _entries(item: Any) -> Iterator[Mapping[str, Any]]:
-    """The messages in one item of a list, which may be a whole exchange or hold tool results as parts."""
+def _entries(item: Any) -> Iterable[Mapping[str, Any]]:
+    """Return the messages in one item of a list, which may be a whole exchange or hold tool results as parts."""
     if not isinstance(item, Mapping):
         raise BadMessage("a message that is not an object", f"got {item!r:.60}")
     if "output" in item and item.keys() <= XTUNER_ROLES.keys():
-        if not item.get("input"):
-            raise BadMessage("a turn without an input", "for pretraining, put the output into a column `text`")
-        item = {XTUNER_ROLES[key]: text for key, text in item.items() if text or key != "system"}
-    if item and "role" not in item and "from" not in item and all(key in ROLES for key in item):
-        order = {"system": 0, "user": 1}
-        for role in sorted(item, key=lambda role: order.get(ROLES[role], 2)):
-            if item[role] is not None:
-                yield {"role": role, "content": item[role]}
-        return
+        item = _xtuner_exchange(item)
+    if item and item.keys() <= ROLES.keys():
+        return _exchange_entries(item)
     item = with_typed_parts(item)
-    parts = item.get("content")
-    if not isinstance(parts, list):
-        yield item
-        return
+    if isinstance(item.get("content"), list):
+        return _split_tool_results(item)
+    return [item]
+
+
+def _xtuner_exchange(turn: Mapping[str, Any]) -> dict[str, Any]:
+    """Rename the keys of a turn in XTuner's layout to roles, and drop an empty system text."""
+    if not turn.get("input"):
+        raise BadMessage("a turn without an input", "for pretraining, put the output into a column `text`")
+    return {XTUNER_ROLES[key]: text for key, text in turn.items() if text or key != "system"}
+
+
+def _exchange_entries(exchange: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Convert `{role: content, ...}` to messages, starting with the system and user messages."""
+    order = {"system": 0, "user": 1}
+    roles = sorted(exchange, key=lambda role: order.get(ROLES[role], 2))
+    return [{"role": role, "content": exchange[role]} for role in roles if exchange[role] is not None]
+
+
+def _split_tool_results(item: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield a tool message for each result among the parts, and then a message with any other parts."""
+    parts = item["content"]
     results = [part for part in parts if isinstance(part, dict) and part.get("type") == "tool_result"]
     for part in results:
         origin = {"name": part.get("name"), "tool_call_id": part.get("tool_use_id")}
@@ -231,32 +255,49 @@ def _message(item: Mapping[str, Any], read_image: ImageReader | None) -> Message
     if isinstance(content, str) and item.keys() <= PLAIN_KEYS and given_role not in CALLING_ROLES:
         return Message(role, content)
 
-    reasoning = next((item[key] for key in REASONING_KEYS if isinstance(item.get(key), str) and item[key]), None)
-    if any(item.get(key) and not isinstance(item[key], str | bool) for key in REASONING_KEYS):
-        raise BadMessage("reasoning that is not text", f"got {item!r:.80}")
-    calls = _calls(item.get("tool_calls") or item.get("function_call") or [])
-    if given_role in CALLING_ROLES and content:
-        thought = THOUGHT_BEFORE_CALL.match(content) if isinstance(content, str) else None
-        if thought:
-            reasoning = thought[1].strip()
-            content = content[thought.end() :]
-        calls += _calls(content)
-        content = ""
-    images: tuple[PlacedImage, ...] = ()
-    if are_parts(content, role):
-        content, part_reasoning, part_calls, images = _parts(content, read_image)
-        reasoning = reasoning or part_reasoning
-        calls += part_calls
-    if read_image is not None and isinstance(item.get("images"), list) and item["images"]:  # Ollama's layout
-        images = (*(PlacedImage(0, read_image({"image": entry})) for entry in item["images"]), *images)
-        item = {key: value for key, value in item.items() if key != "images"}
-    if content is None and (calls or reasoning):
-        content = ""
+    content, reasoning, calls, images = _body(item, content, given_role, read_image)
+    extra = {key: value for key, value in item.items() if key not in READ_KEYS and _is_json(value)}
+    if attached := _attached_images(item, read_image):
+        images = attached + images
+        del extra["images"]
     if role != "assistant" and (calls or reasoning):
         raise BadMessage("tool calls or reasoning outside the assistant's messages", f"its role is {role!r}")
-    extra = {key: value for key, value in item.items() if key not in READ_KEYS and _is_json(value)}
     is_prefill = role == "assistant" and any(item.get(key) is True for key in PREFILL_KEYS)
     return Message(role, _text(content, role), reasoning, calls, extra or None, _loss_flag(item), is_prefill, images)
+
+
+def _body(item: Mapping[str, Any], content: Any, given_role: str, read_image: ImageReader | None) -> _Body:
+    """Combine the reasoning and the tool calls under a message's own keys with those inside its content."""
+    reasoning = _reasoning(item)
+    calls = _calls(item.get("tool_calls") or item.get("function_call") or [])
+    if given_role in CALLING_ROLES and content:
+        if isinstance(content, str) and (thought := THOUGHT_BEFORE_CALL.match(content)):
+            reasoning = thought[1].strip()
+            content = content[thought.end() :]
+        return _Body("", reasoning, calls + _calls(content))
+    if are_parts(content, ROLES[given_role]):
+        parts = _parts(content, read_image)
+        return _Body(parts.content, reasoning or parts.reasoning, calls + parts.calls, parts.images)
+    if content is None and (calls or reasoning):
+        content = ""
+    return _Body(content, reasoning, calls)
+
+
+def _reasoning(item: Mapping[str, Any]) -> str | None:
+    """Return the first text under one of the reasoning keys. A flag such as `"thinking": true` is ignored."""
+    texts = [item[key] for key in REASONING_KEYS if item.get(key) and item[key] is not True]
+    if not texts:
+        return None
+    if not all(isinstance(text, str) for text in texts):
+        raise BadMessage("reasoning that is not text", f"got {item!r:.80}")
+    return str(texts[0])
+
+
+def _attached_images(item: Mapping[str, Any], read_image: ImageReader | None) -> tuple[PlacedImage, ...]:
+    """Read the `images` of a message in Ollama's layout. They precede its text."""
+    if read_image is None or not isinstance(item.get("images"), list):
+        return ()
+    return tuple(PlacedImage(0, read_image({"image": entry})) for entry in item["images"])
 
 
 def _is_json(value: Any) -> bool:
@@ -292,10 +333,8 @@ def are_parts(content: Any, role: str) -> bool:
     return role != "tool" or (bool(content) and all(isinstance(p, dict) and p.get("type") in kinds for p in content))
 
 
-def _parts(
-    parts: list[Any], read_image: ImageReader | None = None
-) -> tuple[str, str | None, tuple[dict[str, Any], ...], tuple[PlacedImage, ...]]:
-    """The text, the reasoning, the tool calls and the images in a list of typed parts."""
+def _parts(parts: list[Any], read_image: ImageReader | None = None) -> _Body:
+    """Collect the text, the reasoning, the tool calls and the images in a list of typed parts."""
     texts: list[str] = []
     images = []
     thoughts = []
@@ -304,53 +343,78 @@ def _parts(
         if not isinstance(part, dict):
             part = {"text": part}
         kind = part.get("type")
-        if isinstance(kind, list | dict):
-            raise BadMessage("a content part that is not text", f"its type is {kind!r:.60}")
-        value = next((part[key] for key in ("text", "value", "content", kind) if part.get(key) is not None), None)
-        if kind in ("thinking", "reasoning") and isinstance(value, list):
-            value = _parts(value)[0]
+        value = _part_value(part, kind)
         if kind in TEXT_PARTS and isinstance(value, str):
             if read_image is not None and part.get("image"):  # one part with both
                 images.append(PlacedImage(sum(map(len, texts)), read_image({"image": part["image"]})))
             texts.append(value)
-        elif kind in ("thinking", "reasoning") and isinstance(value, str):
+        elif kind in REASONING_PARTS and isinstance(value, str):
             thoughts.append(value)
-        elif kind in ("tool_call", "tool_use", "function_call"):
+        elif kind in CALL_PARTS:
             calls += _calls(part if value is None else value)
         elif read_image is not None and media_kind(part) == "image":
             images.append(PlacedImage(sum(map(len, texts)), read_image(part)))
         else:
-            problem = "video and audio are not supported"
-            if media_kind(part) == "image":
-                problem = "image parts need data.images=auto"
-            raise BadMessage("a content part that is not text", f"got {part!r:.60}; {problem}")
+            raise _unsupported_part(part)
         if any(parse_flag(part.get(key)) is False for key in LOSS_KEYS):
             raise BadMessage("loss flags for parts of a message", "only whole messages can be excluded from the loss")
-    return "".join(texts), "".join(thoughts) or None, calls, tuple(images)
+    return _Body("".join(texts), "".join(thoughts) or None, calls, tuple(images))
+
+
+def _part_value(part: dict[str, Any], kind: Any) -> Any:
+    """Return the payload of a part of this type, or None. Reasoning that has parts of its own is joined."""
+    if isinstance(kind, list | dict):
+        raise BadMessage("a content part that is not text", f"its type is {kind!r:.60}")
+    value = next((part[key] for key in ("text", "value", "content", kind) if part.get(key) is not None), None)
+    if kind in REASONING_PARTS and isinstance(value, list):
+        return _parts(value).content
+    return value
+
+
+def _unsupported_part(part: dict[str, Any]) -> BadMessage:
+    problem = "video and audio are not supported"
+    if media_kind(part) == "image":
+        problem = "image parts need data.images=auto"
+    return BadMessage("a content part that is not text", f"got {part!r:.60}; {problem}")
 
 
 def _calls(value: Any) -> tuple[dict[str, Any], ...]:
-    """One or several tool calls, given as objects or as JSON text, in OpenAI's layout."""
+    """Convert one or several tool calls, given as objects or as JSON text, to OpenAI's layout."""
     if isinstance(value, list | tuple):
         return tuple(call for entry in value for call in _calls(entry))
     if isinstance(value, str):
         try:
-            found = [parse_literal(text) for text in TAGGED_CALL.findall(value) or [value]]
+            decoded = [parse_literal(text) for text in TAGGED_CALL.findall(value) or [value]]
         except ValueError:
             raise BadMessage("a tool call that is not valid JSON", f"got {value!r:.80}") from None
-        return _calls([call for call in found if call is not None])
-    function = (value.get("function") or value) if isinstance(value, dict) else None
-    if not (isinstance(function, dict) and isinstance(function.get("name"), str) and function["name"]):
+        return _calls([call for call in decoded if call is not None])
+    return (_call(value),)
+
+
+def _call(value: Any) -> dict[str, Any]:
+    """Convert one tool call, with or without the wrapper `{"function": ...}`, to OpenAI's layout."""
+    function = value
+    if isinstance(value, dict) and value.get("function"):
+        function = value["function"]
+    name = function.get("name") if isinstance(function, dict) else None
+    if not isinstance(name, str) or not name:
         raise BadMessage("a tool call without a name", f"got {value!r:.80}")
-    arguments: Any = next((function[k] for k in ("arguments", "parameters", "input", "args") if function.get(k)), {})
+    call = {"type": "function", "function": {"name": name, "arguments": _call_arguments(function)}}
+    if value.get("id") is None:
+        return call
+    return {"id": value["id"], **call}
+
+
+def _call_arguments(function: dict[str, Any]) -> Any:
+    """Check that the arguments are a JSON object or the text of one, and return them in the form they were given."""
+    arguments: Any = next((function[key] for key in ARGUMENT_KEYS if function.get(key)), {})
     try:
         parsed = json.loads(arguments) if isinstance(arguments, str) else arguments
     except (ValueError, RecursionError):
         parsed = None
     if not isinstance(parsed, dict) or not _can_dump(parsed):
         raise BadMessage("tool arguments that are not a JSON object", f"got {arguments!r:.80}")
-    call = {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
-    return ({"id": value["id"]} | call if value.get("id") is not None else call,)
+    return arguments
 
 
 def _can_dump(value: Any) -> bool:
