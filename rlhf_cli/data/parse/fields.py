@@ -135,17 +135,14 @@ class Fields(rows.Row):
         return {column: value for column, value in self.values.items() if column not in taken}
 
     def beside(self, messages: tuple[Message, ...], *names: str) -> dict[str, Any]:
-        """`others` for a conversation. Its system text and history are taken out if they are part of `messages`."""
-        if "system" not in self or (messages and messages[0].content == as_text(self.value("system"))):
+        """Return `others` for a conversation, without a system text or history that is part of `messages`."""
+        if not self._has_unread_system(messages):
             names += ("system",)
-        is_read = self._history_items() is not None and all(message in messages for message in self.history())
-        if is_read or "history" not in self:
+        if not self._has_unread_history(messages):
             names += ("history",)
         columns = self.others(*names)
-        holders = [columns.get("functions"), *(v.get(TOOLS) for v in self.values.values() if _is_conversation(v))]
-        for tools in holders if not columns.get(TOOLS) else ():  # OpenAI's former name, and LMFlow's place
-            if isinstance(tools, list) and tools and all(isinstance(t, dict) and t.keys() & TOOL_KEYS for t in tools):
-                columns[TOOLS] = tools
+        if not columns.get(TOOLS) and (tools := self._fallback_tools(columns)):
+            columns[TOOLS] = tools
         if TOOLS in columns:
             columns[TOOLS] = self._without_padding(columns[TOOLS])
         _, arguments = template_inputs(columns, self.source)  # fails now rather than when the row is rendered
@@ -309,6 +306,22 @@ class Fields(rows.Row):
             raise RowError(self.source, f"field {find_column(self.values, 'prompt')!r} is empty", advice)
         return text
 
+    def _has_unread_system(self, messages: tuple[Message, ...]) -> bool:
+        if "system" not in self:
+            return False
+        return not messages or messages[0].content != as_text(self.value("system"))
+
+    def _has_unread_history(self, messages: tuple[Message, ...]) -> bool:
+        if "history" not in self:
+            return False
+        return self._history_items() is None or any(message not in messages for message in self.history())
+
+    def _fallback_tools(self, columns: Mapping[str, Any]) -> list[Any] | None:
+        """Return the tools inside a conversation object (LMFlow), or else in `functions` (OpenAI's former name)."""
+        nested = [value.get(TOOLS) for value in self.values.values() if _is_conversation(value)]
+        candidates = [*reversed(nested), columns.get("functions")]
+        return next(filter(_are_tools, candidates), None)
+
     def _history_items(self) -> list[Any] | None:
         """None without a history, and where a column of that name holds something else."""
         if "history" not in self:
@@ -350,6 +363,12 @@ class Fields(rows.Row):
 
 def _is_conversation(value: Any) -> bool:
     return isinstance(value, dict) and "messages" in value
+
+
+def _are_tools(value: Any) -> bool:
+    if not isinstance(value, list) or not value:
+        return False
+    return all(isinstance(tool, dict) and tool.keys() & TOOL_KEYS for tool in value)
 
 
 def _is_part_of(text: str, part: str) -> bool:
