@@ -38,7 +38,7 @@ DECLARED = {name: name for name in SHAPES} | {
 
 
 def detect_format(row: rows.Row, usable: Collection[str] = SHAPES) -> str:
-    """The format of a file from its first row. Raises DataError when the columns fit none, or more than one.
+    """Detect the format of a file from its first row. Raises DataError if the columns fit none, or more than one.
 
     Args:
         usable: The formats that the stage can use. If the columns fit one of them, the other formats do not count.
@@ -49,29 +49,43 @@ def detect_format(row: rows.Row, usable: Collection[str] = SHAPES) -> str:
     declared = DECLARED.get(row.kind or "")
     if declared and SHAPES[declared][0] <= present:
         return _hh_or(declared, row.values)
-    found = fitting_formats(row.values)
-    # A labelled text may be the response to a prompt in another column.
-    if "labelled" not in found and not ("paired" in found and _sides_are_verdicts(row.values)):
-        found = [name for name in found if name in usable] or found
-    if len(found) == 1:
-        return _hh_or(found[0], row.values)
-    columns = ", ".join(row.values) or "(none)"
-    if found:
-        choices = " or ".join(reversed(found))
-        raise DataError(f"{row.source}: the columns {columns} fit {' and '.join(found)}; choose data.format={choices}")
-    if any(name.startswith(rows.INPUT_IDS) or name.endswith(rows.INPUT_IDS) for name in row.values):
+    candidates = _candidate_formats(row.values, usable)
+    if not candidates:
+        raise _unknown_format_error(row)
+    if len(candidates) > 1:
         raise DataError(
+            f"{row.source}: the columns {', '.join(row.values)} fit {' and '.join(candidates)};"
+            f" choose data.format={' or '.join(reversed(candidates))}"
+        )
+    return _hh_or(candidates[0], row.values)
+
+
+def _candidate_formats(values: Mapping[str, Any], usable: Collection[str]) -> list[str]:
+    """Return the formats that fit a row, narrowed to the usable ones unless that could misread it."""
+    fitting = fitting_formats(values)
+    if "labelled" in fitting:  # a labelled text may be the response to a prompt in another column
+        return fitting
+    if "paired" in fitting and _sides_are_verdicts(values):
+        return fitting
+    return [name for name in fitting if name in usable] or fitting
+
+
+def _unknown_format_error(row: rows.Row) -> DataError:
+    """Explain why a row fits no format, and what to do about it."""
+    columns = ", ".join(row.values) or "(none)"
+    if any(name.startswith(rows.INPUT_IDS) or name.endswith(rows.INPUT_IDS) for name in row.values):
+        return DataError(
             f"{row.source}: the row is tokenized (its columns are {columns}). Only `rlhf sft` reads token ids, from a"
             f" list in input_ids. Give the row's text, or name its columns with data.columns:\n{describe_formats()}"
         )
-    if row.kind and not declared:
+    if row.kind and row.kind not in DECLARED:
         columns += f' (declared "type": "{row.kind}", which is none of {", ".join(DECLARED)})'
     if is_message(row.values) and is_conversation([row.values]):
-        raise DataError(
+        return DataError(
             f"{row.source}: is a single message (its columns are {columns}), so it is unclear where a conversation"
             ' ends. Put each conversation into one row: {"messages": [...]}'
         )
-    raise DataError(
+    return DataError(
         f"{row.source}: cannot detect the format from the columns {columns}.\n{describe_formats()}\n"
         "Map the file's columns to these with data.columns={our name: its name}, or build a text with"
         " data.row_format='{column} {column}'."
