@@ -59,21 +59,38 @@ def table_layout(value: Mapping[str, Any], options: ReadOptions) -> TableLayout 
     if not value:
         return None
     if {"columns", "data"} <= value.keys() <= {"columns", "index", "data"}:
-        is_split = all(isinstance(items, list) for items in value.values())
-        return "split" if is_split and all(isinstance(cells, list) for cells in value["data"][:1]) else None
+        return "split" if _is_split_table(value) else None
     if all(isinstance(inner, dict) and inner for inner in value.values()):
-        if all(key.isdecimal() for inner in value.values() for key in inner):
-            return "columns"
-        if not _known(value, options) and all(_known(inner, options) for inner in value.values()):
-            return "index"
-    if all(isinstance(inner, list) and inner and not is_message(inner[0]) for inner in value.values()):
-        # In a single row these columns are never lists of strings or of conversations.
-        firsts = {key.strip().lower(): inner[0] for key, inner in value.items()}
-        if any(isinstance(firsts.get(column), str) for column in TEXT_COLUMNS):
-            return "list"
-        if len(value) > 1 and any(is_conversation(firsts[key.strip().lower()]) for key in _known(value, options)):
-            return "list"
+        return _nested_layout(value, options)
+    if _are_column_lists(value, options):
+        return "list"
     return None
+
+
+def _is_split_table(value: Mapping[str, Any]) -> bool:
+    if not all(isinstance(items, list) for items in value.values()):
+        return False
+    return not value["data"] or isinstance(value["data"][0], list)
+
+
+def _nested_layout(value: Mapping[str, dict[str, Any]], options: ReadOptions) -> TableLayout | None:
+    """Tell whether the inner objects are columns keyed by row number, rows keyed by column name, or neither."""
+    if all(key.isdecimal() for inner in value.values() for key in inner):
+        return "columns"
+    if not _known(value, options) and all(_known(inner, options) for inner in value.values()):
+        return "index"
+    return None
+
+
+def _are_column_lists(value: Mapping[str, Any], options: ReadOptions) -> bool:
+    """Tell whether each value is a whole column of a table, rather than a field of a single row."""
+    if not all(isinstance(inner, list) and inner and not is_message(inner[0]) for inner in value.values()):
+        return False
+    # In a single row these columns are never lists of strings or of conversations.
+    first_row = {key.strip().lower(): inner[0] for key, inner in value.items()}
+    if any(isinstance(first_row.get(column), str) for column in TEXT_COLUMNS):
+        return True
+    return len(value) > 1 and any(is_conversation(first_row[key.strip().lower()]) for key in _known(value, options))
 
 
 def table_values(table: dict[str, Any], layout: TableLayout, file: Path) -> Iterator[Any]:
