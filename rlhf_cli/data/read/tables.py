@@ -47,59 +47,88 @@ class Record(NamedTuple):
 # --- the layout of a table
 
 
+class _Header:
+    """The columns of a table.
+
+    Attributes:
+        columns: The name at each position, or "" for an unnamed column.
+        names: The names of the named columns.
+        width: The number of cells up to and including the last named column.
+    """
+
+    def __init__(self, cells: Iterable[str]):
+        self.columns = [cell.strip(INVISIBLE) for cell in cells]
+        self.names = [column for column in self.columns if column]
+        self.width = max((index + 1 for index, column in enumerate(self.columns) if column), default=0)
+        self._by_lowercase = {name.lower(): name for name in self.names}
+
+    def is_repeated_by(self, filled: list[str]) -> bool:
+        """Tell whether the non-empty cells of a record are the column names, in any order and case."""
+        if len(filled) != len(self.names) or filled[0].lower() not in self._by_lowercase:
+            return False
+        return {cell.lower() for cell in filled} == self._by_lowercase.keys()
+
+    def reordered(self, cells: list[str]) -> _Header:
+        """Return the header that a repetition starts. The names keep their first spelling."""
+        return _Header(self._by_lowercase.get(cell.strip(INVISIBLE).lower(), "") for cell in cells)
+
+    def row(self, record: Record, where: str) -> Row:
+        values = {column: cell for column, cell in zip(self.columns, record.cells, strict=False) if column}
+        unnamed = tuple(cell for column, cell in zip(self.columns, record.cells, strict=False) if cell and not column)
+        return Row(values, where, line=record.line, storage="table", unnamed=unnamed)
+
+
 def table_rows(records: Iterator[Record | RowError], name: str, options: ReadOptions) -> Rows:
     """Turn the records from the header on into rows.
 
     Empty rows, repetitions of the header and columns without a name (such as pandas' index) are skipped.
     """
-    first = next(records, None)
-    if isinstance(first, RowError):
-        raise DataError(str(first))
-    header = _column_names(first.cells) if first else []
-    names = [column for column in header if column]
-    if first is None or not names:
-        raise DataError(f"{name}: is empty; the first line must name the columns")
-    if len(names) == 1 and FENCE.fullmatch(names[0]):
-        raise DataError(f"{name}:{first.line}: {FENCE_ADVICE}")
-    if len(set(names)) < len(names):
-        raise DataError(f"{name}:{first.line}: column names must differ, got {', '.join(header)}")
-    by_lowercase = {column.lower(): column for column in names}
+    header = _read_header(records, name)
     for record in records:
         if isinstance(record, RowError):
             yield record
             continue
         where = f"{name}:{record.line}"
-        filled = [text for cell in record.cells if (text := cell.strip(INVISIBLE))]
+        cells = record.cells
+        filled = [text for cell in cells if (text := cell.strip(INVISIBLE))]
         if not filled:
             continue
-        if len(filled) == len(names) and _repeats(filled, by_lowercase):  # tables pasted one below the other
-            before = [column for column in header if column]
-            header = [by_lowercase.get(column.lower(), "") for column in _column_names(record.cells)]
-            if (order := [column for column in header if column]) != before:
+        if header.is_repeated_by(filled):  # tables pasted one below the other
+            previous_names = header.names
+            header = header.reordered(cells)
+            if header.names != previous_names:
                 options.warn(
                     f"{where}: repeats the column names in another order, so the rows below it are read as"
-                    f" {', '.join(order)}. If it is a row of data, remove it"
+                    f" {', '.join(header.names)}. If it is a row of data, remove it"
                 )
             continue
-        cells = record.cells
-        width = max(index for index, column in enumerate(header) if column) + 1
-        if len(cells) < width or any(cell.strip(INVISIBLE) for cell in cells[len(header) :]):
-            detail = f"got {len(cells)}, but the header names {len(header)} columns ({', '.join(header)[:80]})"
+        columns = header.columns
+        if len(cells) < header.width or _has_content(cells[len(columns) :]):
+            detail = f"got {len(cells)}, but the header names {len(columns)} columns ({', '.join(columns)[:80]})"
             yield RowError(where, "wrong number of fields", FENCE_ADVICE if FENCE.fullmatch(filled[0]) else detail)
             continue
-        if any(cell.strip(INVISIBLE) for cell in cells[width:]):
+        if _has_content(cells[header.width :]):
             options.warn(f"{where}: a column without a name has content, which is ignored", f"unnamed in {name}")
-        values = {column: cell for column, cell in zip(header, cells, strict=False) if column}
-        unnamed = tuple(cell for column, cell in zip(header, cells, strict=False) if cell and not column)
-        yield Row(values, where, line=record.line, storage="table", unnamed=unnamed)
+        yield header.row(record, where)
 
 
-def _column_names(cells: Iterable[str]) -> list[str]:
-    return [cell.strip(INVISIBLE) for cell in cells]
+def _read_header(records: Iterator[Record | RowError], name: str) -> _Header:
+    """Consume the first record. Raises DataError unless it has distinct column names."""
+    first = next(records, None)
+    if isinstance(first, RowError):
+        raise DataError(str(first))
+    if first is None or not _has_content(first.cells):
+        raise DataError(f"{name}: is empty; the first line must name the columns")
+    header = _Header(first.cells)
+    if len(header.names) == 1 and FENCE.fullmatch(header.names[0]):
+        raise DataError(f"{name}:{first.line}: {FENCE_ADVICE}")
+    if len(set(header.names)) < len(header.names):
+        raise DataError(f"{name}:{first.line}: column names must differ, got {', '.join(header.columns)}")
+    return header
 
 
-def _repeats(cells: list[str], names: dict[str, str]) -> bool:
-    return cells[0].lower() in names and {cell.lower() for cell in cells} == names.keys()
+def _has_content(cells: list[str]) -> bool:
+    return any(cell.strip(INVISIBLE) for cell in cells)
 
 
 # --- CSV and TSV
