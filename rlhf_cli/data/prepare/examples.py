@@ -101,19 +101,9 @@ def _parsed_rows(
 ) -> Iterator[tuple[Source, rows.ParsedRow]]:
     for source in sources:
         source.stats = SourceStats()
-    missing_prompts = None
-    if isinstance(data, TokenSourceConfig) and not data.allow_missing_prompt:
-        missing_prompts = MissingPrompts(data)
-    only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
+    check_missing_prompt = _missing_prompt_check(data)
     formats: dict[tuple[int, int, str | None], str] = {}
-
-    def found() -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
-        for source in sources:
-            for number, file_rows in enumerate(read_files(source, data.columns)):
-                images = FileImages(image_files, partial(_file_rows, source, number)) if image_files else None
-                yield from ((source, number, images, row) for row in file_rows)
-
-    for source, file_number, file_images, raw in islice(found(), data.limit):
+    for source, file_number, file_images, raw in islice(_raw_rows(data, sources, image_files), data.limit):
         source.stats.rows += 1
         key = (source.number, file_number, raw.kind if isinstance(raw, rows.Row) else None)
         row = raw if row_format else standard_row(data, raw, formats.get(key))
@@ -127,13 +117,10 @@ def _parsed_rows(
         try:
             parsed, values, image_columns = _parse(source, row, formats[key], row_format, file_images)
             if isinstance(parsed, rows.PairRow) and parsed.prompt is None:
-                if missing_prompts:
-                    missing_prompts.check(source, file_number, parsed)
-                elif only_scores:
-                    source.warn(f"{source.path}: {SCORED_AS_TEXT}")
-            if parsed.columns and not row_format and (is_first or not source.stats.other_columns):
-                unread = other_columns(row, formats[key], parsed)
-                _add_new(source.stats.other_columns, (name for name in unread if name not in (*image_columns, CELLS)))
+                check_missing_prompt(source, file_number, parsed)
+            lists_columns = is_first or not source.stats.other_columns
+            if lists_columns and parsed.columns and not row_format:
+                _record_unread_columns(source, other_columns(row, formats[key], parsed), image_columns)
             columns = RowColumns(_as_saved(parsed.columns, row), _as_saved(values, row))
             parsed = cells.with_stored_cells(replace(parsed, columns=columns, line=row.line), data)
             if row.storage == "table" and not isinstance(data, TokenSourceConfig):
@@ -141,13 +128,42 @@ def _parsed_rows(
         except RowError as error:
             source.bad_row(error, data.on_bad_row)
             continue
-        if (
-            isinstance(parsed, rows.PairRow)
-            and isinstance(margin := row.values.get("margin"), float)
-            and math.isnan(margin)
-        ):
-            source.warn(f"{source.path}: a margin of NaN is read as no margin; write null if that is intended")
+        _warn_of_nan_margin(source, row, parsed)
         yield source, parsed
+
+
+def _raw_rows(
+    data: SourceConfig, sources: Sequence[Source], image_files: ImageFiles | None
+) -> Iterator[tuple[Source, int, FileImages | None, rows.Row | RowError]]:
+    """Yield each unparsed row with its source, the number of its file, and that file's images."""
+    for source in sources:
+        for number, file_rows in enumerate(read_files(source, data.columns)):
+            images = FileImages(image_files, partial(_file_rows, source, number)) if image_files else None
+            for row in file_rows:
+                yield source, number, images, row
+
+
+def _missing_prompt_check(data: SourceConfig) -> Callable[[Source, int, rows.PairRow], None]:
+    """Return the check for a pair without a prompt. Training may reject such a pair, while scoring only warns."""
+    if isinstance(data, TokenSourceConfig) and not data.allow_missing_prompt:
+        return MissingPrompts(data).check
+    only_scores = not isinstance(data, TokenSourceConfig | PromptSourceConfig)
+
+    def accept(source: Source, file_number: int, pair: rows.PairRow) -> None:
+        if only_scores:
+            source.warn(f"{source.path}: {SCORED_AS_TEXT}")
+
+    return accept
+
+
+def _record_unread_columns(source: Source, names: list[str], image_columns: list[str]) -> None:
+    _add_new(source.stats.other_columns, (name for name in names if name not in (*image_columns, CELLS)))
+
+
+def _warn_of_nan_margin(source: Source, row: rows.Row, parsed: rows.ParsedRow) -> None:
+    margin = row.values.get("margin")
+    if isinstance(parsed, rows.PairRow) and isinstance(margin, float) and math.isnan(margin):
+        source.warn(f"{source.path}: a margin of NaN is read as no margin; write null if that is intended")
 
 
 def _file_format(data: SourceConfig, source: Source, first: rows.Row, tokenizer: Any | None) -> str:
