@@ -260,32 +260,27 @@ def load_tokens(
             missing or corrupt.
     """
     if entry is None:
-        entry, found, survey = _find_or_write(data, identity, template, processor, write, report)
+        entry, cached, survey = _find_or_write(data, identity, template, processor, write, report)
     else:
-        found = cache.require_entry(entry)
-        report(f"data: tokens from the cache {entry}")
-        survey = None
-        if any("image_offsets" in part for part in found[1].values()):
-            survey = images.survey_images(data, open_sources(data, data.path), open_eval_sources(data))
+        cached, survey = _open_entry(data, entry, report)
+    info: dict[str, Any] = cached[0]
+    parts = cached[1]
 
     def part_of(columns: Columns, start: int, end: int, weights: list[float] | None) -> RowsT:
         of_text = {name: column for name, column in columns.items() if name not in (*images.COLUMNS, WEIGHT)}
         return replace(make_rows(of_text, start, end, weights), images=images.image_table(columns, survey, start, end))
 
-    info: dict[str, Any] = found[0]
-    parts = found[1]
     # An entry knows only contents; the files may have other names now.
     paths = [*paths_of(data.path), *eval_paths(data)]
     infos = [stats | {"path": path} for stats, path in zip([*info["train"], *info["eval"]], paths, strict=True)]
-    columns = parts.get("train", {})
-    end = int(np.searchsorted(columns["row_numbers"], info["train_rows"])) if columns else 0
-    train = part_of(columns, 0, end, data.weights) if columns else None
-    if train is not None and WEIGHT in columns:  # rows of weight 0 count in the split, but are in no batch
-        row_weights = np.array(columns[WEIGHT][:end])
-        train = replace(train, weights=row_weights, repeats=train.repeats * (row_weights > 0))
-        total = f"{row_weights.min():g} to {row_weights.max():g}; {(row_weights == 0).sum():,} of weight 0 are skipped"
-        report(f"data: the column {data.columns[WEIGHT]!r} weights the loss of each training row: {total}")
-    if train is None or not train.repeats.sum():
+    columns = parts.get("train")
+    if not columns:
+        raise nothing_left("nothing is left to train on", info["train"], data)
+    end = int(np.searchsorted(columns["row_numbers"], info["train_rows"]))
+    train = part_of(columns, 0, end, data.weights)
+    if WEIGHT in columns:
+        train = _with_row_weights(train, np.array(columns[WEIGHT][:end]), data.columns[WEIGHT], report)
+    if not train.repeats.sum():
         raise nothing_left("nothing is left to train on", info["train"], data)
     entries = columns["sources"][:end]
     trained = _entries_of_rows(columns, np.flatnonzero(train.repeats))
@@ -301,10 +296,32 @@ def load_tokens(
     report_stats(infos, report, data.LENGTH_KEY, sequence_limit(data))
     if data.LENGTH_KEY:  # otherwise the options that the warnings name do not apply
         report_mixture(data, trained, held_out, np.repeat(entries, train.repeats), report)
+    _report_unused_columns(infos, report)
+    return Loaded(train, evaluation, info | {"sources": infos}, entry)
+
+
+def _open_entry(data: TrainingSourceConfig, entry: Path, report: Report) -> tuple[cache.Entry, images.Survey | None]:
+    """Open a cache entry that must exist, and locate its images in the data files if it has any."""
+    info, parts = cache.require_entry(entry)
+    report(f"data: tokens from the cache {entry}")
+    survey = None
+    if any("image_offsets" in part for part in parts.values()):
+        survey = images.survey_images(data, open_sources(data, data.path), open_eval_sources(data))
+    return (info, parts), survey
+
+
+def _with_row_weights(train: RowsT, weights: np.ndarray, column: str, report: Report) -> RowsT:
+    """Attach and report the loss weights (N,). Rows of weight 0 count in the split, but are in no batch."""
+    weighted = replace(train, weights=weights, repeats=train.repeats * (weights > 0))
+    summary = f"{weights.min():g} to {weights.max():g}; {(weights == 0).sum():,} of weight 0 are skipped"
+    report(f"data: the column {column!r} weights the loss of each training row: {summary}")
+    return weighted
+
+
+def _report_unused_columns(infos: list[dict[str, Any]], report: Report) -> None:
     for stats in infos:
         if others := stats.get("other_columns"):
             report(f"data: {stats['path']}: columns not used for training: {', '.join(others)}")
-    return Loaded(train, evaluation, info | {"sources": infos}, entry)
 
 
 def _entries_of_rows(columns: Columns, positions: np.ndarray) -> np.ndarray:
