@@ -301,39 +301,39 @@ class GroupBatch(NamedTuple):
 def collate_groups(
     source: ComparisonRows, groups: Sequence[int], pad_id: int, starts: np.ndarray | None = None
 ) -> GroupBatch:
-    """These groups in their order. starts (G,): of every group in `source`, how many tokens its sequences share, which
-    are to stand in the batch once; None = each sequence has a row of its own."""
-    chosen = np.array(groups, np.int64)
+    """Build the batch of these groups, in their order.
+
+    Args:
+        starts: For every group in `source`, the number of leading tokens that its sequences share, shape (G,). The
+            batch holds these tokens only once. None gives each sequence a row of its own.
+    """
+    group_numbers = np.array(groups, np.int64)
     sequences = np.array([sequence for group in groups for sequence in source.sequences(group)], np.int64)
     shared = None
     if starts is None or not len(groups):
         lines = [[_piece(source, sequence, 0)] for sequence in sequences.tolist()]
-        places = [(row, len(piece.input_ids) - 1) for row, (piece,) in enumerate(lines)]
+        image_groups = source.owners[sequences]
     else:
         line, shared = _shared_line(source, groups, starts)
         lines = [line]
-        ends = accumulate(len(piece.input_ids) for piece in line)
-        places = [(0, end - 1) for piece, end in zip(line, ends, strict=True) if not piece.is_common]
-    shape = max(1, len(lines)), max((sum(len(piece.input_ids) for piece in line) for line in lines), default=1)
-    input_ids = np.full(shape, pad_id, np.int64)
-    targets = np.full(shape, IGNORED, np.int64)
-    # Positions run on through the padding: a restart at 0 reads as a packed document, which takes a mask.
-    position_ids = np.tile(np.arange(shape[1]), (shape[0], 1))
-    for row, line in enumerate(lines):
-        for array, name in ((input_ids, "input_ids"), (position_ids, "position_ids"), (targets, "targets")):
-            values = np.concatenate([getattr(piece, name) for piece in line])
-            array[row, : len(values)] = values
-    counts = [int((piece.targets != IGNORED).sum()) for line in lines for piece in line if not piece.is_common]
-    rows, last = np.array(places or [(0, 0)], np.int64).T
-    prompt_ids = np.repeat(np.arange(len(groups)), source.counts[chosen])
-    arrays = source.ranks[sequences], prompt_ids, source.margins[chosen], source.labels[chosen]
-    owners = source.owners[sequences] if shared is None else chosen
-    images = tuple(image for group in owners.tolist() for image in source.images_of(group))
-    tensor = torch.from_numpy
+        image_groups = group_numbers
+    padded = _pad_lines(lines, pad_id)
+    rows, last = _last_tokens(lines).T
     return GroupBatch(
-        tensor(input_ids), tensor(position_ids), tensor(targets), shared,
-        tensor(rows), tensor(last), counts, sequences, images, *map(tensor, arrays),
-    )  # fmt: skip
+        input_ids=padded.input_ids,
+        position_ids=padded.position_ids,
+        targets=padded.targets,
+        shared=shared,
+        rows=torch.from_numpy(rows),
+        last=torch.from_numpy(last),
+        counts=[int((piece.targets != IGNORED).sum()) for line in lines for piece in line if not piece.is_common],
+        sequences=sequences,
+        images=tuple(image for group in image_groups.tolist() for image in source.images_of(group)),
+        ranks=torch.from_numpy(source.ranks[sequences]),
+        prompt_ids=torch.from_numpy(np.repeat(np.arange(len(groups)), source.counts[group_numbers])),
+        margins=torch.from_numpy(source.margins[group_numbers]),
+        labels=torch.from_numpy(source.labels[group_numbers]),
+    )
 
 
 class _Piece(NamedTuple):
@@ -352,6 +352,34 @@ def _piece(source: ComparisonRows, sequence: int, first: int) -> _Piece:
     trained = source.trained[offset + first + 1 : offset + len(ids)]
     targets = np.append(np.where(trained, ids[first + 1 :], IGNORED), IGNORED)
     return _Piece(ids[first:], np.arange(first, len(ids)), targets)
+
+
+def _pad_lines(lines: list[list[_Piece]], pad_id: int) -> Batch:
+    """Join the pieces of each row and pad it on the right. An empty batch gets one padding token."""
+    lengths = [sum(len(piece.input_ids) for piece in line) for line in lines]
+    num_rows = max(1, len(lines))
+    width = max(lengths, default=1)
+    input_ids = np.full((num_rows, width), pad_id, np.int64)
+    targets = np.full((num_rows, width), IGNORED, np.int64)
+    # Positions run on through the padding: a restart at 0 reads as a packed document, which takes a mask.
+    position_ids = np.tile(np.arange(width), (num_rows, 1))
+    for row, (line, length) in enumerate(zip(lines, lengths, strict=True)):
+        input_ids[row, :length] = np.concatenate([piece.input_ids for piece in line])
+        position_ids[row, :length] = np.concatenate([piece.position_ids for piece in line])
+        targets[row, :length] = np.concatenate([piece.targets for piece in line])
+    return Batch(torch.from_numpy(input_ids), torch.from_numpy(position_ids), torch.from_numpy(targets))
+
+
+def _last_tokens(lines: list[list[_Piece]]) -> np.ndarray:
+    """Return the row and column of each sequence's last token, shape (N, 2), or of an empty batch's padding token."""
+    places = []
+    for row, line in enumerate(lines):
+        end = 0
+        for piece in line:
+            end += len(piece.input_ids)
+            if not piece.is_common:
+                places.append((row, end - 1))
+    return np.array(places or [(0, 0)], np.int64)
 
 
 def _shared_line(
