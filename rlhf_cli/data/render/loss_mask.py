@@ -70,7 +70,7 @@ def training_segments(
     train_all: bool = False,
     is_token_boundary: BoundaryCheck | None = None,
 ) -> Rendered:
-    """The sequences that train each response of a conversation exactly once.
+    """Render the sequences that train each response of a conversation exactly once.
 
     Args:
         num_context: Number of leading messages that are only context, even where they are the assistant's.
@@ -84,8 +84,9 @@ def training_segments(
     conversation = Conversation(renderer, messages, tools, num_context)
     if not conversation.trained:
         raise TemplateRefusal("the conversation has no response to train: check its roles and loss flags")
-    if not train_all and any(message.train for message in messages if message.role != "assistant"):
+    if not train_all and _has_flagged_context(messages):
         conversation.notes.append(FLAG_IGNORED)
+    boundary_check = None if train_all else is_token_boundary
     sequences: list[list[Segment]] = []
     ends: tuple[int, ...] = ()
     remaining = conversation.trained
@@ -99,10 +100,7 @@ def training_segments(
             conversation.notes.append(GREETING)
             break
         text = turn.prompt + conversation.trimmed(turn.response)
-        wanted = {*earlier, *(index for index in conversation.cuts if index < last)}
-        spans = conversation.locate(text, sorted(wanted))
-        if is_token_boundary is not None and not (conversation.cuts or train_all):
-            spans = {i: span for i, span in spans.items() if all(is_token_boundary(text, at) for at in span)}
+        spans = conversation.earlier_spans(text, earlier, last, boundary_check)
         spans[last] = (len(turn.prompt), len(text))
         ends = (last + 1, *ends)
         remaining = [index for index in earlier if index not in spans]
@@ -113,6 +111,11 @@ def training_segments(
     if len(sequences) > 1:
         conversation.notes.append(SEVERAL)
     return conversation.rendered(sequences[::-1])._replace(ends=ends)
+
+
+def _has_flagged_context(messages: Sequence[Message]) -> bool:
+    """Tell whether a loss flag asks to train a message that is not the assistant's."""
+    return any(message.train for message in messages if message.role != "assistant")
 
 
 def scored_segments(
@@ -202,6 +205,19 @@ class Conversation:
             if span is not None:
                 spans[index] = span
         return spans
+
+    def earlier_spans(
+        self, text: str, earlier: Sequence[int], last: int, is_token_boundary: BoundaryCheck | None
+    ) -> Spans:
+        """Locate the `earlier` responses and the cuts in a text that ends with message `last`.
+
+        A response that starts or ends inside a token is omitted, unless the template cuts out every response anyway.
+        """
+        earlier_cuts = [index for index in self.cuts if index < last]
+        spans = self.locate(text, sorted({*earlier, *earlier_cuts}))
+        if is_token_boundary is None or self.cuts:
+            return spans
+        return {index: span for index, span in spans.items() if all(is_token_boundary(text, at) for at in span)}
 
     def all_trained(self, text: str, spans: Spans, last: int) -> list[Segment]:
         """Segments that train everything in `text` but the messages whose loss flag is off."""
