@@ -14,6 +14,7 @@ from typing import Any
 KEY = r"[\w.-]+"
 JSON_STRING = r'"(?:[^"\\]|\\.)*"'
 CONSTANTS = {"None": "null", "True": "true", "False": "false"}
+BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 TYPE_NAMES = {type(None): "null", bool: "boolean", int: "integer", float: "number", list: "array", dict: "object"}
 
 
@@ -98,22 +99,33 @@ def _typed(value: Any, schema: Any) -> Any:
         return value
     text = str(value)
     types = _types(schema)
-    allows_text = not types or "string" in types
-    if types == {"string"} or (allows_text and not isinstance(value, Unquoted)):
-        return text
-    if not allows_text:
-        if "boolean" in types and text.strip().lower() in ("true", "false", "1", "0"):
-            return text.strip().lower() in ("true", "1")
-        if "integer" in types and re.fullmatch(r"\s*[+-]?\d+\s*", text):
-            return int(text)
+    if types and "string" not in types:
+        return _coerced(text, types)
+    if isinstance(value, Unquoted) and types != {"string"}:
+        return _literal_of_type(text, types or set(TYPE_NAMES.values()))
+    return text
+
+
+def _coerced(text: str, types: set[str]) -> Any:
+    """Decode an argument that cannot be a string. Loose spellings such as `TRUE` and `007` are accepted."""
+    spelling = text.strip().lower()
+    if "boolean" in types and spelling in BOOLEANS:
+        return BOOLEANS[spelling]
+    if "integer" in types and re.fullmatch(r"\s*[+-]?\d+\s*", text):
+        return int(text)
+    return _literal_of_type(text, types | {"null"})  # as for `a: int = None`
+
+
+def _literal_of_type(text: str, types: set[str]) -> Any:
+    """Return the value that the text spells if it has one of these JSON types, or else the text."""
     decoded = literal(text)
-    if isinstance(decoded, float) and not math.isfinite(decoded):
-        return text
-    if isinstance(decoded, float) and decoded.is_integer() and "integer" in types and "number" not in types:
-        decoded = int(decoded)
+    if isinstance(decoded, float):
+        if not math.isfinite(decoded):
+            return text
+        if decoded.is_integer() and "number" not in types:
+            decoded = int(decoded)
     kind = TYPE_NAMES.get(type(decoded))
-    is_allowed = not types or kind in types or (kind == "null" and not allows_text)  # as for `a: int = None`
-    return decoded if kind and is_allowed else text
+    return decoded if kind is not None and kind in types else text
 
 
 def literal(text: str) -> Any:
