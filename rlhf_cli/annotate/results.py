@@ -216,52 +216,72 @@ def alpha(units: Mapping[Any, Mapping[Any, float]]) -> float | None:
 # --- people and the reward
 
 
-def beside_reward(study: Study, judged: Iterable[Judged]) -> dict[str, Any]:
-    """How far people and the reward agree, and the cases where they do least; {} where nothing has a score.
+class _Case(NamedTuple):
+    """An item, how far raters and reward disagree on it, and the raters' mean rating or rank of each response."""
 
-    rated: correlation of worth and score; else: the share of pairs that are not equal to people in the same order.
-    """
+    item: Item
+    disagreement: float
+    rater_means: list[float]
+
+    def as_dict(self) -> Line:
+        line: Line = {"prompt": self.item.plain_prompt}
+        if self.item.images:
+            line["images"] = [image.path for image in self.item.images]
+        line["responses"] = [
+            {"response": response.text, "policy": response.policy, "score": response.score, "people": mean}
+            for response, mean in zip(self.item.responses, self.rater_means, strict=True)
+        ]
+        return line
+
+
+def beside_reward(study: Study, judged: Iterable[Judged]) -> dict[str, Any]:
+    """Measure how well raters and reward agree, and list the largest disagreements. Without scores, return {}."""
     by_item: defaultdict[int, list[Judged]] = defaultdict(list)
     for entry in judged:
         if all(response.score is not None for response in entry.item.responses):
             by_item[entry.showing.item].append(entry)
     if not by_item:
         return {}
-    cases: list[tuple[float, Item, list[float]]] = []  # how far apart, what, and what people think of each response
     if study.settings.mode == "rate":
-        items = [study.items[i] for i in by_item]
-        people = np.array([np.mean([worth(study, entry.answer) for entry in found]) for found in by_item.values()])
-        scores = np.array([item.responses[0].score for item in items], np.float64)
-        apart = np.abs(standardised(people) - standardised(scores))
-        cases = [(float(far), item, [float(value)]) for far, item, value in zip(apart, items, people, strict=True)]
-        agrees = {"correlation": correlation(people, scores)}
+        metrics, cases = _compare_ratings(study, by_item)
     else:
-        right = []
-        for number, found in by_item.items():
-            item = study.items[number]
-            ranks = np.mean([entry.answer["ranks"] for entry in found], 0)
-            furthest = 0.0
-            for _, _, preference, gap in both_ways(found[0]._replace(answer={"ranks": ranks.tolist()})):
-                if preference > 0 and gap is not None:
-                    right.append(pairwise_accuracy(gap))
-                    furthest = max(furthest, -gap)
-            cases.append((furthest, item, ranks.tolist()))
-        agrees = {"accuracy": float(np.mean(right))} if right else {}
-    cases = sorted((case for case in cases if case[0] > 0), key=lambda case: -case[0])[:NUM_CASES]
-    return {
-        "agreement_with_reward": agrees,
-        "disagreements": [
-            {
-                "prompt": item.plain_prompt,
-                **({"images": [image.path for image in item.images]} if item.images else {}),
-                "responses": [
-                    {"response": r.text, "policy": r.policy, "score": r.score, "people": value}
-                    for r, value in zip(item.responses, values, strict=True)
-                ],
-            }
-            for _, item, values in cases
-        ],
-    }
+        metrics, cases = _compare_rankings(study, by_item)
+    disagreements = [case for case in cases if case.disagreement > 0]
+    disagreements.sort(key=lambda case: -case.disagreement)
+    return {"agreement_with_reward": metrics, "disagreements": [case.as_dict() for case in disagreements[:NUM_CASES]]}
+
+
+def _compare_ratings(study: Study, by_item: Mapping[int, list[Judged]]) -> tuple[dict[str, float], list[_Case]]:
+    """Correlate the mean ratings with the scores. An item's disagreement is the distance between its two z-scores."""
+    items = [study.items[number] for number in by_item]
+    ratings = np.array([np.mean([worth(study, entry.answer) for entry in entries]) for entries in by_item.values()])
+    scores = np.array([item.responses[0].score for item in items], np.float64)
+    distances = np.abs(standardised(ratings) - standardised(scores))
+    cases = [
+        _Case(item, float(distance), [float(rating)])
+        for item, distance, rating in zip(items, distances, ratings, strict=True)
+    ]
+    return {"correlation": correlation(ratings, scores)}, cases
+
+
+def _compare_rankings(study: Study, by_item: Mapping[int, list[Judged]]) -> tuple[dict[str, float], list[_Case]]:
+    """Compute the reward's accuracy on the pairs whose mean ranks differ.
+
+    An item's disagreement is the largest margin by which the reward prefers the worse response of such a pair.
+    """
+    accuracies = []
+    cases = []
+    for number, entries in by_item.items():
+        mean_ranks = np.mean([entry.answer["ranks"] for entry in entries], 0).tolist()
+        consensus = entries[0]._replace(answer={"ranks": mean_ranks})
+        disagreement = 0.0
+        for _, _, preference, gap in both_ways(consensus):
+            if preference > 0 and gap is not None:
+                accuracies.append(pairwise_accuracy(gap))
+                disagreement = max(disagreement, -gap)
+        cases.append(_Case(study.items[number], disagreement, mean_ranks))
+    metrics = {"accuracy": float(np.mean(accuracies))} if accuracies else {}
+    return metrics, cases
 
 
 def standardised(values: np.ndarray) -> np.ndarray:
