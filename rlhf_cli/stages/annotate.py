@@ -22,7 +22,7 @@ from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study, plan
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import keep_image, with_paths
 from rlhf_cli.data.prepare.examples import parsed_rows
-from rlhf_cli.data.read.sources import open_sources, paths_of
+from rlhf_cli.data.read.sources import Source, open_sources, paths_of
 from rlhf_cli.data.rows import (
     Answer,
     DialogueRow,
@@ -121,7 +121,7 @@ def read_items(
     report: Callable[[str], None],
     keep: Callable[[ImageRef], ImageRef] | None = None,
 ) -> tuple[list[Item], list[Any]]:
-    """(items, the manifest's entries of the sources). Raises DataError when there is nothing to judge.
+    """Return the items to judge and the manifest entries of the sources. Raises DataError if no item results.
 
     Args:
         keep: Copies an image of an item, so that the judgements stay valid whatever happens to the file.
@@ -129,30 +129,16 @@ def read_items(
     paths = list(dict.fromkeys(paths_of(data.path)))
     sources = open_sources(data, [rows_of(path, paths) for path in paths])
     names = short_names([Path(path) for path in paths])
-    by_prompt: defaultdict[str, list[ShownResponse]] = defaultdict(list)
-    images: dict[str, ImageRef] = {}
-    of_each = (parsed_rows(data, [source]) for source in sources)  # so that data.limit counts for each of them
-    for source, row in chain.from_iterable(of_each):
-        messages, answers = responses_of(row)
-        prompt = None if messages is None else prompt_by_digest(messages, images)
-        if any(images_in(answer) for answer in answers if not isinstance(answer, str)):
-            raise DataError(f"{row.source}: a tool result has images, but the page shows only those of a prompt")
-        score = row.columns.get("score")
-        policy = str(row.columns.get("policy") or names[source.number])
-        number = float(score) if isinstance(score, int | float) else None
-        asked = json.dumps([prompt, template_columns(row.columns) or None])
-        by_prompt[asked] += [shown_response(answer, policy, number) for answer in answers]
-        source.stats.kept += 1
-        source.stats.sequences += len(answers)
+    by_prompt, images = _read_responses(data, sources, names)
 
     def path_of(digest: str) -> str:
         return (images[digest] if keep is None else keep(images[digest])).path
 
-    items = [
-        Item(with_paths(prompt, path_of), together, columns)
-        for (prompt, columns), found in zip(map(json.loads, by_prompt), by_prompt.values(), strict=True)
-        for together in judged_together(found, settings)
-    ]
+    items = []
+    for key, responses in by_prompt.items():
+        prompt, columns = json.loads(key)
+        for together in judged_together(responses, settings):
+            items.append(Item(with_paths(prompt, path_of), together, columns))
     if not items:
         raise DataError(
             f"data.path: no prompt has two different responses, which annotate.mode={settings.mode} needs; generate"
@@ -160,14 +146,49 @@ def read_items(
             " annotate.mode=rate"
         )
     report(f"{len(items)} items from {sum(map(len, by_prompt.values()))} responses to {len(by_prompt)} prompts")
-    plans = plan(len(items), settings).values()
-    if again := sum(showing.again for showings in plans for showing in showings):
-        report(f"{again} items are shown a second time, to measure the raters' consistency (annotate.repeats)")
-    if len(settings.raters) > 1:
-        mine = [{item for item, _ in showings} for showings in plans]
-        both = len(set.intersection(*mine))
-        report(f"each rater judges {max(map(len, mine))} of them, and {both} go to all raters (annotate.share)")
+    _report_assignments(len(items), settings, report)
     return items, [source.as_info() for source in sources]
+
+
+def _read_responses(
+    data: SourceConfig, sources: list[Source], names: list[str]
+) -> tuple[dict[str, list[ShownResponse]], dict[str, ImageRef]]:
+    """Group the responses of all sources by prompt.
+
+    Args:
+        names: The policy name of each source, for rows without a `policy` column.
+
+    Returns:
+        The responses by the JSON text of `[prompt, template columns]`, and the images of the prompts by digest.
+    """
+    by_prompt: defaultdict[str, list[ShownResponse]] = defaultdict(list)
+    images: dict[str, ImageRef] = {}
+    for source in sources:  # one at a time, so that data.limit applies to each
+        for _, row in parsed_rows(data, [source]):
+            messages, responses = responses_of(row)
+            prompt = None if messages is None else prompt_by_digest(messages, images)
+            if any(images_in(response) for response in responses if not isinstance(response, str)):
+                raise DataError(f"{row.source}: a tool result has images, but the page shows only those of a prompt")
+            policy = str(row.columns.get("policy") or names[source.number])
+            raw_score = row.columns.get("score")
+            score = float(raw_score) if isinstance(raw_score, int | float) else None
+            key = json.dumps([prompt, template_columns(row.columns) or None])
+            by_prompt[key] += [shown_response(response, policy, score) for response in responses]
+            source.stats.kept += 1
+            source.stats.sequences += len(responses)
+    return by_prompt, images
+
+
+def _report_assignments(num_items: int, settings: AnnotationConfig, report: Callable[[str], None]) -> None:
+    """Report how many items are repeated, and how the items are divided among the raters."""
+    plans = plan(num_items, settings).values()
+    if num_repeats := sum(showing.again for showings in plans for showing in showings):
+        report(f"{num_repeats} items are shown a second time, to measure the raters' consistency (annotate.repeats)")
+    if len(settings.raters) > 1:
+        items_by_rater = [{showing.item for showing in showings} for showings in plans]
+        num_per_rater = max(map(len, items_by_rater))
+        num_shared = len(set.intersection(*items_by_rater))
+        report(f"each rater judges {num_per_rater} of them, and {num_shared} go to all raters (annotate.share)")
 
 
 def prompt_by_digest(messages: tuple[Message, ...], images: dict[str, ImageRef]) -> Any:
