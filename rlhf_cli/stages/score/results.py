@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from array import array
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Container, Hashable, Iterable, Iterator, Sequence
 from itertools import groupby
 from pathlib import Path
@@ -76,53 +76,94 @@ def _ranking(prompt: dict[str, Any], scores: dict[str, float]) -> dict[str, Any]
 def summarise(
     lines: Iterable[dict[str, Any]], settings: ScoreSummaryConfig, needs: Sequence[tuple[str, ...]] = ()
 ) -> dict[str, float]:
-    """Metrics of lines of scores.jsonl; eight bytes are kept per score. With pass_at_k, the rows of one problem (see
-    `problem_key`) are samples of one task.
+    """Compute the metrics of the lines of scores.jsonl in one pass, keeping only their numbers in memory.
 
-    rows, texts; mean, std, min, max over all scores; of pairs accuracy, its standard error and the mean margin; of
-    rankings the accuracy over pairs of different rank (equal scores count half); tasks and the mean pass@k over those
-    with at least k samples.
+    For pass@k, the rows of one problem (see `problem_key`) are the samples of one task.
     """
-    rows, all_scores, margins = 0, array("d"), array("d")
-    unscored = 0
-    right = array("d")  # of each pair or ranking: share of its pairs in the right order
-    by_source: defaultdict[str, array[float]] = defaultdict(lambda: array("d"))
-    tasks: dict[bytes, tuple[int, int]] = {}  # problem -> samples, correct ones
-    problem_of = ProblemKeys(needs)
+    stats = _ScoreStats()
+    passes = _PassCounts(settings, ProblemKeys(needs))
     for line in lines:
-        rows += 1
+        stats.add(line)
+        if settings.pass_at_k:
+            passes.add(line)
+    metrics = stats.metrics()
+    if settings.pass_at_k:
+        metrics |= passes.metrics()
+    return {name: float(value) for name, value in metrics.items()}
+
+
+class _ScoreStats:
+    """Collects the scores, the margins of pairs, and the accuracy of each pair or ranking.
+
+    A row's accuracy is the fraction of its pairs of different rank that are in the right order. Ties count half.
+    """
+
+    def __init__(self) -> None:
+        self._num_rows = 0
+        self._num_unscored = 0
+        self._scores = array("d")
+        self._margins = array("d")
+        self._accuracies = array("d")
+        self._by_source: defaultdict[str, array[float]] = defaultdict(lambda: array("d"))
+
+    def add(self, line: dict[str, Any]) -> None:
+        self._num_rows += 1
         scores, ranks = (np.array(column, float) for column in scored_responses(line)[1:])
         if line.get("score_margin") is not None:
-            margins.append(line["score_margin"])
+            self._margins.append(line["score_margin"])
         is_scored = ~np.isnan(scores)  # null has become NaN
-        unscored += int((~is_scored).sum())
-        scores, ranks = scores[is_scored], ranks[is_scored]
-        all_scores.extend(scores)
+        self._num_unscored += int((~is_scored).sum())
+        scores = scores[is_scored]
+        ranks = ranks[is_scored]
+        self._scores.extend(scores)
         if len(set(ranks)) > 1:
-            right.append(ranking_accuracy(scores, ranks))
+            self._accuracies.append(ranking_accuracy(scores, ranks))
         for name in line.get("by_source", ()):
-            by_source[name].extend(value for value in source_scores(line, name) if value is not None)
-        if settings.pass_at_k and line.get("score") is not None and "prompt" in line:
-            task = problem_of(line)
-            samples, correct = tasks.get(task, (0, 0))
-            tasks[task] = samples + 1, correct + (line["score"] > settings.passes_above)
-    found = np.array(all_scores)
-    metrics: dict[str, Any] = {"rows": rows, "texts": len(found) + unscored}
-    if unscored:
-        metrics["unscored"] = unscored
-    if len(found):
-        metrics |= {"mean": found.mean(), "std": found.std(), "min": found.min(), "max": found.max()}
-    for name, values in by_source.items():
-        metrics |= {f"mean_{name}": np.mean(values), f"std_{name}": np.std(values)} if values else {}
-    metrics |= mean_of(right, ddof=0).metrics("accuracy")
-    if margins:
-        metrics["mean_margin"] = np.mean(margins)
-    if settings.pass_at_k:
-        metrics["tasks"] = len(tasks)
-    for k in settings.pass_at_k:
-        passed = [pass_at_k(samples, correct, k) for samples, correct in tasks.values() if samples >= k]
-        if passed:
-            metrics[f"pass@{k}"] = np.mean(passed)
-        if len(passed) < len(tasks) or not tasks:
-            notify("skipped_rows", f"pass@{k}: {len(tasks) - len(passed)} of {len(tasks)} problems have too few scores")
-    return {name: float(value) for name, value in metrics.items()}
+            self._by_source[name].extend(value for value in source_scores(line, name) if value is not None)
+
+    def metrics(self) -> dict[str, float]:
+        scores = np.array(self._scores)
+        metrics: dict[str, float] = {"rows": self._num_rows, "texts": len(scores) + self._num_unscored}
+        if self._num_unscored:
+            metrics["unscored"] = self._num_unscored
+        if len(scores):
+            metrics |= {"mean": scores.mean(), "std": scores.std(), "min": scores.min(), "max": scores.max()}
+        for name, values in self._by_source.items():
+            if values:
+                metrics[f"mean_{name}"] = float(np.mean(values))
+                metrics[f"std_{name}"] = float(np.std(values))
+        metrics |= mean_of(self._accuracies, ddof=0).metrics("accuracy")
+        if self._margins:
+            metrics["mean_margin"] = float(np.mean(self._margins))
+        return metrics
+
+
+class _PassCounts:
+    """Counts the scored samples of each task, and how many of them pass."""
+
+    def __init__(self, settings: ScoreSummaryConfig, problem_of: ProblemKeys):
+        self._settings = settings
+        self._problem_of = problem_of
+        self._num_samples: Counter[bytes] = Counter()
+        self._num_passed: Counter[bytes] = Counter()
+
+    def add(self, line: dict[str, Any]) -> None:
+        if line.get("score") is None or "prompt" not in line:
+            return
+        task = self._problem_of(line)
+        self._num_samples[task] += 1
+        if line["score"] > self._settings.passes_above:
+            self._num_passed[task] += 1
+
+    def metrics(self) -> dict[str, float]:
+        """Average pass@k over the tasks with at least k samples, and report how many tasks have fewer."""
+        num_tasks = len(self._num_samples)
+        metrics: dict[str, float] = {"tasks": num_tasks}
+        for k in self._settings.pass_at_k:
+            rates = [pass_at_k(n, self._num_passed[task], k) for task, n in self._num_samples.items() if n >= k]
+            if rates:
+                metrics[f"pass@{k}"] = float(np.mean(rates))
+            num_skipped = num_tasks - len(rates)
+            if num_skipped or not num_tasks:
+                notify("skipped_rows", f"pass@{k}: {num_skipped} of {num_tasks} problems have too few scores")
+        return metrics
