@@ -25,6 +25,7 @@ from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.quality.probes import PROBES, ProbeResult, changed_responses, describe_probes, probe_result
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
+from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.run.partial import Progress
 from rlhf_cli.run.session import Run
@@ -46,6 +47,14 @@ class Probed(NamedTuple):
     prompt: int
     original: ScoredText
     changed: dict[str, ScoredText]
+
+
+class _Change(NamedTuple):
+    """A changed response, with the index of its original in the part that is being scored."""
+
+    original_index: int
+    probe: str
+    text: ScoredText
 
 
 class ProbePlan(NamedTuple):
@@ -187,16 +196,8 @@ def _probe_lines(
 ) -> Iterator[dict[str, Any]]:
     """Score a part. Only rank 0 gets its lines."""
     originals = [probed.original for probed in batch]
-    changes = [(index, name, text) for index, probed in enumerate(batch) for name, text in probed.changed.items()]
-    pairs = [replace(t, group=group) for group, (i, _, text) in enumerate(changes) for t in (originals[i], text)]
-    unasked = {source.name: dict.fromkeys(range(len(batch)), 0.5) for source in ranking_judges(rewards)}
-    first = score_on_all_ranks(rewards, originals, run.ranks, progress.advance, unasked)
-    known = {
-        name: {2 * group: float(scores[index]) for group, (index, _, _) in enumerate(changes)}
-        for name, scores in first.by_source.items()
-        if name not in unasked
-    }
-    scores = score_on_all_ranks(rewards, pairs, run.ranks, progress.advance, known)
+    changes = [_Change(i, probe, text) for i, probed in enumerate(batch) for probe, text in probed.changed.items()]
+    scores = _score_pairs(originals, changes, rewards, run, progress)
     if not run.ranks.is_main:
         return
     models = [source for source in rewards.sources if isinstance(source, ModelSource)]
@@ -212,6 +213,26 @@ def _probe_lines(
             "by_source": {name: nan_to_none(values[pair]) for name, values in scores.by_source.items()},
             "truncated_by": [model.name for model in models if model.name in too_long[index] or model.truncates(text)],
         }
+
+
+def _score_pairs(
+    originals: list[ScoredText], changes: list[_Change], rewards: Rewards, run: Run[ScoreConfig], progress: Progress
+) -> Scores:
+    """Score each change with its original. For change i, score 2i is the original's and score 2i + 1 is its own.
+
+    A judge that ranks sees the original in every pair. All other sources score it only once.
+    """
+    pairs = []
+    for group, change in enumerate(changes):
+        pairs += [replace(originals[change.original_index], group=group), replace(change.text, group=group)]
+    placeholders = {judge.name: dict.fromkeys(range(len(originals)), 0.5) for judge in ranking_judges(rewards)}
+    original_scores = score_on_all_ranks(rewards, originals, run.ranks, progress.advance, placeholders)
+    known = {
+        name: {2 * group: float(scores[change.original_index]) for group, change in enumerate(changes)}
+        for name, scores in original_scores.by_source.items()
+        if name not in placeholders
+    }
+    return score_on_all_ranks(rewards, pairs, run.ranks, progress.advance, known)
 
 
 def summarize_probes(lines: Sequence[Mapping[str, Any]], config: ScoreConfig, num_skipped: int) -> dict[str, Any]:
