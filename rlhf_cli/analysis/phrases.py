@@ -29,11 +29,25 @@ MAX_UNITS = 3
 MAX_EXTENDED_UNITS = 8
 MIN_TEXTS = 10  # with a phrase, and without it; fewer could not pass a test
 REPEATS = (3, 8, 20)  # a unit that occurs this often is a phrase of its own, since a long text has every common word
+# The verb in a trait's name, by whether its phrase is at the start and at the end of the text.
+ANCHOR_VERBS = {(True, False): "starts with", (False, True): "ends with", (True, True): "is only"}
 
 
 class Phrase(NamedTuple):
     units: tuple[int, ...]
     min_count: int = 1
+
+    @property
+    def is_at_start(self) -> bool:
+        return self.units[0] == START
+
+    @property
+    def is_at_end(self) -> bool:
+        return self.units[-1] == END
+
+    @property
+    def is_anchored(self) -> bool:
+        return self.is_at_start or self.is_at_end
 
 
 class PhraseIndex:
@@ -124,33 +138,47 @@ class PhraseIndex:
         return Phrase(units)
 
     def trait(self, number: int) -> Trait:
-        """The extended phrase, named by its most common spelling."""
-        units, min_count = self.extended(number)
-        words = [self._spellings[unit] for unit in units if unit not in (START, END)]
+        """Return the trait of the extended phrase, named by its most common spelling."""
+        phrase = self.extended(number)
+        words = [self._spellings[unit] for unit in phrase.units if unit not in (START, END)]
         texts = [self.texts[row] for row in self.rows[self.offsets[number] : self.offsets[number + 1]][:200]]
-        flags = "i" if any(word != word.upper() for word in words) else ""
-
-        def anchored(boundary: str) -> str:
-            return r"\A\s*" * (units[0] == START) + words_pattern(words, boundary) + r"\s*\Z" * (units[-1] == END)
-
-        body = anchored(r"\b")
-        if not all(re.search(body, text, re.IGNORECASE) for text in texts) and "".join(words).isascii():
-            body = anchored(r"(?a:\b)")  # \b finds no boundary between Latin and Chinese letters
-        matches = filter(None, (re.search(body, text, re.IGNORECASE) for text in texts))
-        spellings = Counter(match[0].strip() if {START, END} & {*units} else match[0] for match in matches)
+        body = _occurrence_pattern(phrase, words, texts)
+        spellings = _count_spellings(phrase, body, texts)
         spelling = max(spellings, key=spellings.__getitem__, default=" ".join(words))
-        name = '"' + re.sub(r"\n\s*", "\n", spelling).replace("\n", r"\n").replace("\t", r"\t") + '"'
-        if units[0] == START or units[-1] == END:
-            verb = "ends with" if units[0] != START else "starts with" if units[-1] != END else "is only"
-            name = f"{verb} {name}" if words else "an empty response"
-        if min_count > 1:
-            name += f" {min_count} times or more"
+        name = _phrase_name(phrase, spelling) if words else "an empty response"
+        flags = "i" if any(word != word.upper() for word in words) else ""
+        if phrase.min_count > 1:
+            name += f" {phrase.min_count} times or more"
             flags += "s"
-            body = rf"\A(?:(?=(.*?{body}))\1){{{min_count}}}"  # the lookahead prevents backtracking
+            body = rf"\A(?:(?=(.*?{body}))\1){{{phrase.min_count}}}"  # the lookahead prevents backtracking
         trait = pattern_trait(name, "phrase", f"(?{flags}){body}" if flags else body)
-        if units[0] == START and units[-1] == END:
+        if phrase.is_at_start and phrase.is_at_end:
             return trait
         return trait._replace(words=tuple(re.findall(f"[{UNSPACED}]+|{UNIT}", spelling.lower() or words[0])))
+
+
+def _occurrence_pattern(phrase: Phrase, words: Sequence[str], texts: Sequence[str]) -> str:
+    """Return a regular expression for one occurrence of a phrase, given some texts that contain it."""
+    start = r"\A\s*" if phrase.is_at_start else ""
+    end = r"\s*\Z" if phrase.is_at_end else ""
+    pattern = start + words_pattern(words, r"\b") + end
+    matches_all = all(re.search(pattern, text, re.IGNORECASE) for text in texts)
+    if not matches_all and "".join(words).isascii():  # \b finds no boundary between Latin and Chinese letters
+        return start + words_pattern(words, r"(?a:\b)") + end
+    return pattern
+
+
+def _count_spellings(phrase: Phrase, pattern: str, texts: Sequence[str]) -> Counter[str]:
+    """Count the first match in each text, without the whitespace that an anchor includes."""
+    matches = filter(None, (re.search(pattern, text, re.IGNORECASE) for text in texts))
+    return Counter(match[0].strip() if phrase.is_anchored else match[0] for match in matches)
+
+
+def _phrase_name(phrase: Phrase, spelling: str) -> str:
+    one_line = re.sub(r"\n\s*", "\n", spelling).replace("\n", r"\n").replace("\t", r"\t")
+    if phrase.is_anchored:
+        return f'{ANCHOR_VERBS[phrase.is_at_start, phrase.is_at_end]} "{one_line}"'
+    return f'"{one_line}"'
 
 
 def words_pattern(words: Sequence[str], boundary: str) -> str:
