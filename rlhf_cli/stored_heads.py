@@ -10,6 +10,7 @@ import json
 import math
 import re
 import zipfile
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -57,36 +58,77 @@ class StoredHead(NamedTuple):
         return {f"{self.name}.weight", *([f"{self.name}.bias"] if self.name == VALUE_HEAD else [])}
 
 
+class _DeclaredModel(NamedTuple):
+    """The kind of model that config.json declares.
+
+    Attributes:
+        head_name: The module in which such a model has its head.
+        may_generate: It is a causal LM, an adapter, or of an unknown class.
+    """
+
+    head_name: str
+    may_generate: bool
+    is_classifier: bool
+    is_openrlhf: bool
+
+    @staticmethod
+    def of(settings: dict[str, Any], is_adapter: bool) -> _DeclaredModel:
+        architecture = _architecture(settings)
+        prefix = settings.get("value_head_prefix")
+        return _DeclaredModel(
+            head_name=prefix if isinstance(prefix, str) else SCORE,
+            may_generate=is_adapter or not architecture or architecture.endswith(GENERATES),
+            is_classifier=architecture.endswith("ForSequenceClassification") and not is_adapter,
+            is_openrlhf=isinstance(prefix, str) or architecture in OPENRLHF_CLASSES,
+        )
+
+
 def find_head(folder: Path, is_adapter: bool = False) -> StoredHead | None:
-    """The head of a model or an adapter. None for a plain sequence classifier, and where there is no head."""
-    settings = read_object(folder / "config.json")  # OpenRLHF writes it beside an adapter, too
-    tensors = stored_tensors(folder, is_adapter)
-    architecture = _architecture(settings)
-    generates = is_adapter or not architecture or architecture.endswith(GENERATES)
-    is_classifier = architecture.endswith("ForSequenceClassification") and not is_adapter
+    """Return the head of a model or an adapter; None if it has no head or is a plain sequence classifier."""
     if is_adapter and read_object(folder / "adapter_config.json").get("task_type") == "SEQ_CLS":
         return None
-    if not is_classifier and (file := value_head_file(folder, is_adapter)):
+    settings = read_object(folder / "config.json")  # OpenRLHF writes it beside an adapter, too
+    declared = _DeclaredModel.of(settings, is_adapter)
+    if not declared.is_classifier and (file := value_head_file(folder, is_adapter)):
         return StoredHead("LLaMA-Factory", VALUE_HEAD, file, is_policy=True)
-    prefix = settings.get("value_head_prefix")
-    is_openrlhf = isinstance(prefix, str) or architecture in OPENRLHF_CLASSES
-    wanted = prefix if isinstance(prefix, str) else SCORE
+
+    tensors = stored_tensors(folder, is_adapter)
     heads = _one_row_heads(tensors)
-    name = wanted if wanted in heads else min(heads, default=wanted)
-    if is_classifier and (not heads or (SCORE in heads and _declares_one_label(settings)) or name != wanted):
+    if _is_left_to_transformers(declared, settings, heads):
         return None
-    if not (is_openrlhf or generates or is_classifier) and _is_other_task(settings, architecture):
-        return None
-    if not heads:
-        return StoredHead("OpenRLHF", name, None) if is_openrlhf and (is_adapter or not tensors) else None
+    if heads:
+        return _identify_head(declared, heads, tensors, is_adapter)
+    may_be_stored_elsewhere = is_adapter or not tensors  # in the adapter's base, or on the Hub
+    if declared.is_openrlhf and may_be_stored_elsewhere:
+        return StoredHead("OpenRLHF", declared.head_name, None)
+    return None
+
+
+def _is_left_to_transformers(declared: _DeclaredModel, settings: dict[str, Any], heads: Collection[str]) -> bool:
+    """Return whether the model's own class decides how its head is read."""
+    if declared.is_classifier:
+        is_plain = SCORE in heads and _declares_one_label(settings)
+        return is_plain or declared.head_name not in heads
+    if declared.is_openrlhf or declared.may_generate:
+        return False
+    return _is_other_task(settings, _architecture(settings))
+
+
+def _identify_head(
+    declared: _DeclaredModel, heads: dict[str, Path | None], tensor_names: Collection[str], is_adapter: bool
+) -> StoredHead:
+    """Choose one of the stored heads, and recognize the tool that wrote it by the names of the tensors."""
+    has_declared_head = declared.head_name in heads
+    name = declared.head_name if has_declared_head else min(heads)
+    file = heads[name]
     if name == VALUE_HEAD:
-        return StoredHead("LLaMA-Factory", name, heads[name], generates)
-    if any(stored.startswith("rwtran") for stored in tensors):
-        return StoredHead("DeepSpeed-Chat", name, heads[name])
-    is_policy = generates and not is_openrlhf and not is_adapter
-    if name == "value_head" or (is_openrlhf and name == wanted):
-        return StoredHead("OpenRLHF", name, heads[name], is_policy)
-    return StoredHead("transformers" if name == SCORE else "unknown", name, heads[name], is_policy)
+        return StoredHead("LLaMA-Factory", name, file, is_policy=declared.may_generate)
+    if any(tensor.startswith("rwtran") for tensor in tensor_names):
+        return StoredHead("DeepSpeed-Chat", name, file)
+    is_policy = declared.may_generate and not declared.is_openrlhf and not is_adapter
+    if name == "value_head" or (declared.is_openrlhf and has_declared_head):
+        return StoredHead("OpenRLHF", name, file, is_policy)
+    return StoredHead("transformers" if name == SCORE else "unknown", name, file, is_policy)
 
 
 def value_head_file(folder: Path, is_adapter: bool = False) -> Path | None:
