@@ -12,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import nn
+from transformers import PretrainedConfig
 
 from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.data.token_budget import planned_budget
@@ -43,7 +44,7 @@ from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.store.layout import LAST_MODEL
-from rlhf_cli.supervised.loop import Loop, LoopState, Objective
+from rlhf_cli.supervised.loop import Ending, Loop, LoopState, Objective
 from rlhf_cli.supervised.outcome import check_outcome
 from rlhf_cli.supervised.tax import TaxMeter, within_training_memory
 from rlhf_cli.supervised.text import TextReader
@@ -121,17 +122,9 @@ def train_model(
         model = build_model(config, bundle, data.train, labels, run, checkpoint)
     if checkpoint is not None and uses_lisa:
         lisa_apply(plain_model(model), lisa_blocks(config, model, max(0, state.step - 1)))
-    saved_config = None
-    if config.disables_dropout:
-        saved_config = turn_off_dropout(model)
-        if config.lora.enabled:
-            set_dropout(model, config.lora.dropout)
+    saved_config = _configure_dropout(config, model)
     prepare_expert_adapters(model, run)
-    steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
-    groups = param_groups(model, config.optim.weight_decay, steps)
-    with memory_phase(LOADING):
-        engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
-    engine.module.train()
+    engine = _first_engine(config, model, dtype, run, checkpoint)
     base = model_path(config) if config.lora.enabled else None
     writer = ModelWriter(bundle, base, saved_config, config.HAS_SCORE_HEAD)
     result_bytes = _result_bytes(config, engine)
@@ -173,18 +166,8 @@ def train_model(
     if uses_lisa:
         loop.before_step = switch_blocks
     if state.step == 0:
-        state.first_probe = objective.probe(engine)
-        objective.begin(engine)
-        if objective.samples is not None and not objective.evaluates_first:
-            objective.samples.write(engine, 0)
-    # The line of step 0, or of a step whose evaluation is still to do, is written again.
-    log = run.open_log(state.step if state.step and state.unevaluated is None else state.step - 1)
-    if log is not None:
-        loop.write_line = log.write
-    run.watch.loop_started()
-    ending = loop.train()
-    if log is not None:
-        log.close(interrupted=ending == "interrupted")
+        _record_start(loop)
+    ending = _train_with_log(loop)
     if ending == "interrupted":
         return run.interrupted(f"step {state.step}")
     if ending == "early_stopped":
@@ -192,6 +175,51 @@ def train_model(
     else:
         checkpointer.after_training()
     return finish(config, loop, writer, checkpointer)
+
+
+def _configure_dropout(config: SupervisedConfig, model: Any) -> PretrainedConfig | None:
+    """Turn off all dropout but the adapter's if the stage asks for it, and then return the model's original config."""
+    if not config.disables_dropout:
+        return None
+    original_config = turn_off_dropout(model)
+    if config.lora.enabled:
+        set_dropout(model, config.lora.dropout)
+    return original_config
+
+
+def _first_engine(
+    config: SupervisedConfig, model: nn.Module, dtype: torch.dtype, run: Run, checkpoint: Path | None
+) -> Engine:
+    """Create the engine that training starts with. Its parameter groups match those of the checkpoint."""
+    steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
+    groups = param_groups(model, config.optim.weight_decay, steps)
+    with memory_phase(LOADING):
+        engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
+    engine.module.train()
+    return engine
+
+
+def _record_start(loop: Loop) -> None:
+    """Probe and sample the untrained model, for comparison with the trained one."""
+    objective = loop.objective
+    loop.state.first_probe = objective.probe(loop.engine)
+    objective.begin(loop.engine)
+    if objective.samples is not None and not objective.evaluates_first:
+        objective.samples.write(loop.engine, 0)
+
+
+def _train_with_log(loop: Loop) -> Ending:
+    """Run the loop with the metrics log open, and return how it ended."""
+    state = loop.state
+    rewrites_last_line = state.step == 0 or state.unevaluated is not None
+    log = loop.run.open_log(state.step - 1 if rewrites_last_line else state.step)
+    if log is not None:
+        loop.write_line = log.write
+    loop.run.watch.loop_started()
+    ending = loop.train()
+    if log is not None:
+        log.close(interrupted=ending == "interrupted")
+    return ending
 
 
 def _result_bytes(config: SupervisedConfig, engine: Engine) -> int:
