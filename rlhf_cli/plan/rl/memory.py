@@ -49,6 +49,10 @@ from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, SCORING
 from rlhf_cli.runtime.frozen import Placement
 from rlhf_cli.schema import DeepspeedConfig, RlConfig
 
+# These are keys of `MemoryEstimate.device`.
+GRADIENT_PARTS = ("gradients", "buckets")
+PASS_PARTS = ("gathered", "activations", "head", "vision tower")
+
 ConfigT = TypeVar("ConfigT", bound=RlConfig)
 
 
@@ -68,7 +72,7 @@ class Estimate:
     Args:
         for_gpu: Plan for GPUs, which decides what model.dtype=auto means.
         gpu_bytes: The size of the GPUs, if it is known.
-        found: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
+        planned: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
 
     Attributes:
         at_rest: Bytes on the device between the phases, by purpose.
@@ -89,7 +93,7 @@ class Estimate:
         world_size: int,
         for_gpu: bool,
         gpu_bytes: int | None = None,
-        found: PlannedModels | None = None,
+        planned: PlannedModels | None = None,
     ):
         self.config = config
         self.image_tokens = bundle.image_tokens
@@ -103,51 +107,31 @@ class Estimate:
         self.models: Rows = []
         self.trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
         self.frozen: list[FrozenEstimate] = []
-        self.found = found or find_models(config, bundle, self.dtype)
-        for trained in self.found.trained:
+        self.planned = planned or find_models(config, bundle, self.dtype)
+        for trained in self.planned.trained:
             self._add_trained(trained)
-        self._add_frozen(self.found.reference, reference_placement(config, world_size, for_gpu))
-        for reward in self.found.rewards:
+        self._add_frozen(self.planned.reference, reference_placement(config, world_size, for_gpu))
+        for reward in self.planned.rewards:
             self._add_frozen(reward, frozen_placement(config, world_size))
-        self.vllm: VllmNeeds | None = None
-        if config.generation.engine == "vllm":
-            length = config.data.max_prompt_length + config.generation.max_new_tokens
-            length += config.environment.num_extra_tokens
-            settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
-            check_images(settings, bundle.used_processor, for_gpu)
-            self.vllm = self.found.memo.call(
-                plan_vllm, settings, self.trained[0][0], self.dtype, length, world_size, self.length, bundle.has_images
-            )
+        self.vllm = self._plan_vllm(bundle)
 
-        needs = [needed for _, needed in self.trained]
-        gradients = {name: sum(m.device[name] for m in needs) for name in ("gradients", "buckets")}
-        names = ["gathered", "activations", "head", "vision tower"]
-        if config.deepspeed.zero_stage == 2:  # it frees a model's gradients at its step, before the next model's pass
-            names = [*gradients, *names]
-        passes = [{name: m.device[name] for name in names if name in m.device} for m in needs]
-        training = max(passes, key=_total)
         if config.deepspeed.zero_stage == 3:
-            self.at_rest |= gradients
-        elif config.deepspeed.zero_stage < 2:
-            training = gradients | training
-        self.at_rest["optimizers"] = sum(m.device["optimizer"] for m in needs)
+            self.at_rest |= self._all_gradients()
+        self.at_rest["optimizers"] = sum(needs.device["optimizer"] for _, needs in self.trained)
         self.at_rest["frozen"] = sum(self._resident(model) for model in self.frozen)
         if self.on_cpu:
             self.at_rest["libraries"] = memory.LIBRARIES
-        self.host = sum(m.host for m in needs) + pinned_bytes(self._offloaded)
-        in_cpu_memory = [model for model in self.frozen if model.placement in ("offload", "stream")]
-        self.host += sum(pinned_bytes(self._share(model.num_bytes)) for model in in_cpu_memory)
-        self.checkpoint = (4 if config.models.resets_optimizer else 12) * sum(m.trainable_params for m in needs)
+        self.host = self._host_bytes()
+        self.checkpoint = self._optimizer_checkpoint_bytes()
         if config.models.ema_decay is not None:
-            average = 4 * needs[0].trainable_params
-            self.at_rest["average"] = self._share(average)
-            self.checkpoint += average
+            self._add_weight_average()
         self._beside_vllm = sum(self.at_rest.values()) - self._offloaded + memory.CUDA_CONTEXT
         if self.vllm is not None and for_gpu:
             self.at_rest["sleeping vLLM"] = RESIDENT
+
         self.phases = {"generate": self._generate()} if config.generates else {}
         self._readings = self._reading_passes()
-        self.phases |= {"score": max(self._readings.values(), key=_total), "train": training}
+        self.phases |= {"score": max(self._readings.values(), key=_total), "train": self._training_pass()}
         if config.models.has_teacher:
             self._add_teacher_states(config)
 
@@ -206,7 +190,7 @@ class Estimate:
         columns = memory.turn_columns(self.length, sampling.refill) if has_turns else self.length
         refill = sampling.refill and not has_turns
         demand = (self._num_in_flight, columns, refill, sampling.top_p, *self._prefill)
-        return memory.rows_at_once(self.found.memo.call(memory.row_room, policy, self.dtype, free, *demand))
+        return memory.rows_at_once(self.planned.memo.call(memory.row_room, policy, self.dtype, free, *demand))
 
     @cached_property
     def concurrent_responses(self) -> int:
@@ -237,6 +221,55 @@ class Estimate:
         at_a_time = ", ".join(planned) or "as many as fit"
         return [("generation", f"{responses}; at a time {at_a_time} at full length (generation.batch_size=auto)")]
 
+    def _plan_vllm(self, bundle: TokenizerBundle) -> VllmNeeds | None:
+        """Return the memory that vLLM needs; None if another engine generates."""
+        config = self.config
+        if config.generation.engine != "vllm":
+            return None
+        length = config.data.max_prompt_length + config.generation.max_new_tokens + config.environment.num_extra_tokens
+        settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
+        check_images(settings, bundle.used_processor, not self.on_cpu)
+        policy = self.trained[0][0]
+        return self.planned.memo.call(
+            plan_vllm, settings, policy, self.dtype, length, self.world_size, self.length, bundle.has_images
+        )
+
+    def _all_gradients(self) -> dict[str, int]:
+        """Return the bytes of the gradients and buckets of all trained models together."""
+        return {name: sum(needs.device[name] for _, needs in self.trained) for name in GRADIENT_PARTS}
+
+    def _training_pass(self) -> dict[str, int]:
+        """Return the bytes that the training phase adds, by purpose."""
+
+        def largest(*names: str) -> dict[str, int]:
+            passes = [{name: needs.device[name] for name in names if name in needs.device} for _, needs in self.trained]
+            return max(passes, key=_total)
+
+        zero_stage = self.config.deepspeed.zero_stage
+        if zero_stage == 3:  # its gradients are counted at rest
+            return largest(*PASS_PARTS)
+        if zero_stage == 2:  # it frees a model's gradients at its step, before the next model's pass
+            return largest(*GRADIENT_PARTS, *PASS_PARTS)
+        return self._all_gradients() | largest(*PASS_PARTS)
+
+    def _host_bytes(self) -> int:
+        """Return the bytes that the trained and the frozen models keep in CPU memory."""
+        trained = sum(needs.host for _, needs in self.trained) + pinned_bytes(self._offloaded)
+        offloaded = [model for model in self.frozen if model.placement in ("offload", "stream")]
+        return trained + sum(pinned_bytes(self._share(model.num_bytes)) for model in offloaded)
+
+    def _optimizer_checkpoint_bytes(self) -> int:
+        """Return the size of the fp32 weights in a checkpoint, with Adam's two moments if the run keeps them."""
+        bytes_per_parameter = 4 if self.config.models.resets_optimizer else 12
+        return bytes_per_parameter * sum(needs.trainable_params for _, needs in self.trained)
+
+    def _add_weight_average(self) -> None:
+        """Count the fp32 average of the policy's trained weights, which is sharded and saved in checkpoints."""
+        _, policy = self.trained[0]
+        num_bytes = 4 * policy.trainable_params
+        self.at_rest["average"] = self._share(num_bytes)
+        self.checkpoint += num_bytes
+
     def _resident(self, model: FrozenEstimate) -> int:
         """Bytes of a frozen model that stay on the device."""
         return {"keep": model.num_bytes, "shard": self._share(model.num_bytes)}.get(model.placement, 0)
@@ -256,7 +289,7 @@ class Estimate:
         config = self.config
         reads_responses = config.environment.is_enabled or config.iterations.lag
         longest = self.length if reads_responses else self.length - config.generation.max_new_tokens
-        return self.found.memo.call(_prefill_bytes, self.trained[0][0], self.dtype, longest)
+        return self.planned.memo.call(_prefill_bytes, self.trained[0][0], self.dtype, longest)
 
     @property
     def _gathered_policy(self) -> int:
@@ -286,9 +319,9 @@ class Estimate:
         path = config.model.path if is_policy else None  # the policy's adapter is its own
         trainable = config.model.trainable
         if trainable.patterns and not is_policy:  # the critic lacks the policy's head
-            patterns = self.found.memo.call(_matching_patterns, model.config, trainable.patterns)
+            patterns = self.planned.memo.call(_matching_patterns, model.config, trainable.patterns)
             trainable = replace(trainable, patterns=patterns)
-        training = self.found.memo.call(
+        training = self.planned.memo.call(
             memory.TrainingMemory,
             model.config,
             # All values of gradient_checkpointing share the result.
@@ -309,8 +342,8 @@ class Estimate:
         self.at_rest[model.name] = own if model.on_base else needs.device["weights"]
         counted = f"{needs.total_params:,} parameters, {needs.trainable_params:,} trained"
         self.models.append((model.name, f"{model.about}; {counted}" + ", on the policy's base" * model.on_base))
-        if is_policy and self.found.adapter is not None:
-            self.models.append(("LoRA", self.found.adapter))
+        if is_policy and self.planned.adapter is not None:
+            self.models.append(("LoRA", self.planned.adapter))
         self.trained.append((model.config, needs))
 
     def _add_frozen(self, model: PlannedFrozen, placement: Placement) -> None:
@@ -344,7 +377,7 @@ class Estimate:
         return {
             "gathered": self._gathered_policy,
             "prefill": 0 if self.on_cpu else min(sequences * per_context, most),
-            "KV cache": sequences * self.found.memo.call(memory.cache_bytes, policy, self.dtype, 1, columns),
+            "KV cache": sequences * self.planned.memo.call(memory.cache_bytes, policy, self.dtype, 1, columns),
             "logits": memory.logit_bytes(policy, sequences, sampling.top_p),
         }
 
@@ -380,7 +413,7 @@ class Estimate:
 
     def _reading_passes(self) -> dict[str, dict[str, int]]:
         """The passes without gradients, by phase. Those of the trained models have the reference's micro-batches."""
-        call = self.found.memo.call
+        call = self.planned.memo.call
         split = self.config.train.sequence_parallel
 
         def reading(model: PretrainedConfig, dtype: torch.dtype, rows: float, parts: int) -> int:
@@ -404,7 +437,7 @@ class Estimate:
         moved = self._share(model.num_bytes) if model.placement == "offload" else 0
         is_sharded = self.is_sharded if model.shared else model.placement != "keep" and self.world_size > 1
         if is_sharded or model.placement == "stream":
-            _, live = self.found.memo.call(frozen_parameters, model.config)
+            _, live = self.planned.memo.call(frozen_parameters, model.config)
             return moved + model.dtype.itemsize * live
         return moved
 
