@@ -175,41 +175,84 @@ class MergeInputs(NamedTuple):
 
 
 def find_inputs(config: MergeConfig, download: bool = True) -> MergeInputs:
-    """Adapter and base, from the config, their manifests and their files. download: a base on the hub may be fetched.
+    """Locate the adapter and its base, and choose the tokenizer and the template of the result.
 
-    Raises ModelError for a base that is missing, changed since the adapter was trained on it, or of other tokens.
+    Args:
+        download: Whether a base on the Hub may be fetched.
+
+    Raises:
+        ModelError: The base is missing, has changed since the adapter was trained, or has another vocabulary.
     """
     with at_key("merge.adapter"):
-        found = find_adapter(str(config.adapter), config.allow_pickle)
-    adapter, adapter_run = Path(found.path), found.manifest
-    settings = adapter_settings(adapter)
-    own = str(found.base)
-    own = str(run_of(Path(own)) or own) if own and Path(own).is_dir() else own
-    name = config.base or own
+        adapter = find_adapter(str(config.adapter), config.allow_pickle)
+    trained_revision = adapter_settings(Path(adapter.path)).revision
+    trained_base = _trained_base_name(adapter)
+    base_name = config.base or trained_base
     with at_key("merge.base"):
-        found_base = find_model(name, "policy", "reward", weights=False)
-        check_base(found, found_base.path)
-    base, is_local = found_base.path, found_base.is_local
-    revision = config.base_revision or (None if config.base else settings.revision)
-    if not (is_local or download or isinstance(try_to_load_from_cache(base, CONFIG, revision=revision), str)):
+        base = find_model(base_name, "policy", "reward", weights=False)
+        check_base(adapter, base.path)
+    revision = config.base_revision or (None if config.base else trained_revision)
+    if not download and not _is_on_disk(base, revision):
         raise ModelError(
-            f"merge.base: {name} is not in the local cache, and a dry run downloads nothing; fetch it (hf download"
-            f" {name}) or run the merge without --dry-run"
+            f"merge.base: {base_name} is not in the local cache, and a dry run downloads nothing; fetch it (hf download"
+            f" {base_name}) or run the merge without --dry-run"
         )
-    digest = digest_tree(Path(base)) if is_local else None
-    trained_on = adapter_run.get("base_digest")
-    is_own_base = (digest and trained_on) or (name in (own, found.base) and revision == settings.revision)
-    if not is_own_base and isinstance(reward := adapter_run.get("reward"), Mapping):  # its accuracy was not measured
-        adapter_run = {**adapter_run, "reward": {key: value for key, value in reward.items() if key != "verdict"}}
-    has_tokenizer = any(adapter.glob("tokenizer*"))
-    tokenizer_dir, tokenizer_revision = (adapter, None) if has_tokenizer else (base, revision)
-    tokenizer = load_tokenizer(tokenizer_dir, tokenizer_revision, config.trust_remote_code)
-    if has_tokenizer and config.base and not trained_on and any(Path(base).glob("tokenizer*")):
-        check_vocabulary(tokenizer, base, config)
-    trained = adapter_run if adapter_run.get("template") else found_base.manifest
-    template = trained.get("template")
-    options = trained.get("template_options")
-    return MergeInputs(adapter, adapter_run, name, base, revision, digest, tokenizer, template, options)
+    digest = digest_tree(Path(base.path)) if base.is_local else None
+
+    manifest = adapter.manifest
+    has_same_digest = bool(digest and manifest.get("base_digest"))  # check_base has compared them
+    has_same_name = base_name in (trained_base, adapter.base) and revision == trained_revision
+    if not (has_same_digest or has_same_name):
+        manifest = _without_verdict(manifest)
+    template_source = manifest if manifest.get("template") else base.manifest
+    return MergeInputs(
+        adapter=Path(adapter.path),
+        manifest=manifest,
+        base_name=base_name,
+        base=base.path,
+        revision=revision,
+        base_digest=digest,
+        tokenizer=_load_result_tokenizer(adapter, base, revision, config),
+        template=template_source.get("template"),
+        template_options=template_source.get("template_options"),
+    )
+
+
+def _trained_base_name(adapter: Artifact) -> str:
+    """Name the model that an adapter was trained on, by its run if it belongs to one."""
+    name = str(adapter.base)
+    if name and Path(name).is_dir():
+        return str(run_of(Path(name)) or name)
+    return name
+
+
+def _is_on_disk(model: Artifact, revision: str | None) -> bool:
+    return model.is_local or isinstance(try_to_load_from_cache(model.path, CONFIG, revision=revision), str)
+
+
+def _without_verdict(manifest: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Drop a reward model's verdict, which holds only for the base on which its accuracy was measured."""
+    reward = manifest.get("reward")
+    if not isinstance(reward, Mapping):
+        return manifest
+    return {**manifest, "reward": {key: value for key, value in reward.items() if key != "verdict"}}
+
+
+def _load_result_tokenizer(
+    adapter: Artifact, base: Artifact, revision: str | None, config: MergeConfig
+) -> PreTrainedTokenizerBase:
+    """Load the adapter's tokenizer, or the base's if the adapter has none."""
+    if not _has_tokenizer(adapter):
+        return load_tokenizer(base.path, revision, config.trust_remote_code)
+    tokenizer = load_tokenizer(Path(adapter.path), None, config.trust_remote_code)
+    is_base_unverified = bool(config.base) and not adapter.manifest.get("base_digest")
+    if is_base_unverified and _has_tokenizer(base):
+        check_vocabulary(tokenizer, base.path, config)
+    return tokenizer
+
+
+def _has_tokenizer(model: Artifact) -> bool:
+    return any(Path(model.path).glob("tokenizer*"))
 
 
 def check_vocabulary(tokenizer: PreTrainedTokenizerBase, base: str, config: MergeConfig) -> None:
