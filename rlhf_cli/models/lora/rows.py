@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
 from peft.utils.other import TrainableTokensWrapper, _get_module_names_tied_with_embedding
@@ -64,31 +64,58 @@ def take_rows(base: Any, settings: Any, tensors: dict[str, Tensor]) -> list[Stor
     layers in another way too. Raises ValueError for rows that do not fit the base.
     """
     indices = getattr(settings, "trainable_token_indices", None)
-    embeddings = base.get_input_embeddings()
-    ends = {name: module for name, module in base.named_modules() if module is embeddings or module is head(base)}
-    stored = {name.removeprefix(PREFIX).removesuffix(ROWS_SUFFIX) for name in tensors if name.endswith(ROWS_SUFFIX)}
-    is_tied = has_tied_head(base)
-    if not indices or not stored <= ends.keys() or (is_tied and [ends[name] for name in stored] != [embeddings]):
+    if not indices or not _can_take_rows(base, tensors):
         return []
-    if not stored and head(base) is not None:  # a classifier has dropped the rows of the head
-        return []
-    changed = ends if is_tied else {name: ends[name] for name in stored}
-    inside = tuple(f"{PREFIX}{name}." for name in changed)
-    has_others = any(name.startswith(inside) and not name.endswith(ROWS_SUFFIX) for name in tensors)
-    if has_others or not _fits_peft(base, list(changed.values())):
-        return []
+    layers = _token_layers(base)
     taken = []
-    for name in sorted(stored):
-        ids = indices
-        if isinstance(indices, dict):
-            ids = next((listed for key, listed in indices.items() if name.endswith(key.rpartition(".")[2])), [])
+    for name in _names_with_rows(tensors):
+        layer = layers[name]
+        ids = _token_ids(indices, name)
         values = tensors.pop(PREFIX + name + ROWS_SUFFIX)
-        width = getattr(ends[name], "embedding_dim", None) or ends[name].in_features
+        width = getattr(layer, "embedding_dim", None) or layer.in_features
         if values.shape != (len(set(ids)), width) or not all(0 <= token < vocab_size(base) for token in ids):
             raise ValueError(f"trainable_token_indices {ids} and rows of shape {tuple(values.shape)} in {name}")
-        taken.append(StoredRows(list(ends.values()) if is_tied else [ends[name]], ids, values))
+        sharing_weight = list(layers.values()) if has_tied_head(base) else [layer]
+        taken.append(StoredRows(sharing_weight, ids, values))
     settings.trainable_token_indices = None
     return taken
+
+
+def _can_take_rows(base: Any, tensor_names: Collection[str]) -> bool:
+    """Return whether replaced rows compute the same as PEFT's layers would with an adapter's tensors."""
+    layers = _token_layers(base)
+    names = _names_with_rows(tensor_names)
+    if not set(names) <= layers.keys():
+        return False
+    if not names and head(base) is not None:  # only a classifier may have none left: it drops the rows of the head
+        return False
+    changed = {name: layers[name] for name in names}
+    if has_tied_head(base):
+        if list(changed.values()) != [base.get_input_embeddings()]:
+            return False
+        changed = layers
+    prefixes = tuple(f"{PREFIX}{name}." for name in changed)
+    has_other_changes = any(name.startswith(prefixes) and not name.endswith(ROWS_SUFFIX) for name in tensor_names)
+    return not has_other_changes and _fits_peft(base, list(changed.values()))
+
+
+def _token_layers(base: Any) -> dict[str, Any]:
+    """Return the embeddings and the head, by name."""
+    layers = (base.get_input_embeddings(), head(base))
+    return {name: module for name, module in base.named_modules() if module in layers}
+
+
+def _names_with_rows(tensor_names: Collection[str]) -> list[str]:
+    """Name the layers for which an adapter stores rows."""
+    row_names = [name for name in tensor_names if name.endswith(ROWS_SUFFIX)]
+    return sorted({name.removeprefix(PREFIX).removesuffix(ROWS_SUFFIX) for name in row_names})
+
+
+def _token_ids(indices: list[int] | dict[str, list[int]], layer_name: str) -> list[int]:
+    """Return the tokens that `trainable_token_indices` lists for a layer."""
+    if not isinstance(indices, dict):
+        return indices
+    return next((ids for key, ids in indices.items() if layer_name.endswith(key.rpartition(".")[2])), [])
 
 
 def restore_rows(model: Any, taken: list[StoredRows], trainable: bool) -> None:
