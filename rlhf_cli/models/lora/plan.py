@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NamedTuple
 
 from peft import LoraConfig as PeftLoraConfig
 from peft.tuners.tuners_utils import _check_lora_target_modules_mamba
@@ -55,6 +55,14 @@ class LoraPlan:
         return "; ".join(parts)
 
 
+class _Selection(NamedTuple):
+    """The linear layers and stacked experts that lora.target_modules selects, and the reason for each skipped layer."""
+
+    linear: list[str]
+    experts: list[str]
+    skipped: dict[str, str]
+
+
 def describe_targets(names: Iterable[str]) -> str:
     """Count layers by kind, and list those of equal count together: `28 x (self_attn.q_proj, mlp.up_proj)`."""
     kinds = (re.sub(r"\.\d+(?=\.)", "", name.removesuffix(".weight")).split(".")[-2:] for name in names)
@@ -79,20 +87,7 @@ def plan_lora(model: PreTrainedModel, lora: LoraConfig, train_vision: str = "non
         linear = lora_targets(model, lora)
         return LoraPlan(tuple(linear), (), {}, _adapter_size(model, linear, [], lora))
     text = text_modules(model)
-    experts = expert_parameters(text)
-    skipped: dict[str, str] = {}
-    if _is_all_linear(lora):
-        linear = [name for name in linear_modules(model) if name in text]
-        skipped = {name: why for name in linear if (why := _why_not_by_default(model, name))}
-        linear = [name for name in linear if name not in skipped]
-    else:
-        candidates = [name for name in linear_modules(model, with_head=True) if name in text]
-        linear, experts = _match_names(model, lora, candidates, experts)
-        for name in filter(lambda name: _is_forbidden(model, name), linear):
-            raise ModelError(
-                f"lora.target_modules: PEFT cannot adapt {name}, since Mamba's kernels read its weight directly;"
-                f" remove it, or use {ALL_LINEAR}"
-            )
+    linear, experts, skipped = _select_layers(model, text, lora)
 
     reinterpreted = {leaf for leaf in map(_leaf, linear) if _is_reinterpreted(model, leaf)}
     by_weight = [name for name in linear if _leaf(name) in reinterpreted]
@@ -106,6 +101,25 @@ def plan_lora(model: PreTrainedModel, lora: LoraConfig, train_vision: str = "non
         )
     modules += _vision_modules(model, train_vision)
     return LoraPlan(tuple(modules), tuple(parameters), skipped, _adapter_size(model, modules, parameters, lora))
+
+
+def _select_layers(model: PreTrainedModel, text: Mapping[str, nn.Module], lora: LoraConfig) -> _Selection:
+    """Apply lora.target_modules to `text`, the modules of the language model."""
+    experts = expert_parameters(text)
+    if _is_all_linear(lora):
+        linear = [name for name in linear_modules(model) if name in text]
+        skipped = {name: reason for name in linear if (reason := _why_not_by_default(model, name))}
+        return _Selection([name for name in linear if name not in skipped], experts, skipped)
+
+    candidates = [name for name in linear_modules(model, with_head=True) if name in text]
+    linear, experts = _match_names(model, lora, candidates, experts)
+    for name in linear:
+        if _is_forbidden(model, name):
+            raise ModelError(
+                f"lora.target_modules: PEFT cannot adapt {name}, since Mamba's kernels read its weight directly;"
+                f" remove it, or use {ALL_LINEAR}"
+            )
+    return _Selection(linear, experts, skipped={})
 
 
 def _vision_modules(model: PreTrainedModel, train_vision: str) -> list[str]:
