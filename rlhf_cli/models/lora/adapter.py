@@ -306,13 +306,7 @@ def load_adapter(
     settings = adapter_settings(folder)
     stored.check_changes_weights(settings, folder)
     settings.inference_mode = not trainable
-    tensors = stored.fit_to_wrapper(base, settings, stored.adapter_tensors(folder))
-    stored_head = find_head(folder, is_adapter=True) if is_classifier(base.config) else None
-    if stored_head is not None and not (is_start and stored_head.is_policy):
-        tensors = stored.fit_foreign_head(base, folder, stored_head, settings, tensors)
-    if is_classifier(base.config) and settings.task_type != "SEQ_CLS" and f"{PREFIX}score.weight" not in tensors:
-        tensors = stored.fit_to_classifier(base, settings, tensors)
-    misfit = f"the adapter {folder} does not fit its base"
+    tensors = _read_fitted_tensors(base, folder, settings, is_start)
     try:
         with torch.random.fork_rng(devices=[]), warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about tied embeddings and unmatched patterns; the result is checked below
@@ -326,19 +320,8 @@ def load_adapter(
             report = set_peft_model_state_dict(wrapped, tensors, ADAPTER_NAME)
     except Exception as error:
         reason = " ".join(line.strip() for line in str(error).strip().splitlines()[:2])
-        raise ModelError(f"{misfit}: {reason}") from error
-    # PEFT skips tensors that have no place, and leaves layers without a tensor at their initial values.
-    for name in report.unexpected_keys:
-        if stored.is_adapter_tensor(name, settings):
-            raise ModelError(
-                f"{misfit}: it has weights for {name.removeprefix(PREFIX)}, which a {type(base).__name__} with"
-                f" {num_layers(base)} layers does not have"
-            )
-    if is_classifier(base.config):
-        check_all_used((name.removeprefix(PREFIX) for name in report.unexpected_keys), folder, type(base).__name__)
-    for name in report.missing_keys:
-        if stored.is_adapter_tensor(name, settings) and ADAPTER_NAME in name:
-            raise ModelError(f"{misfit}: it has no weights for {name.removeprefix(PREFIX)}")
+        raise _misfit_error(folder, reason) from error
+    _check_loaded_keys(report, base, folder, settings)
     _keep_parameters_registered(wrapped)
     restore_rows(wrapped, rows, trainable)
     if not trainable:
@@ -347,6 +330,38 @@ def load_adapter(
     frozen = {} if train_towers else _freeze_tower_adapters(wrapped, train_vision)
     wrapped.inherited_tensors = InheritedTensors(base_tensors | frozen)
     return wrapped
+
+
+def _read_fitted_tensors(base: PreTrainedModel, folder: Path, settings: Any, is_start: bool) -> dict[str, Tensor]:
+    """Read an adapter's tensors, and fit them and `settings` to the class and the head of the base."""
+    tensors = stored.fit_to_wrapper(base, settings, stored.adapter_tensors(folder))
+    if not is_classifier(base.config):
+        return tensors
+    stored_head = find_head(folder, is_adapter=True)
+    if stored_head is not None and not (is_start and stored_head.is_policy):
+        tensors = stored.fit_foreign_head(base, folder, stored_head, settings, tensors)
+    is_policy_adapter = settings.task_type != "SEQ_CLS" and f"{PREFIX}score.weight" not in tensors
+    if is_policy_adapter:
+        return stored.fit_to_classifier(base, settings, tensors)
+    return tensors
+
+
+def _check_loaded_keys(report: Any, base: PreTrainedModel, folder: Path, settings: Any) -> None:
+    """Raise ModelError if PEFT has skipped a tensor that has no place, or left a layer at its initial values."""
+    base_class = type(base).__name__
+    for name in report.unexpected_keys:
+        if stored.is_adapter_tensor(name, settings):
+            model = f"a {base_class} with {num_layers(base)} layers"
+            raise _misfit_error(folder, f"it has weights for {name.removeprefix(PREFIX)}, which {model} does not have")
+    if is_classifier(base.config):
+        check_all_used((name.removeprefix(PREFIX) for name in report.unexpected_keys), folder, base_class)
+    for name in report.missing_keys:
+        if stored.is_adapter_tensor(name, settings) and ADAPTER_NAME in name:
+            raise _misfit_error(folder, f"it has no weights for {name.removeprefix(PREFIX)}")
+
+
+def _misfit_error(folder: Path, reason: str) -> ModelError:
+    return ModelError(f"the adapter {folder} does not fit its base: {reason}")
 
 
 def _freeze_tower_adapters(model: PeftModel, train_vision: str) -> dict[str, Tensor]:
