@@ -94,18 +94,12 @@ def train_untrained_tokens(
     if ids is None:
         if rows is None:
             return
-        targets, context = from_main(lambda: special_tokens_in(rows, tokenizer))
-        ids = _untrained_in(head(model), targets)
-        if ids and len(layers) == 2:
-            ids = sorted(ids + _untrained_in(layers[0], context))
-    is_possible = can_add_rows(model, layers) if config.lora.enabled else all(map(can_replace_rows, layers))
-    if ids and (config.model.untrained_tokens == "warn" or not is_possible):
-        remedy = "Set model.untrained_tokens=train" if is_possible else f"Train the head: {_head_option(model, config)}"
+        ids = _find_untrained(layers, rows, tokenizer)
+    if ids and (remedy := _remedy_if_untrainable(model, layers, config)):
         _warn(ids, tokenizer, remedy)
         ids = []
     if ids:
-        is_tied = len(layers) == 2 and layers[0].weight is layers[1].weight
-        for group in [layers] if is_tied else [[layer] for layer in layers]:
+        for group in _group_by_weight(layers):
             _add_rows(group, ids)
         if config.lora.enabled:
             declare_rows(model)
@@ -115,6 +109,36 @@ def train_untrained_tokens(
             f" {where} are trained too (model.untrained_tokens)"
         )
     run.update_manifest(token_rows=[{"id": i, "token": tokenizer.convert_ids_to_tokens(i)} for i in ids])
+
+
+def _find_untrained(layers: list[Any], rows: TokenRows | ComparisonRows, tokenizer: Any) -> list[int]:
+    """Return the data's untrained tokens. Context tokens count only if a target is untrained. All ranks call it.
+
+    Args:
+        layers: The frozen head, preceded by the embeddings if they are frozen too.
+    """
+    targets, context = from_main(lambda: special_tokens_in(rows, tokenizer))
+    ids = _untrained_in(layers[-1], targets)
+    has_frozen_embeddings = len(layers) == 2
+    if ids and has_frozen_embeddings:
+        return sorted(ids + _untrained_in(layers[0], context))
+    return ids
+
+
+def _remedy_if_untrainable(model: nn.Module, layers: list[Any], config: SupervisedConfig) -> str | None:
+    """Return advice for the user if this run cannot train single rows of these layers; None if it can."""
+    is_possible = can_add_rows(model, layers) if config.lora.enabled else all(map(can_replace_rows, layers))
+    if not is_possible:
+        return f"Train the head: {_head_option(model, config)}"
+    if config.model.untrained_tokens == "warn":
+        return "Set model.untrained_tokens=train"
+    return None
+
+
+def _group_by_weight(layers: list[Any]) -> list[list[Any]]:
+    """Put tied embeddings and head into one group, and any other layer into its own."""
+    is_tied = len(layers) == 2 and layers[0].weight is layers[1].weight
+    return [layers] if is_tied else [[layer] for layer in layers]
 
 
 def warn_of_untrained_tokens(
