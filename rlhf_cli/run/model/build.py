@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import nn
 from transformers import PretrainedConfig
 
@@ -68,40 +69,36 @@ def build_model(
     run: Run,
     checkpoint: Path | None,
 ) -> nn.Module:
-    """The model with its adapters and with requires_grad set, ready for the engine. labels: as for model_config.
+    """Build the model with its adapters and with `requires_grad` set, ready for the engine.
 
-    rows: the training data; None if the model is only saved. checkpoint: to continue from. It has whole weights where
-    frozen parameters were trained before (LISA).
+    Args:
+        rows: The training data; None if the model is only saved.
+        labels: The labels of a classifier; None for any other model.
+        checkpoint: The checkpoint to resume from. With LISA it has the full model, whose frozen blocks were trained.
     """
     settings = config.model
-    seed = config.train.seed
-    dtype = resolve_dtype(settings.dtype, run.ranks.device)
-    trained = checkpoint / WEIGHTS / "model" if checkpoint is not None and (checkpoint / WEIGHTS).is_dir() else None
+    device = run.ranks.device
+    dtype = resolve_dtype(settings.dtype, device)
     model: Any
-    if settings.init == "scratch" and trained is None:
+    if checkpoint is not None and (checkpoint / WEIGHTS).is_dir():
+        start = Start(str(checkpoint / WEIGHTS / "model"))
+        model = load_base(config, start, dtype, device, None, config.HAS_SCORE_HEAD, labels)
+        _point_to_base(model.config, config)
+    elif settings.init == "scratch":
         start = Start("")
-        kernel = None if settings.attn_implementation == "auto" else settings.attn_implementation
-        architecture = model_config(config, bundle, labels)
-        if config.HAS_SCORE_HEAD:
-            model = reward_head.new_reward_model(architecture, labels, dtype, seed, kernel)
-        else:
-            model = new_model(architecture, dtype, seed, kernel)
+        model = _random_model(config, bundle, labels, dtype)
     else:
-        start = model_start(config) if trained is None else Start(str(trained))
-        num_tokens = len(bundle.tokenizer) if trained is None else None
-        model = load_base(config, start, dtype, run.ranks.device, num_tokens, config.HAS_SCORE_HEAD, labels)
+        start = model_start(config)
+        model = load_base(config, start, dtype, device, len(bundle.tokenizer), config.HAS_SCORE_HEAD, labels)
         if config.HAS_SCORE_HEAD and checkpoint is None:
             _say_stored_head(config, run)
-        if trained is not None:  # the result inherits the files of the base, which outlives the checkpoint
-            base = Start("") if settings.init == "scratch" else model_start(config)
-            model.config.name_or_path = base.path
-            model.config._commit_hash = base.revision
+
     if config.HAS_SCORE_HEAD and settings.init != "scratch":
         if rows is not None:
             check_start(settings, model.config)  # the files of a Hub model show its head only now
         keep_score_scale(settings, model.config, run)
     if config.has_pooled_head:
-        reward_head.use_pooled_head(model, seed)
+        reward_head.use_pooled_head(model, config.train.seed)
     if rows is not None:
         check_rows(model.config, config.data, settings.attn_implementation)
     if settings.gradient_checkpointing:
@@ -109,15 +106,44 @@ def build_model(
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
     if not config.HAS_SCORE_HEAD:
         train_untrained_tokens(model, config, rows, bundle.tokenizer, run, resumes=checkpoint is not None)
-    if settings.tiled_mlp:
-        enable_tiled_mlp(model)
-    enable_router_loss(model, settings.router_aux_loss_coef, run.say)
-    (reward_head.enable_scores if config.HAS_SCORE_HEAD else enable_loss)(model)
-    enable_images(model, bundle.used_processor, settings.train_vision != "none")
+    _extend_forward(model, config, bundle, run)
+
     trainable, total = count_parameters(model)
     precision = str(dtype).removeprefix("torch.")
     run.say(f"model: {trainable:,} of {total:,} parameters are trained ({trainable / total:.2%}), {precision}")
     return model
+
+
+def _random_model(
+    config: SupervisedConfig, bundle: TokenizerBundle, labels: tuple[str, ...] | None, dtype: torch.dtype
+) -> nn.Module:
+    """Create the model of model.init=scratch."""
+    attention = config.model.attn_implementation
+    kernel = None if attention == "auto" else attention
+    architecture = model_config(config, bundle, labels)
+    if config.HAS_SCORE_HEAD:
+        return reward_head.new_reward_model(architecture, labels, dtype, config.train.seed, kernel)
+    return new_model(architecture, dtype, config.train.seed, kernel)
+
+
+def _point_to_base(architecture: PretrainedConfig, config: SupervisedConfig) -> None:
+    """Make a model from a checkpoint inherit the files of the run's base, which outlives the checkpoint."""
+    base = Start("") if config.model.init == "scratch" else model_start(config)
+    architecture.name_or_path = base.path
+    architecture._commit_hash = base.revision
+
+
+def _extend_forward(model: Any, config: SupervisedConfig, bundle: TokenizerBundle, run: Run) -> None:
+    """Add tiled MLPs, the router loss, the stage's output and image inputs to the forward pass, where they apply."""
+    settings = config.model
+    if settings.tiled_mlp:
+        enable_tiled_mlp(model)
+    enable_router_loss(model, settings.router_aux_loss_coef, run.say)
+    if config.HAS_SCORE_HEAD:
+        reward_head.enable_scores(model)
+    else:
+        enable_loss(model)
+    enable_images(model, bundle.used_processor, settings.train_vision != "none")
 
 
 def _say_stored_head(config: SupervisedConfig, run: Run) -> None:
