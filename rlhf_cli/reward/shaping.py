@@ -133,6 +133,25 @@ class Scores(NamedTuple):
         return [name for name, hit in self.hits.items() if hit[index]]
 
 
+class _RuleResults(NamedTuple):
+    """The effect of the rules on N responses. Every tensor has the shape (N,).
+
+    Attributes:
+        hits: By rule, True for the responses that match it.
+        bonus, penalty: The lowest score of the matched rules is a bonus if it is positive, and else a penalty. Both
+            are NaN where they do not apply.
+        tiers: The `Tier` that the rules assign.
+    """
+
+    hits: dict[str, Tensor]
+    bonus: Tensor
+    penalty: Tensor
+    tiers: Tensor
+
+    def with_bonus(self, values: Tensor) -> Tensor:
+        return values.where(self.bonus.isnan(), self.bonus)
+
+
 def shape(
     plan: ScorePlan,
     by_source: Mapping[str, Tensor],
@@ -157,18 +176,12 @@ def shape(
     """
     has_crashed = torch.tensor([response.has_crashed for response in responses], dtype=torch.bool)
     is_truncated = torch.tensor([not response.is_finished for response in responses], dtype=torch.bool)
-    is_grouped = plan.compares_groups and not is_held_out
-    groups = torch.tensor([response.group if is_grouped else 0 for response in responses], dtype=torch.int64)
-    matched = [matched_rules(plan.rules, response.text, response.num_text_tokens) for response in responses]
-    hits = {name: torch.tensor([name in rules for rules in matched]) for name in rule_names(plan.rules)}
-    is_discarded = torch.tensor([any(r.action == "discard" for r in rules.values()) for rules in matched]).bool()
-    rule_scores = ([rule.score for rule in rules.values() if rule.action == "score"] for rules in matched)
-    fixed = torch.tensor([min(scores, default=math.nan) for scores in rule_scores], dtype=torch.float64)
-    penalty = fixed.where(fixed <= 0, math.nan)
+    groups = _peer_groups(plan, responses, is_held_out)
+    rules = _apply_rules(plan, responses)
     crash_tiers = Tier.CRASHED * has_crashed
-    task_tiers = torch.maximum(Tier.PENALIZED * (fixed <= 0), Tier.DISCARDED * is_discarded).maximum(crash_tiers)
+    task_tiers = rules.tiers.maximum(crash_tiers)
     if plan.ranks_truncated_last:
-        task_tiers = task_tiers.maximum(Tier.AS_WRONG * (is_truncated & ~(fixed > 0)))
+        task_tiers = task_tiers.maximum(Tier.AS_WRONG * (is_truncated & rules.bonus.isnan()))
 
     total = weighted_sum(plan, by_source, len(responses))
     if plan.clip is not None and not plan.is_running:
@@ -179,35 +192,72 @@ def shape(
     margin = MARGIN * (measured.std / moments.std)
 
     def ranked(values: Tensor, tiers: Tensor) -> Tensor:
-        values = values.fmin(penalty)
-        return (
-            values
-            if is_held_out
-            else rank_last(values, tiers, groups, is_unscored=total.isnan(), truncation_margin=margin)
-        )
-
-    def with_bonus(values: Tensor) -> Tensor:
-        return fixed.where(fixed > 0, values)
+        values = values.fmin(rules.penalty)
+        if is_held_out:
+            return values
+        return rank_last(values, tiers, groups, is_unscored=total.isnan(), truncation_margin=margin)
 
     normalized = (total - moments.mean) / moments.std
-    unclipped = ranked(with_bonus(normalized), task_tiers)
+    unclipped = ranked(rules.with_bonus(normalized), task_tiers)
     unit = math.nan if plan.is_running and not moments.count else moments.std  # rules have no scale before any reward
     reward = total.where(unclipped == normalized, moments.mean + unit * unclipped)
     if plan.clip is not None and plan.is_running:
         normalized = normalized.clamp(-plan.clip, None if is_held_out else plan.clip)
 
-    task_score = ranked(with_bonus(normalized), task_tiers)
-    score = with_bonus(normalized)
-    tiers = task_tiers
+    task_score = ranked(rules.with_bonus(normalized), task_tiers)
+    score, tiers = _penalize_truncated(plan, rules.with_bonus(normalized), task_tiers, is_truncated)
+    score = ranked(score - costs - _overlong_penalty(plan, responses), tiers)
+    return Scores(
+        by_source=dict(by_source),
+        total=rank_last(total, crash_tiers),
+        reward=reward,
+        task_score=task_score,
+        score=score,
+        task_tiers=task_tiers,
+        tiers=tiers,
+        hits=rules.hits,
+        groups=groups,
+        moments=moments,
+        measured=measured,
+    )
+
+
+def _peer_groups(plan: ScorePlan, responses: Sequence[Response], is_held_out: bool) -> Tensor:
+    """Return ids, (N,), that are equal for the responses that are compared with each other."""
+    if plan.compares_groups and not is_held_out:
+        return torch.tensor([response.group for response in responses], dtype=torch.int64)
+    return torch.zeros(len(responses), dtype=torch.int64)
+
+
+def _apply_rules(plan: ScorePlan, responses: Sequence[Response]) -> _RuleResults:
+    """Match every response against the plan's rules."""
+    matched = [matched_rules(plan.rules, response.text, response.num_text_tokens) for response in responses]
+    lowest_scores = []
+    discards = []
+    for rules in matched:
+        scores = [rule.score for rule in rules.values() if rule.action == "score"]
+        lowest_scores.append(min(scores, default=math.nan))
+        discards.append(any(rule.action == "discard" for rule in rules.values()))
+    lowest = torch.tensor(lowest_scores, dtype=torch.float64)
+    is_discarded = torch.tensor(discards, dtype=torch.bool)
+    return _RuleResults(
+        hits={name: torch.tensor([name in rules for rules in matched]) for name in rule_names(plan.rules)},
+        bonus=lowest.where(lowest > 0, math.nan),
+        penalty=lowest.where(lowest <= 0, math.nan),
+        tiers=torch.maximum(Tier.PENALIZED * (lowest <= 0), Tier.DISCARDED * is_discarded),
+    )
+
+
+def _penalize_truncated(plan: ScorePlan, scores: Tensor, tiers: Tensor, is_truncated: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the scores and tiers after missing_eos=subtract or set. Every tensor has the shape (N,)."""
     treatment, _, amount = plan.missing_eos.lower().partition(":")
     if treatment == "subtract":
-        score = score - float(amount) * is_truncated.double()
-    elif treatment == "set":
-        score = score.where(~is_truncated, score.fmin(score.new_tensor(float(amount))))
-        tiers = tiers.maximum((Tier.PENALIZED if float(amount) else Tier.AS_WRONG) * is_truncated)
-    score = ranked(score - costs - _overlong_penalty(plan, responses), tiers)
-    total = rank_last(total, crash_tiers)
-    return Scores(dict(by_source), total, reward, task_score, score, task_tiers, tiers, hits, groups, moments, measured)
+        return scores - float(amount) * is_truncated.double(), tiers
+    if treatment == "set":
+        capped = scores.fmin(scores.new_tensor(float(amount)))
+        tier = Tier.PENALIZED if float(amount) else Tier.AS_WRONG
+        return scores.where(~is_truncated, capped), tiers.maximum(tier * is_truncated)
+    return scores, tiers
 
 
 def _measure(plan: ScorePlan, moments: RunningMoments, rewards: Tensor, is_held_out: bool) -> RunningMoments:
