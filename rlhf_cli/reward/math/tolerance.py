@@ -63,8 +63,15 @@ def are_equal(decimals: dict[Any, Any], one: Any, other: Any, *_absolute_toleran
         constant, rest = one.as_independent(*one.free_symbols, as_Add=True)
         other_constant, other_rest = other.as_independent(*one.free_symbols, as_Add=True)
         return rest == other_rest and are_equal(decimals, constant, other_constant)
-    if not all(isinstance(side, sympy.Expr) and side.is_number and side.is_finite for side in (one, other)):
-        return False
+    return _is_finite_number(one) and _is_finite_number(other) and _are_equal_numbers(one, other, decimals)
+
+
+def _is_finite_number(value: Any) -> bool:
+    return bool(isinstance(value, sympy.Expr) and value.is_number and value.is_finite)
+
+
+def _are_equal_numbers(one: Any, other: Any, decimals: dict[Any, Any]) -> bool:
+    """Return whether one number is the other, or its rounded form. Irrational numbers must agree to 100 digits."""
     if _is_rounded(one, other, decimals) or _is_rounded(other, one, decimals):
         return True
     if (one - other).is_Rational:
