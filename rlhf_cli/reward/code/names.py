@@ -87,20 +87,34 @@ def is_asked_for(name: str, prompt: str) -> bool:
 
 
 def missing_imports(tree: ast.Module, names: set[str], prompt: str) -> dict[str, str]:
-    """Import statements for the free names that are libraries, by name."""
+    """Return import statements for the free names that are libraries, by name."""
     imports = {}
     for name in sorted(names):
-        uses = [node for node in ast.walk(tree) if isinstance(node, ast.Name) and node.id == name]
-        attributes = [node for node in ast.walk(tree) if isinstance(node, ast.Attribute) and node.value in uses]
-        if name in sys.stdlib_module_names and len(attributes) == len(uses):
-            if name not in AMBIGUOUS_MODULES or all(_is_in_module(name, node.attr) for node in attributes):
-                imports[name] = f"import {name}"
-        elif name in USUAL_IMPORTS and not is_asked_for(name, prompt):
-            # A class of the policy may be called Counter, but then it is not built from the result of a function.
-            counted = [call for call in calls(tree) if call.func in uses and not call.args]
-            if name != "Counter" or not (counted or name in prompt):
-                imports[name] = USUAL_IMPORTS[name]
+        if _is_used_as_standard_module(name, tree):
+            imports[name] = f"import {name}"
+        elif name in USUAL_IMPORTS and not _is_left_to_response(name, tree, prompt):
+            imports[name] = USUAL_IMPORTS[name]
     return imports
+
+
+def _is_used_as_standard_module(name: str, tree: ast.Module) -> bool:
+    """Return whether the standard library has a module of this name, and the script only uses its attributes."""
+    if name not in sys.stdlib_module_names:
+        return False
+    uses = [node for node in ast.walk(tree) if isinstance(node, ast.Name) and node.id == name]
+    attributes = [node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and node.value in uses]
+    if len(attributes) != len(uses):
+        return False
+    return name not in AMBIGUOUS_MODULES or all(_is_in_module(name, attribute) for attribute in attributes)
+
+
+def _is_left_to_response(name: str, tree: ast.Module, prompt: str) -> bool:
+    """Return whether the response must define this name, although it is one of `USUAL_IMPORTS`."""
+    if name != "Counter":
+        return is_asked_for(name, prompt)
+    # A class of the policy may be called Counter, but then it is not built from the result of a function.
+    is_built_empty = any(dotted(call.func) == name and not call.args for call in calls(tree))
+    return is_built_empty or name in prompt
 
 
 def _is_in_module(module: str, attribute: str) -> bool:
@@ -162,19 +176,28 @@ def mark_tested_builtins(tree: ast.Module, free: set[str], tested: set[str], pro
     """
     dependent = dependent_names(tree, tested)
     assignments = [node for node in ast.walk(tree) if isinstance(node, ast.Assign)]
-    marked = set()
+    marked: set[ast.Name] = set()
     for assertion in filter(is_assertion, ast.walk(tree)):
         if isinstance(assertion, ast.Raise) or _variables(assertion) & dependent:
             continue
-        parts = [assertion, *(node for node in assignments if _variables(node, ast.Store) & names_read(assertion))]
-        used = [call for part in parts for call in calls(part) if dotted(call.func) in free and not is_exit(call)]
-        named = [call for call in used if re.search(rf"\b{dotted(call.func)}\b", prompt)]
-        candidates = named or [call for call in used if dotted(call.func) != "range"]
-        for call in candidates:  # only the innermost: in `abs(pow(2, 0.5) - 1.41)`, `abs` is a tool of the test
-            if not any(inner is not call and inner in candidates for inner in calls(call)):
-                assert isinstance(call.func, ast.Name)
-                marked.add(call.func)
+        inputs = [node for node in assignments if _variables(node, ast.Store) & names_read(assertion)]
+        marked.update(_innermost_callees(_candidate_calls([assertion, *inputs], free, prompt)))
     names = {name.id for name in marked}
     for name in marked:
         name.id += OVERRIDABLE
     return names
+
+
+def _candidate_calls(nodes: list[ast.AST], free: set[str], prompt: str) -> list[ast.Call]:
+    """Return the calls of built-ins that may be under test: those that the prompt mentions, or else all but `range`."""
+    builtin_calls = [call for node in nodes for call in calls(node) if dotted(call.func) in free and not is_exit(call)]
+    mentioned = [call for call in builtin_calls if re.search(rf"\b{dotted(call.func)}\b", prompt)]
+    return mentioned or [call for call in builtin_calls if dotted(call.func) != "range"]
+
+
+def _innermost_callees(candidates: list[ast.Call]) -> Iterator[ast.Name]:
+    """Yield the function of each call that contains no other: in `abs(pow(2, 0.5) - 1.41)`, only `pow` is tested."""
+    for call in candidates:
+        if not any(inner is not call and inner in candidates for inner in calls(call)):
+            assert isinstance(call.func, ast.Name)
+            yield call.func
