@@ -67,6 +67,24 @@ class Script(NamedTuple):
     random_modules: list[str]
 
 
+class _Scope(NamedTuple):
+    """The origin of the names that a script uses without defining them.
+
+    Attributes:
+        tested: The names that the response supplies, including `replaced_builtins`.
+        ordinary_builtins: The built-ins that neither the prompt nor the entry point assigns to the response.
+        imports: The import statements that the script lacks, by name.
+        trusted_sources: The definitions that are taken from the prompt.
+    """
+
+    tested: set[str]
+    solution_modules: set[str]
+    replaced_builtins: set[str]
+    ordinary_builtins: set[str]
+    imports: dict[str, str]
+    trusted_sources: list[str]
+
+
 def prepare_script(source: str, entry_point: str, prompt: str, given: Given, has_scratch: bool) -> Script:
     """Raises BadTests if the script cannot tell a correct program from a wrong one."""
     try:
@@ -79,54 +97,91 @@ def prepare_script(source: str, entry_point: str, prompt: str, given: Given, has
 
 def _prepare(source: str, entry_point: str, prompt: str, given: Given, has_scratch: bool) -> Script:
     tree = parse(source)
-    check = _uncalled_check(tree)
-    if check and (entry_point := entry_point or next(reversed(given.functions), "")):
+    has_uncalled_check = _uncalled_check(tree)
+    if has_uncalled_check and (entry_point := entry_point or next(reversed(given.functions), "")):
         source += f"\ncheck({entry_point})\n"  # as in HumanEval
         tree = parse(source)
     entry_name = re.sub(r"\W.*", "", entry_point)  # LeetCode datasets have `Solution().twoSum`
-    modules = names.solution_modules(tree, prompt)
-    modules |= {"solution"} if re.search(r"""["']solution\.\w""", source) else set()
-    imported = _imported_from(tree, modules)
-    free = names.free_names(source)
-    replaced = {name for name in free & names.BUILTINS if name == entry_name or names.is_asked_for(name, prompt)}
-    imports = names.missing_imports(tree, free - names.BUILTINS - {entry_name}, prompt)
-    trusted = _trusted_definitions(given, entry_name)
-    tested = free - names.BUILTINS - imports.keys() - {name for each, _ in trusted for name in names_bound(each)}
-    tested |= replaced | imported
-    check_supported(tree, tested, has_scratch)
+    scope = _resolve_names(tree, source, entry_name, prompt, given)
+    check_supported(tree, scope.tested, has_scratch)
 
-    tree.body = _without_main_guard(tree.body)
-    _assert_comparisons(tree)
-    _raise_swallowed_failures(tree)
-    _RemoveRunners(tree).visit(tree)
+    _normalize(tree)
     _reject_nested_tests(tree)
     functions, classes = _find_tests(tree)
-    tested |= names.mark_tested_builtins(tree, free & names.BUILTINS - replaced, tested, prompt)
-    patched = patched_attributes(tree, modules)
-    uses_pytest = "pytest" in imports or any(module == "pytest" for module, _ in names.imported_modules(tree))
-    needs_pytest = _needs_pytest(tree, functions, classes, uses_pytest)
-    if not any(map(names.is_assertion, ast.walk(tree))):
+    tested = scope.tested | names.mark_tested_builtins(tree, scope.ordinary_builtins, scope.tested, prompt)
+    patched = patched_attributes(tree, scope.solution_modules)
+    needs_pytest = _needs_pytest(tree, functions, classes, _uses_pytest(tree, scope))
+    if not _has_assertion(tree):
         raise BadTests("its tests assert nothing")
-    num_statements = _instrument(tree, functions, shares_names=not modules)
-    if not tested or not (num_statements or functions or classes) or (check and not entry_point):
-        raise BadTests("its tests never call the response" + (": `check` needs an `entry_point`" if check else ""))
-    attributes = {
-        node.attr for node in ast.walk(tree) if isinstance(node, ast.Attribute) and dotted(node.value) in tested
-    }
+
+    num_statements = _instrument(tree, functions, shares_names=not scope.solution_modules)
+    num_tests = num_statements + len(functions) + len(classes)
+    lacks_entry_point = has_uncalled_check and not entry_point
+    if not tested or not num_tests or lacks_entry_point:
+        advice = ": `check` needs an `entry_point`" if has_uncalled_check else ""
+        raise BadTests(f"its tests never call the response{advice}")
     return Script(
         code=compile(ast.fix_missing_locations(tree), "test_solution.py", "exec", dont_inherit=True),
         num_statements=num_statements,
         functions=[function.name for function in functions],
         classes=[kind.name for kind in classes],
         needs_pytest=needs_pytest,
-        tested={entry_name} if entry_name in tested else tested | (attributes if modules else set()),
-        helpers=[*imports.values(), *(source for _, source in trusted)],
-        replaced_builtins=replaced,
-        solution_modules=modules,
+        tested=_expected_names(tree, tested, entry_name, imports_response=bool(scope.solution_modules)),
+        helpers=[*scope.imports.values(), *scope.trusted_sources],
+        replaced_builtins=scope.replaced_builtins,
+        solution_modules=scope.solution_modules,
         patched=patched,
         repeated_calls=[function for function, word in STATE_FUNCTIONS.items() if re.search(word, source)],
-        random_modules=random_modules(" ".join([source, *(helper for _, helper in trusted)])),
+        random_modules=random_modules(" ".join([source, *scope.trusted_sources])),
     )
+
+
+def _resolve_names(tree: ast.Module, source: str, entry_name: str, prompt: str, given: Given) -> _Scope:
+    """Decide for each undefined name whether Python, a library, the prompt or the response supplies it."""
+    modules = names.solution_modules(tree, prompt)
+    if re.search(r"""["']solution\.\w""", source):  # as in `patch("solution.f")`
+        modules.add("solution")
+    free = names.free_names(source)
+    builtins = free & names.BUILTINS
+    undefined = free - builtins
+    replaced = {name for name in builtins if name == entry_name or names.is_asked_for(name, prompt)}
+    imports = names.missing_imports(tree, undefined - {entry_name}, prompt)
+    trusted = _trusted_definitions(given, entry_name)
+    trusted_names = {name for statement, _ in trusted for name in names_bound(statement)}
+    return _Scope(
+        tested=(undefined - imports.keys() - trusted_names) | replaced | _imported_from(tree, modules),
+        solution_modules=modules,
+        replaced_builtins=replaced,
+        ordinary_builtins=builtins - replaced,
+        imports=imports,
+        trusted_sources=[definition for _, definition in trusted],
+    )
+
+
+def _normalize(tree: ast.Module) -> None:
+    """Rewrite a script in place so that each failed test raises, and no test runner is started."""
+    tree.body = _without_main_guard(tree.body)
+    _assert_comparisons(tree)
+    _raise_swallowed_failures(tree)
+    _RemoveRunners(tree).visit(tree)
+
+
+def _expected_names(tree: ast.Module, tested: set[str], entry_name: str, imports_response: bool) -> set[str]:
+    """Return the names of which a program must define at least one. They include `f` of `solution.f`."""
+    if entry_name in tested:
+        return {entry_name}
+    if not imports_response:
+        return tested
+    attributes = [node for node in ast.walk(tree) if isinstance(node, ast.Attribute)]
+    return tested | {node.attr for node in attributes if dotted(node.value) in tested}
+
+
+def _uses_pytest(tree: ast.Module, scope: _Scope) -> bool:
+    return "pytest" in scope.imports or any(module == "pytest" for module, _ in names.imported_modules(tree))
+
+
+def _has_assertion(node: ast.AST) -> bool:
+    return any(map(names.is_assertion, ast.walk(node)))
 
 
 def _uncalled_check(tree: ast.Module) -> bool:
@@ -172,7 +227,7 @@ def _assert_comparisons(tree: ast.Module) -> None:
     functions = [
         node for node in ast.walk(tree) if isinstance(node, Function) and node.name.startswith(("test", "check"))
     ]
-    bodies = [function.body for function in functions if not any(map(names.is_assertion, ast.walk(function)))]
+    bodies = [function.body for function in functions if not _has_assertion(function)]
     for body in (tree.body, *bodies):
         for number, statement in enumerate(body):
             match statement:
@@ -210,45 +265,65 @@ class _RemoveRunners(ast.NodeTransformer):
 
 
 def _find_tests(tree: ast.Module) -> tuple[list[Function], list[ast.ClassDef]]:
-    """The functions and classes that a test runner would run, and the functions with assertions that nothing calls."""
+    """Return the test functions and the test classes. Raise BadTests for one that cannot be run."""
     used = names_read(tree)
     called = {dotted(call.func) for call in calls(tree)}
     functions = []
-    classes: list[ast.ClassDef] = []
-    with_tests: set[str] = set()
+    classes = []
+    classes_with_tests: set[str] = set()
     for statement in tree.body:
-        if isinstance(statement, Function) and not is_fixture(statement) and statement.name not in SETUP_FUNCTIONS:
-            asserts = any(map(names.is_assertion, ast.walk(statement)))
-            if statement.name.startswith("test"):
-                is_test = statement.name not in used or (asserts and not parameters(statement))
-            else:
-                is_test = asserts and statement.name not in used and not parameters(statement)
-            if is_test:
-                check_test_function(statement, tree)
-                functions.append(statement)
+        if isinstance(statement, Function) and _is_test_function(statement, used):
+            check_test_function(statement, tree)
+            functions.append(statement)
         elif isinstance(statement, ast.ClassDef):
-            methods = [node for node in statement.body if isinstance(node, Function)]
-            tests = [method for method in methods if method.name.startswith("test") or method.name == "runTest"]
-            if not tests and not with_tests & set(map(dotted, statement.bases)):
+            inherits_tests = any(dotted(base) in classes_with_tests for base in statement.bases)
+            if not (inherits_tests or _test_methods(statement)):
                 continue
-            with_tests.add(statement.name)
-            is_unittest = _is_unittest(statement, tree)
-            is_mixin = statement.name in used and not statement.name.startswith("Test")
-            has_init = any(method.name == "__init__" for method in methods)
-            asserts = any(map(names.is_assertion, ast.walk(statement)))
-            is_helper = statement.name in called and (has_init or not asserts)
-            if not is_unittest and (is_mixin or is_helper):
-                continue
-            if not is_unittest and has_init:
-                raise BadTests(f"its test class {statement.name} has an __init__, so pytest would not run it")
-            is_plain = any(last_name(base) == "TestCase" for base in statement.bases)
-            for method in tests:
-                if is_plain and isinstance(method, ast.AsyncFunctionDef) and not method.decorator_list:
-                    raise BadTests(f"nothing awaits its test {method.name}; use IsolatedAsyncioTestCase")
-                if not any(last_name(call) == method.name for call in calls(tree)):
-                    check_test_function(method, tree)
-            classes.append(statement)
+            classes_with_tests.add(statement.name)
+            if _is_unittest(statement, tree) or not _is_mixin_or_helper(statement, used, called):
+                _check_test_class(statement, tree)
+                classes.append(statement)
     return functions, classes
+
+
+def _is_test_function(function: Function, used: set[str]) -> bool:
+    """Return whether a test runner would run a function, or it has assertions and nothing calls it."""
+    if is_fixture(function) or function.name in SETUP_FUNCTIONS:
+        return False
+    is_unused = function.name not in used
+    is_self_contained = _has_assertion(function) and not parameters(function)
+    if function.name.startswith("test"):
+        return is_unused or is_self_contained
+    return is_unused and is_self_contained
+
+
+def _is_mixin_or_helper(kind: ast.ClassDef, used: set[str], called: set[str]) -> bool:
+    """Return whether a class with test methods only serves other tests."""
+    is_mixin = kind.name in used and not kind.name.startswith("Test")
+    is_helper = kind.name in called and (_has_init(kind) or not _has_assertion(kind))
+    return is_mixin or is_helper
+
+
+def _check_test_class(kind: ast.ClassDef, tree: ast.Module) -> None:
+    """Raise BadTests if a test runner would skip the class or the body of one of its tests."""
+    if _has_init(kind) and not _is_unittest(kind, tree):
+        raise BadTests(f"its test class {kind.name} has an __init__, so pytest would not run it")
+    is_synchronous = any(last_name(base) == "TestCase" for base in kind.bases)
+    for method in _test_methods(kind):
+        if is_synchronous and isinstance(method, ast.AsyncFunctionDef) and not method.decorator_list:
+            raise BadTests(f"nothing awaits its test {method.name}; use IsolatedAsyncioTestCase")
+        is_called = any(last_name(call) == method.name for call in calls(tree))
+        if not is_called:
+            check_test_function(method, tree)
+
+
+def _test_methods(kind: ast.ClassDef) -> list[Function]:
+    methods = [node for node in kind.body if isinstance(node, Function)]
+    return [method for method in methods if method.name.startswith("test") or method.name == "runTest"]
+
+
+def _has_init(kind: ast.ClassDef) -> bool:
+    return any(isinstance(node, Function) and node.name == "__init__" for node in kind.body)
 
 
 def _reject_nested_tests(tree: ast.Module) -> None:
@@ -259,7 +334,7 @@ def _reject_nested_tests(tree: ast.Module) -> None:
         if not isinstance(node, Definition) or node in tree.body or node.name in used:
             continue
         is_method = isinstance(node, Function) and id(node) in methods
-        if node.name.lower().startswith("test") and not is_method and any(map(names.is_assertion, ast.walk(node))):
+        if node.name.lower().startswith("test") and not is_method and _has_assertion(node):
             raise BadTests(f"nothing runs its test {node.name}, which is not at the top level")
 
 
@@ -290,7 +365,7 @@ def _instrument(tree: ast.Module, functions: list[Function], shares_names: bool)
         wrapped = []
         for statement in statements:
             calls_test = any(last_name(call) in asserting for call in calls(statement))
-            is_test = calls_test or any(map(names.is_assertion, ast.walk(statement)))
+            is_test = calls_test or _has_assertion(statement)
             if is_test and names_read(statement) and not isinstance(statement, Definition):  # not `assert True`
                 wrapped.append(_inside("__statement__", count, [statement]))
                 count += 1
@@ -319,7 +394,7 @@ def _instrument(tree: ast.Module, functions: list[Function], shares_names: bool)
 def _asserting_definitions(tree: ast.Module) -> set[str]:
     """The functions of the script that contain an assertion or call one that does."""
     functions = [node for node in ast.walk(tree) if isinstance(node, Function)]
-    found = {function.name for function in functions if any(map(names.is_assertion, ast.walk(function)))}
+    found = {function.name for function in functions if _has_assertion(function)}
     while more := {each.name for each in functions if found & set(map(last_name, calls(each)))} - found:
         found |= more
     return found
