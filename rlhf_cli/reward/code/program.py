@@ -93,25 +93,22 @@ def defined_names(code: str) -> set[str]:
 
 
 def function_program(answer: str, given: Given, tested: set[str]) -> Program:
-    """The program for tests that call these names.
+    """Return the program for tests that call these names.
 
     It is the last block that defines one of them, or else the continuation of the prompt's function. The definitions in
     the prompt and in the other blocks are its context.
     """
-    context = [source for _, source in given.definitions]
     blocks = find_blocks(answer)
+    if not blocks:
+        return Program("")
+    context = [source for _, source in given.definitions]
     programs = {block: program_of(block) for block in blocks}
     defining = [block for block in blocks if tested & defined_names(programs[block])]
-    if given.start and blocks and not any(block.is_fenced or _starts_at_margin(block) for block in defining):
-        is_leading = not blocks[0].is_fenced and blocks[0].code.lstrip("\n").startswith(("  ", "\t"))
-        body = blocks[0] if is_leading else _choose(blocks)
-        code = complete(given.start, body.code)
-        code = code if body.is_fenced else without_prose(code)
-        if len(code.rstrip()) > len(given.start) and (try_parse(code) or not defining):
-            return Program(code, tuple(context))
+    if code := _continued_function(given.start, blocks, defining):
+        return Program(code, tuple(context))
     if not defining:
         # The names may be defined under `if` or `try`. The prompt's functions would then pass for the response's.
-        return Program(programs[_choose(blocks)] if blocks else "")
+        return Program(programs[_choose(blocks)])
     chosen = _choose(defining)
     for block in blocks:
         if block is not chosen and block.is_fenced and block.is_closed:
@@ -119,9 +116,34 @@ def function_program(answer: str, given: Given, tested: set[str]) -> Program:
     return Program(programs[chosen], tuple(context))
 
 
+def _continued_function(start: str, blocks: list[Block], defining: list[Block]) -> str | None:
+    """Return the prompt's unfinished function with the response as its body; None if it is not continued.
+
+    Args:
+        defining: The blocks that define a tested name themselves.
+    """
+    if not start or any(block.is_fenced or _starts_at_margin(block) for block in defining):
+        return None
+    first = blocks[0]
+    begins_with_body = not first.is_fenced and _is_indented(first)
+    body = first if begins_with_body else _choose(blocks)
+    code = complete(start, body.code)
+    if not body.is_fenced:
+        code = without_prose(code)
+    if len(code.rstrip()) <= len(start):
+        return None
+    if defining and not try_parse(code):
+        return None
+    return code
+
+
+def _is_indented(block: Block) -> bool:
+    return block.code.lstrip("\n").startswith(("  ", "\t"))
+
+
 def _starts_at_margin(block: Block) -> bool:
     """Whether a text has a definition that cannot be part of the body of the prompt's function."""
-    return bool(DEFINED.search(block.code)) and not block.code.lstrip("\n").startswith(("  ", "\t"))
+    return bool(DEFINED.search(block.code)) and not _is_indented(block)
 
 
 def stdin_program(answer: str) -> Program:
