@@ -51,26 +51,37 @@ def check_supported(tree: ast.Module, tested: set[str], has_scratch: bool) -> No
         if (reason := MODULES.get(package)) and not _is_harmless(package, statement, tree):
             raise BadTests(f"its tests import {module}, which {reason}")
     for call in calls(tree):
-        *owner, name = dotted(call.func).split(".")
-        if (
-            name in LIBRARY_FUNCTIONS
-            and name not in tested
-            and (name not in QUALIFIED or QUALIFIED[name] in owner[-1:])
-        ):
-            raise BadTests(f"its tests call {dotted(call.func)}, which {LIBRARY_FUNCTIONS[name]}")
-        if name in ("skipIf", "skipUnless", "skipif") and names_read(call) & tested:
-            raise BadTests("the response would decide whether one of its tests is skipped")
+        _check_call(call, tested)
     for node in ast.walk(tree):
-        if isinstance(node, ast.ClassDef) and (
-            bases := {dotted(base).partition(".")[0] for base in node.bases} & tested
-        ):
-            raise BadTests(f"its tests subclass {min(bases)} of the response, which {ONE_PROCESS}")
-        if isinstance(node, ast.AsyncFor | ast.AsyncWith) or dotted(node) == "os.environ":
-            raise BadTests(f"its tests use {dotted(node) or 'async for or async with'}, which {ONE_PROCESS}")
-        if last_name(node) in FUNCTION_INTERNALS and isinstance(node, ast.Attribute):
-            raise BadTests(f"its tests use {last_name(node)}, which {ONE_PROCESS}")
+        if action := _same_process_action(node, tested):
+            raise BadTests(f"its tests {action}, which {ONE_PROCESS}")
         if not has_scratch and last_name(node) in FILE_NAMES:
             raise BadTests("its tests use files, which needs bubblewrap 0.7 or newer")
+
+
+def _check_call(call: ast.Call, tested: set[str]) -> None:
+    """Raise BadTests for an unsupported library function, and for a skip that depends on the response."""
+    *owner, name = dotted(call.func).split(".")
+    has_library_owner = name not in QUALIFIED or QUALIFIED[name] in owner[-1:]
+    if name in LIBRARY_FUNCTIONS and has_library_owner and name not in tested:
+        raise BadTests(f"its tests call {dotted(call.func)}, which {LIBRARY_FUNCTIONS[name]}")
+    if name in ("skipIf", "skipUnless", "skipif") and names_read(call) & tested:
+        raise BadTests("the response would decide whether one of its tests is skipped")
+
+
+def _same_process_action(node: ast.AST, tested: set[str]) -> str | None:
+    """Describe a node that needs the response in the process of the tests. Return None for any other."""
+    match node:
+        case ast.ClassDef():
+            if bases := {dotted(base).partition(".")[0] for base in node.bases} & tested:
+                return f"subclass {min(bases)} of the response"
+        case ast.AsyncFor() | ast.AsyncWith():
+            return "use async for or async with"
+        case ast.Attribute() if dotted(node) == "os.environ":
+            return "use os.environ"
+        case ast.Attribute() if node.attr in FUNCTION_INTERNALS:
+            return f"use {node.attr}"
+    return None
 
 
 def _is_harmless(package: str, statement: ast.Import | ast.ImportFrom, tree: ast.Module) -> bool:
@@ -87,18 +98,34 @@ def _is_harmless(package: str, statement: ast.Import | ast.ImportFrom, tree: ast
 
 def check_test_function(function: Function, tree: ast.Module) -> None:
     """Raise BadTests if no test runner would run the body of this function."""
-    nested = {id(node) for child in function.body if isinstance(child, Function) for node in ast.walk(child)}
-    if any(isinstance(node, ast.Yield) and id(node) not in nested for node in ast.walk(function)):
+    if _is_generator(function):
         raise BadTests(f"its test {function.name} is a generator")
-    known = {*FIXTURES, *(node.name for node in ast.walk(tree) if isinstance(node, Function) and is_fixture(node))}
+    fixtures = _available_fixtures(tree)
+    unknown = [name for name in parameters(function) if name not in fixtures]
+    is_supplied = any(last_name(decorator) in ("patch", "object", "given") for decorator in function.decorator_list)
+    if unknown and not is_supplied:
+        raise BadTests(f"nothing calls its test {function.name}, and the fixture {unknown[0]!r} is not available")
+
+
+def _is_generator(function: Function) -> bool:
+    nested = {id(node) for child in function.body if isinstance(child, Function) for node in ast.walk(child)}
+    return any(isinstance(node, ast.Yield) and id(node) not in nested for node in ast.walk(function))
+
+
+def _available_fixtures(tree: ast.Module) -> set[str]:
+    """Return the parameters that pytest can fill: its own fixtures, the script's, and the parametrized names."""
+    fixtures = {node.name for node in ast.walk(tree) if isinstance(node, Function) and is_fixture(node)}
     for call in calls(tree):
         if last_name(call) in ("parametrize", "fixture"):
-            names = [*call.args[:1], *(keyword.value for keyword in call.keywords)]
-            texts = [node.value for name in names for node in ast.walk(name) if isinstance(node, ast.Constant)]
-            known |= {name.strip() for text in texts for name in str(text).split(",")}
-    is_supplied = any(last_name(decorator) in ("patch", "object", "given") for decorator in function.decorator_list)
-    if (unknown := [name for name in parameters(function) if name not in known]) and not is_supplied:
-        raise BadTests(f"nothing calls its test {function.name}, and the fixture {unknown[0]!r} is not available")
+            fixtures |= _declared_names(call)
+    return fixtures.union(FIXTURES)
+
+
+def _declared_names(call: ast.Call) -> set[str]:
+    """Return the names in a call such as `parametrize("a, b", ...)` or `fixture(name="a")`."""
+    arguments = [*call.args[:1], *(keyword.value for keyword in call.keywords)]
+    constants = [node.value for argument in arguments for node in ast.walk(argument) if isinstance(node, ast.Constant)]
+    return {name.strip() for constant in constants for name in str(constant).split(",")}
 
 
 def is_fixture(function: Function) -> bool:
