@@ -80,37 +80,47 @@ class FunctionSource:
         self.code = code_of(self.function)
         self.cells = CellCaller(f"reward source {name!r}", self.code, self.takes_column)
         self.parameters = conventions.read_parameters(self.function)
-        function = str(config.function).rpartition(".")[2]
-        self.convention: Convention = (
-            conventions.detect_convention(self.parameters, function, key)
-            if config.convention == "auto"
-            else config.convention
-        )
-        if config.messages is not None and config.convention == "auto" and self._fits_ours_and_trl:
-            self.convention = "trl"
-        if config.messages is not None and self.convention != "trl":
-            raise ConfigError(
-                Problem(f"{key}.messages", f"applies to the trl convention only, not to {self.convention}")
-            )
-        if config.include_prompt and self.convention != "verl":
-            raise ConfigError(
-                Problem(f"{key}.include_prompt", f"applies to the verl convention only, not to {self.convention}")
-            )
+        function_name = str(config.function).rpartition(".")[2]
+        self.convention: Convention = self._choose_convention(function_name)
+        self._check_options_of_convention()
         self.function, self.parameters = conventions.bind_kwargs(self.function, self.convention, kwargs, key)
-        self.messages = config.messages
-        if self._fits_ours_and_trl and self.messages is None and not set(TRL_EXTRAS) & set(self.parameters.required):
-            self.messages = False  # such a function has always received strings
+        defaults_to_strings = self._defaults_to_strings()
+        self.messages: bool | None = False if defaults_to_strings else config.messages
         self.is_settled = config.messages is not None or not (self.convention == "trl" or self._fits_ours_and_trl)
         self.tokenizer = None
         if config.tokenizer is not None:
             with at_key(f"{key}.tokenizer"):
                 self.tokenizer = tokenizer_of(find(config.tokenizer, "policy", "reward"), None, False)
         self.needs = [self._names_for(column) for column in self._required_columns()]
-        self.label = f"{function}, {self.code.co_filename}:{self.code.co_firstlineno}" if self.code else function
+        self.label = function_name
+        if self.code:
+            self.label += f", {self.code.co_filename}:{self.code.co_firstlineno}"
         self.description = f"{self.label}, {self.convention} convention"
-        if self._fits_ours_and_trl and config.messages is None and self.messages is False:
+        if defaults_to_strings:
             self.description += " with strings (for message lists set convention: trl)"
         self._warn_of_ignored_options()
+
+    def _choose_convention(self, function_name: str) -> Convention:
+        """Return the configured convention, or else detect it. Setting `messages` decides between ours and TRL's."""
+        if self.config.convention != "auto":
+            return self.config.convention
+        if self.config.messages is not None and self._fits_ours_and_trl:
+            return "trl"
+        return conventions.detect_convention(self.parameters, function_name, self.key)
+
+    def _check_options_of_convention(self) -> None:
+        """Raise ConfigError if an option of another convention is set."""
+        if self.config.messages is not None and self.convention != "trl":
+            problem = f"applies to the trl convention only, not to {self.convention}"
+            raise ConfigError(Problem(f"{self.key}.messages", problem))
+        if self.config.include_prompt and self.convention != "verl":
+            problem = f"applies to the verl convention only, not to {self.convention}"
+            raise ConfigError(Problem(f"{self.key}.include_prompt", problem))
+
+    def _defaults_to_strings(self) -> bool:
+        """Return whether this is a plain `f(prompts, completions)`, which has always received strings."""
+        requires_trl_argument = any(name in TRL_EXTRAS for name in self.parameters.required)
+        return self.config.messages is None and self._fits_ours_and_trl and not requires_trl_argument
 
     def _warn_of_ignored_options(self) -> None:
         takes_reference = any(name in REFERENCE_COLUMNS for name in self._required_columns())
