@@ -6,7 +6,7 @@ import hashlib
 import json
 import re
 import threading
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -42,6 +42,16 @@ class Verdict(NamedTuple):
     better: str | None
     tokens: tuple[int, int] = (0, 0)
     problem: str = ""
+
+
+class _Failure(NamedTuple):
+    """A request that got no verdict. `source` names its row in the data."""
+
+    source: str
+    problem: str
+
+    def describe(self) -> str:
+        return f"{self.source or 'the first'}: {self.problem}"
 
 
 class VerdictStore:
@@ -87,7 +97,7 @@ class Judge(JsonServer):
         self.options = {name: value for name, value in options.items() if value is not None}
         self.token_limit_name = "max_tokens"
         self.has_given_verdict = False
-        self._problems_of_parts: list[tuple[str, str | None]] = []
+        self._failures_of_parts: list[_Failure] = []
 
     def decide(self, question: Question, waiting: Progress) -> Verdict:
         """Send one request. A refused prompt has no verdict; any other failure of the server raises RunFailed.
@@ -139,7 +149,7 @@ class Judge(JsonServer):
         progress: Progress,
         is_part: bool = False,
     ) -> list[Verdict]:
-        """The verdict on each question, from the store or with `parallel` requests at a time.
+        """Return the verdict on each question, from the store or with `parallel` requests at a time.
 
         Equal questions share a request. A missing verdict is not stored, so the next call asks again.
 
@@ -154,30 +164,44 @@ class Judge(JsonServer):
         digests = [self.digest(question) for question in questions]
         missing = {d: question for d, question in zip(digests, questions, strict=True) if d not in store.verdicts}
         self.has_given_verdict |= any(digest in store.verdicts for digest in digests)
-        progress(len(questions) - len(missing))
+        num_cached = len(questions) - len(missing)
+        progress(num_cached)
         min_rows = MAX_FAILED_ROWS_AT_START if is_part else 2
         received = self._request_all(missing, store, progress, min_rows)
+        self._count_usage(stats, received.values(), num_cached)
+
         failed = {digest: verdict for digest, verdict in received.items() if verdict.better is None}
-        input_tokens, output_tokens = (sum(verdict.tokens[i] for verdict in received.values()) for i in (0, 1))
+        failures = [_Failure(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
+        self._track_failures(failures, is_part, min_rows)
+        if failures:
+            count = f"{len(failures)} of {len(received)} requests"
+            notify("unscored", f"{self.who} gave no verdict in {count}; {failures[0].describe()}", subject="responses")
+        return [failed.get(digest) or store.verdicts[digest] for digest in digests]
+
+    def _count_usage(self, stats: Stats, received: Collection[Verdict], num_cached: int) -> None:
+        """Add the requests of one call, their tokens and their cost to `stats`."""
+        input_tokens = sum(verdict.tokens[0] for verdict in received)
+        output_tokens = sum(verdict.tokens[1] for verdict in received)
         stats.count(
             requests=len(received),
-            cached=len(questions) - len(missing),
-            no_verdict=len(failed),
+            cached=num_cached,
+            no_verdict=sum(verdict.better is None for verdict in received),
             input_tokens=input_tokens,
             output_tokens=output_tokens,
         )
         if self.config.price is not None:
             stats.counts["cost"] += cost(self.config.price, input_tokens, output_tokens)
-        problems = [(missing[digest].source, verdict.problem) for digest, verdict in failed.items()]
-        in_batch = self._problems_of_parts + problems
-        self._problems_of_parts = in_batch if is_part else []
+
+    def _track_failures(self, failures: list[_Failure], is_part: bool, min_rows: int) -> None:
+        """Collect a batch's failures. Raise RunFailed if they span `min_rows` rows and no verdict was ever given."""
+        in_batch = self._failures_of_parts + failures
+        self._failures_of_parts = in_batch if is_part else []
         is_too_early = is_part and len(in_batch) < MAX_FAILURES_AT_START
-        if not (is_too_early or self.has_given_verdict) and len({source for source, _ in in_batch}) >= min_rows:
-            raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {_example(in_batch)}")
-        if failed:
-            count = f"{len(failed)} of {len(received)} requests"
-            notify("unscored", f"{self.who} gave no verdict in {count}; {_example(problems)}", subject="responses")
-        return [failed.get(digest) or store.verdicts[digest] for digest in digests]
+        if self.has_given_verdict or is_too_early:
+            return
+        failed_rows = {failure.source for failure in in_batch}
+        if len(failed_rows) >= min_rows:
+            raise RunFailed(f"{self.who} gave no verdict in {len(in_batch)} requests; {in_batch[0].describe()}")
 
     def _request_all(
         self, questions: dict[str, Question], store: VerdictStore, progress: Progress, min_rows: int
@@ -245,8 +269,3 @@ def _text_of(content: Any) -> str:
 
 def _count(value: Any) -> int:
     return value if isinstance(value, int) else 0
-
-
-def _example(problems: Sequence[tuple[str, str | None]]) -> str:
-    source, problem = problems[0]
-    return f"{source or 'the first'}: {problem}"
