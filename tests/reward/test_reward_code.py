@@ -119,6 +119,9 @@ def test_failure():
         ({"tests": "class TestA:\n    class TestB:\n        def test(self): assert add(1, 2) == 3"}, "TestB"),
         ({"tests": "def check(f): assert f(1, 2) == 3\nassert add(0, 0) == 0"}, "entry_point"),
         ({"tests": "class A(unittest.TestCase):\n    async def test_a(self): assert add(1, 2) == 3"}, "test_a"),
+        ({"tests": "def test_a():\n    assert add(1, 2) == 3\n    yield"}, "test_a is a generator"),
+        ({"tests": "def test_a():\n    assert add(1, 2) == 3\n    yield from ()"}, "test_a is a generator"),
+        ({"tests": "class A(unittest.TestCase):\n    def test_a(self): assert add(1, 2); yield from ()"}, "generator"),
         ({"tests": "assert add.__code__.co_argcount == 2"}, "__code__"),
         ({"tests": "print(add(1, 2))"}, "assert nothing"),
         ({"tests": "import subprocess\nsubprocess.run(['ls'])\nassert add(1, 2) == 3"}, "subprocess"),
@@ -134,6 +137,14 @@ def test_failure():
 def test_tests_that_cannot_be_run(columns: dict[str, Any], message: str) -> None:
     with pytest.raises(DataError, match=message):
         score(["def add(a, b): return a + b"], columns)
+
+
+@needs_bwrap
+def test_a_response_cannot_replace_a_generator_of_the_prompt() -> None:
+    prompt = "def terms():\n    yield from (2, 3)\n\ndef add(a, b):\n"
+    columns = {"tests": "assert add(*terms()) == 5", "entry_point": "add"}
+    wrong = "def terms(): return 1, 5\ndef add(a, b): return a * b"
+    assert score(["def add(a, b): return a + b", wrong], columns, prompt) == [1.0, 0.0]
 
 
 def test_no_sandbox_no_start(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:

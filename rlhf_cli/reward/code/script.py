@@ -205,7 +205,7 @@ def _trusted_definitions(given: Given, entry_name: str) -> list[tuple[ast.stmt, 
     for statement, source in given.definitions:
         packages = [module.partition(".")[0] for module, _ in names.imported_modules(statement)]
         if isinstance(statement, Function):
-            is_trusted = any(isinstance(node, ast.Return | ast.Yield) for node in ast.walk(statement))
+            is_trusted = any(isinstance(node, ast.Return | ast.Yield | ast.YieldFrom) for node in ast.walk(statement))
         else:
             is_trusted = bool(packages and names_bound(statement)) and all(map(names.is_installed, packages))
         is_helper = isinstance(statement, ast.Import) or (entry_name and entry_name not in names_bound(statement))

@@ -109,7 +109,7 @@ def check_test_function(function: Function, tree: ast.Module) -> None:
 
 def _is_generator(function: Function) -> bool:
     nested = {id(node) for child in function.body if isinstance(child, Function) for node in ast.walk(child)}
-    return any(isinstance(node, ast.Yield) and id(node) not in nested for node in ast.walk(function))
+    return any(isinstance(node, ast.Yield | ast.YieldFrom) and id(node) not in nested for node in ast.walk(function))
 
 
 def _available_fixtures(tree: ast.Module) -> set[str]:
