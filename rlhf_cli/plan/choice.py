@@ -33,6 +33,7 @@ from rlhf_cli.runtime.host_memory import total_host_bytes
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import AUTO
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.wrapping import print_wrapped
 
 HOST_FRACTION = 0.75  # of a node's CPU memory for offloading; the rest is for data and for loading and saving models
 ENGINE = "generation.engine"
@@ -246,7 +247,7 @@ def finish_dry_run(
     elif choice.search.hardware.gpu_bytes is not None:
         for size in fit.PLANNED_GPUS:
             other = choose(choice.search.workload, config, requested, Hardware(size), None)
-            print(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}")
+            print_wrapped(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}")
     run_dir = disk.planned_run_dir(config)
     is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0
     if is_for_this_node and not (run_dir / MODEL).is_dir():  # a finished run may have nothing left to write

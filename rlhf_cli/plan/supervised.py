@@ -62,6 +62,7 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
 from rlhf_cli.schema.options import AUTO, Unset
 from rlhf_cli.schema.sections import ParallelConfig
+from rlhf_cli.wrapping import print_wrapped
 
 EXAMPLE_CHARS = 600  # of each part of the example
 Rows = list[tuple[str, str]]
@@ -86,7 +87,7 @@ def dry_run(
         data: Dataset = prepare_rows(config.data, bundle, print)
         eval_rows_seen(Path(scratch), data)
     bundle = for_data(bundle, data, config)
-    print(describe_template(bundle, data))
+    print_wrapped(describe_template(bundle, data))
     data = data if add_rows is None else add_rows(data, bundle)
     if describe_data is not None:
         describe_data(data)
