@@ -72,11 +72,13 @@ class RunStatus:
         return affecting_result(stored_notices(self.run.manifest))
 
     def remarks(self) -> Iterator[str]:
-        """Say if the result is missing, and why it is an earlier policy than the last."""
+        """Say if the result is missing, and which policy it is unless that is simply the last one."""
         if self.is_result_missing:
             yield f"{self.run.manifest['output'].get('path')} is missing or incomplete"
-        if self.run.selection and self.run.earlier_result is not None:
-            yield self.run.selection
+        selection = self.run.selection or ""
+        has_caveat = ". " in selection  # any further sentence, such as on weights that could not be saved
+        if self.run.earlier_result is not None or has_caveat:
+            yield selection
 
     def as_json(self) -> dict[str, object]:
         return {

@@ -49,3 +49,10 @@ def test_each_warning_is_stated_once(tmp_path):
     assert "b: warning: only in b" in output_of("status", tmp_path / "b")
     records = json.loads(output_of("status", tmp_path, "--json"))
     assert records[2]["warnings"][1] == {"code": "unscored", "message": "only in c"}
+
+
+def test_a_caveat_about_the_last_policy_is_stated_once(tmp_path):
+    reason = "the last policy, from iteration 2. Iteration 1 would have been chosen, but saving its weights failed."
+    for name in "ab":
+        make_run(tmp_path / name, "ppo", PPO, manifest={"selection": {"reason": reason}})
+    assert output_of("status", tmp_path, in_terminal=False).endswith(f"\n\na, b: model/ is {reason}\n")
