@@ -176,7 +176,7 @@ def _check_extra(problems: Problems, config: schema.StageConfig) -> None:
 
 
 def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.RlConfig, world_size: int) -> None:
-    """Whether all ranks together make an optimizer step in a whole number of forward passes."""
+    """Check that a batch fills a whole number of forward passes on all ranks. Its mini-batches need not."""
     group_ranks = config.train.sequence_parallel
     if world_size % group_ranks:
         allowed = ", ".join(str(size) for size in range(1, world_size + 1) if world_size % size == 0)
@@ -190,19 +190,18 @@ def _check_batches(problems: Problems, config: schema.SupervisedConfig | schema.
     key, size, steps, group_size = config.batch
     if size % steps or size % group_size:
         return  # reported by the schema
-    rows = f"{size} / num_mini_batches {steps} = {size // steps}" if steps > 1 else str(size)
     if isinstance(size, Unset):
         return  # a derived batch is spread over any number of ranks, as the last batch of an epoch is
     micro = config.train.micro_batch_size
     per_forward = micro * data_size
-    unit = math.lcm(per_forward * steps, group_size)
+    unit = math.lcm(per_forward, steps, group_size)
     whole, rest = divmod(size, unit)
     if rest:
         fits = " or ".join(str(number * unit) for number in (whole, whole + 1) if number)
         product = f"train.micro_batch_size x {ranks} = {micro} x {data_size} = {per_forward}"
-        per_rank, is_uneven = divmod(size // steps, data_size)
+        per_rank, is_uneven = divmod(size, data_size)
         smaller = "" if is_uneven else f", or set train.micro_batch_size={math.gcd(per_rank, micro)}"
-        problems.add(key, f"{rows} is not a multiple of {product}; allowed: {fits}{smaller}")
+        problems.add(key, f"{size} is not a multiple of {product}; allowed: {fits}{smaller}")
 
 
 def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool) -> None:
