@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rlhf_cli.automatic.facts import CRITIC, HAS_CRITIC, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
+from rlhf_cli.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
 from rlhf_cli.automatic.rule import SUPERVISED, Choice, Inputs, Phase, Rule
 from rlhf_cli.ops import defaults
 from rlhf_cli.ops.schedule import num_steps, rate_for_size, steps_per_epoch
@@ -18,6 +18,10 @@ INIT = "model.init"
 SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
 RUN_LENGTH = (NUM_ROWS, BATCH, EPOCHS, "train.max_steps")
 WITH_LORA = "ten times that with LoRA"
+PPO_EPOCHS = "ppo.ppo_epochs"
+MINI_BATCHES = "ppo.num_mini_batches"
+ROLLOUT_BATCH = "ppo.rollout_batch_size"
+STEPS_PER_ITERATION = 4
 
 
 def choose_batch_size(inputs: Inputs) -> Choice:
@@ -39,6 +43,16 @@ def choose_epochs(inputs: Inputs) -> Choice | None:
     per_epoch = steps_per_epoch(inputs[NUM_ROWS], inputs[BATCH])
     epochs = 1 if inputs[INIT] == "scratch" else defaults.epochs_for(inputs[TUNING], per_epoch)
     return Choice({EPOCHS: float(epochs)}, f"an epoch has {_counted(per_epoch, 'step')}")
+
+
+def choose_ppo_steps(inputs: Inputs) -> Choice | None:
+    """One epoch of four steps learned more in the same time than four epochs of one step, on two tasks."""
+    if not inputs[RELEASE].trains_one_epoch or inputs[IS_GRPO]:
+        return None
+    are_both_unset = inputs.is_unset(PPO_EPOCHS) and inputs.is_unset(MINI_BATCHES)
+    if not are_both_unset or inputs[ROLLOUT_BATCH] % STEPS_PER_ITERATION:
+        return None
+    return Choice({PPO_EPOCHS: 1, MINI_BATCHES: STEPS_PER_ITERATION}, "each response is trained on once")
 
 
 def choose_supervised_rate(inputs: Inputs) -> Choice:
@@ -124,6 +138,19 @@ NUM_EPOCHS = Rule(
     {EPOCHS: f"enough for {defaults.MIN_STEPS} steps, from 1 to 8 (rm: to 4)"},
     reads=(NUM_ROWS, BATCH, "train.max_steps", INIT, TUNING),
     choose=choose_epochs,
+)
+STEPS_CONDITION = f"{ROLLOUT_BATCH} is a multiple of {STEPS_PER_ITERATION}"
+PPO_STEPS = Rule(
+    "steps",
+    "ppo",
+    Phase.CONFIG,
+    {
+        PPO_EPOCHS: f"1 if {MINI_BATCHES} is unset too and {STEPS_CONDITION}",
+        MINI_BATCHES: f"{STEPS_PER_ITERATION} if {PPO_EPOCHS} is unset too and {STEPS_CONDITION}",
+    },
+    reads=(RELEASE, IS_GRPO, ROLLOUT_BATCH),
+    choose=choose_ppo_steps,
+    stored_in=None,
 )
 RATE_READS = (RATE, TUNING, WIDTH, LORA, INIT, *RUN_LENGTH)
 PREFERENCE_RATE = f"0.002 / hidden size (5e-7 for 4096), more on few rows, and {WITH_LORA}"

@@ -10,6 +10,7 @@ from typing import Any
 from rlhf_cli.automatic.block import Lines, as_typed, from_json, visible
 from rlhf_cli.automatic.composed import Chosen, read_chosen
 from rlhf_cli.automatic.facts import IS_GRPO, PARENT
+from rlhf_cli.automatic.optimization import MINI_BATCHES, PPO_EPOCHS, PPO_STEPS
 from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZED
 from rlhf_cli.automatic.rule import Phase, is_automatic
@@ -23,10 +24,21 @@ from rlhf_cli.schema.options import Unset, collect
 from rlhf_cli.store.manifest import read_manifest
 
 IsSet = Callable[[str], bool]
+EARLIER_STEPS = {PPO_EPOCHS: 4, MINI_BATCHES: 1}
 
 
 def composed_options(stage: str) -> list[str]:
     return [key for rule in rules_of(stage, Phase.CONFIG) for key in rule.options]
+
+
+def redone_options(restored: dict[str, Any], run_dir: Path) -> list[str]:
+    """Return the options for which resume=redo takes the automatic values of the command, and not the stored ones."""
+    # No rule has chosen `manifest`, which the recipes of earlier releases set.
+    keys = [key for key in composed_options(restored["stage"]) if option_in(restored, key) != "manifest"]
+    has_earlier_steps = all(option_in(restored, key) == value for key, value in EARLIER_STEPS.items())
+    if has_earlier_steps and read_chosen(run_dir) is None:  # an upgrade alone must not replace a run
+        return [key for key in keys if key not in EARLIER_STEPS]
+    return keys
 
 
 def choose(config: Any, is_set: IsSet, is_grpo: bool, parent: Lines | None = None) -> tuple[dict[str, Any], Chosen]:
@@ -70,7 +82,7 @@ def choose_for_branch(
 
     def was_set(key: str) -> bool:
         default = 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested)
-        return has_chosen or is_set(key) or attrgetter(key)(config) != default
+        return has_chosen or key in PPO_STEPS.options or is_set(key) or attrgetter(key)(config) != default
 
     return choose(config, was_set, is_grpo)
 

@@ -293,8 +293,7 @@ def _resume(
     """Like `restore`. With resume=redo, the automatic values of the command replace the stored ones."""
     values, notes = restore(fresh, origin, run_dir, spelling.shown)
     if fresh["resume"] == "redo" and values["defaults_of"] != "0.5.0":  # that release chose none
-        # No rule has chosen `manifest`, which the recipes of earlier releases set.
-        keys = [key for key in automatic.composed_options(fresh["stage"]) if option_in(values, key) != "manifest"]
+        keys = automatic.redone_options(values, run_dir)
         values = with_options(values, {key: option_in(fresh, key) for key in keys})
     return automatic.without_shown_values(values, run_dir, is_set), notes
 

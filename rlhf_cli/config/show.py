@@ -39,7 +39,7 @@ def show_sources(stage: str, words: list[str]) -> int:
     unstored = dict(flatten(composed.fresh().values))
     shown = dict(flatten(public(composed.values)))
     chosen = composed.origin.chosen.lines.values() if composed.origin.chosen else ()
-    reasons = {key: line.reason for line in chosen for key in line.values}
+    reasons = {key: line.reason for line in chosen for key, value in line.values.items() if shown[key] == value}
     for key, value in flatten(composed.values):
         layer = composed.sources.layer(key)
         source = composed.sources.place(key) or ("command line" if layer and not layer.is_preset else "default")

@@ -23,6 +23,7 @@ class ReleaseRules(NamedTuple):
         limits_decide_in_ppo: The user's limits under ppo.alarms make a policy ineligible. Otherwise they only warn.
         more_raft_limits: Further options under raft.alarms that make a policy ineligible.
         generates_ahead: Held-out responses are generated together with the next batch where that is possible.
+        trains_one_epoch: PPO takes its four steps on quarters of the batch. Otherwise each is on the whole batch.
     """
 
     large_policy_rate: float = 1e-6
@@ -35,9 +36,10 @@ class ReleaseRules(NamedTuple):
     limits_decide_in_ppo: bool = True
     more_raft_limits: tuple[str, ...] = ()
     generates_ahead: bool = True
+    trains_one_epoch: bool = True
 
 
-RULES_0_6 = ReleaseRules(scales_truncation_margin=False, generates_ahead=False)
+RULES_0_6 = ReleaseRules(scales_truncation_margin=False, generates_ahead=False, trains_one_epoch=False)
 RULES_0_5 = RULES_0_6._replace(
     large_policy_rate=3e-5 * 576 / 4096,
     scales_reward_model_rate=False,

@@ -23,7 +23,7 @@ EXAMPLE = ROOT / "examples" / "reviews"
 TINY = """
     vars.model=base vars.classifier=classifier stages.sft.train.max_steps=1 stages.sft.generation.num_prompts=0
     stages.rm.data.limit=16 stages.rm.train.max_steps=1
-    stages.ppo.ppo.num_iterations=1 stages.ppo.ppo.rollout_batch_size=8 stages.ppo.ppo.num_mini_batches=1
+    stages.ppo.ppo.num_iterations=1 stages.ppo.ppo.rollout_batch_size=8
     stages.raft.raft.num_iterations=1 stages.raft.raft.batch_size=2 stages.evaluate.data.limit=12
     stages.ppo.eval.num_prompts=4 stages.raft.eval.num_prompts=4 stages.ppo.generation.max_new_tokens=6
     stages.raft.generation.max_new_tokens=6 stages.evaluate.generation.max_new_tokens=6

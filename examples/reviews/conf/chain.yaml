@@ -37,7 +37,7 @@ stages:
     data: {path: "${vars.data}/prompts.jsonl"}
     reward: {sources: [{path: "${stages.merge-lora.run_dir}"}]}
     lora: {alpha: 128}
-    ppo: {num_iterations: 16, rollout_batch_size: 32, num_mini_batches: 4, ppo_epochs: 1}
+    ppo: {num_iterations: 16, rollout_batch_size: 32}
     train: {seed: "${vars.seed}", eval_every: 6}
   raft:
     run_dir: ${vars.runs}/raft

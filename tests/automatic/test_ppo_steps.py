@@ -1,0 +1,70 @@
+"""PPO's automatic epochs and mini-batches, in new, repeated and branched runs."""
+
+import json
+
+import pytest
+
+from rlhf_cli import api
+from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.run_dir import acquire
+
+INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "reward.sources=[{type:math}]"]
+
+
+def steps(composed):
+    assert composed.problems + composed.unmet == []
+    return composed.config.ppo.ppo_epochs, composed.config.ppo.num_mini_batches
+
+
+def compose(arguments):
+    return compose_stage("ppo", [*INPUTS, *arguments.split()])
+
+
+def store(run_dir, arguments):
+    started = compose(f"{arguments} run_dir={run_dir}")
+    acquire(run_dir, "new", started.values, started.origin).close()
+    (run_dir / "checkpoints/step_00000001").mkdir(parents=True)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", (1, 4)),
+        ("method=ppo train.micro_batch_size=16", (1, 4)),
+        ("ppo.ppo_epochs=2", (2, 1)),
+        ("ppo.num_mini_batches=1", (4, 1)),
+        ("ppo.rollout_batch_size=6", (4, 1)),
+        ("defaults_of=0.6.0", (4, 1)),
+        ("defaults_of=0.5.0", (4, 1)),
+        ("conf=imdb_sentiment", (4, 1)),
+        ("method=grpo ppo.ppo_epochs=2", (2, 4)),
+    ],
+)
+def test_a_new_run(arguments, expected):
+    assert steps(compose(arguments)) == expected
+
+
+@pytest.mark.parametrize(("name", "value", "expected"), [("ppo_epochs", 2, (2, 1)), ("rollout_batch_size", 6, (4, 1))])
+def test_an_assignment_acts_like_an_argument(name, value, expected):
+    config = api.compose("ppo", INPUTS)
+    setattr(config.ppo, name, value)
+    assert steps(compose_edited("ppo", config, config._composed)) == expected
+
+
+@pytest.mark.parametrize(
+    ("before", "now", "expected"),
+    [("", "", (1, 4)), ("ppo.ppo_epochs=1", "", (1, 4)), ("", "ppo.ppo_epochs=1", (1, 1))],
+)
+def test_a_repeated_command_chooses_as_a_new_one(tmp_path, before, now, expected):
+    store(tmp_path, before)
+    assert steps(compose(f"{now} run_dir={tmp_path} resume=redo")) == expected
+
+
+@pytest.mark.parametrize("arguments", ["run_dir={}", "resume=redo run_dir={}", "ppo.continue_from={}"])
+def test_a_run_of_an_earlier_release_keeps_four_epochs(tmp_path, arguments):
+    store(tmp_path, "ppo.ppo_epochs=4")
+    choices = json.loads((tmp_path / "choices.json").read_bytes())
+    del choices["automatic"]
+    choices["given"].remove("ppo.ppo_epochs")
+    (tmp_path / "choices.json").write_text(json.dumps(choices))
+    assert steps(compose(arguments.format(tmp_path))) == (4, 1)
