@@ -328,6 +328,8 @@ def _convert(value: Any, hint: Any, limits: Mapping[str, float]) -> Any:
                 return _convert(value, kind, limits)
     if origin is Literal:
         choice = "none" if value is None else value  # as YAML reads a bare null
+        if choice not in args:
+            raise ValueError(f"{value!r} is not one of {args}")
         return args[args.index(choice)]  # the schema's string, since a choice from the environment is not a secret
     if origin is list and isinstance(value, list | tuple):
         return [_convert(entry, args[0], limits) for entry in value]
