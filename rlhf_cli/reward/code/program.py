@@ -7,7 +7,7 @@ import re
 from typing import NamedTuple
 
 from rlhf_cli.reward.code.blocks import Block, find_blocks, program_of, without_prose
-from rlhf_cli.reward.code.syntax import Definition, Function, names_bound, names_read, try_parse
+from rlhf_cli.reward.code.syntax import Definition, Function, ReturnOrYield, names_bound, names_read, try_parse
 
 DEFINED = re.compile(r"^(?:(?:async def|def|class) (\w+)|(\w+) ?= ?lambda\b)", re.MULTILINE)
 READS_INPUT = re.compile(r"\binput\b|\bstdin\b|\b(?:open|read)\(0")
@@ -183,6 +183,6 @@ def _continues(code: str, start: str) -> bool:
     tree = try_parse(without_prose(code))
     if tree is None or len(without_prose(code).rstrip()) <= len(start):
         return False
-    # `return` outside of a function parses, but does not compile.
+    # `return` or `yield` outside of a function parses, but does not compile.
     outside = (statement for statement in tree.body if not isinstance(statement, Definition))
-    return not any(isinstance(node, ast.Return) for statement in outside for node in ast.walk(statement))
+    return not any(isinstance(node, ReturnOrYield) for statement in outside for node in ast.walk(statement))

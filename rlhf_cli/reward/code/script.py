@@ -15,15 +15,23 @@ from rlhf_cli.reward.code.syntax import (
     BadTests,
     Definition,
     Function,
+    ReturnOrYield,
     calls,
     dotted,
+    is_generator,
     last_name,
     names_bound,
     names_read,
     parameters,
     parse,
 )
-from rlhf_cli.reward.code.unsupported import check_supported, check_test_function, is_fixture, patched_attributes
+from rlhf_cli.reward.code.unsupported import (
+    check_discarded_calls,
+    check_supported,
+    check_test_function,
+    is_fixture,
+    patched_attributes,
+)
 
 MAIN_GUARDS = ("__name__ == '__main__'", "'__main__' == __name__")
 FAILURE_CLASSES = {"AssertionError", "Exception", "BaseException"}
@@ -108,6 +116,7 @@ def _prepare(source: str, entry_point: str, prompt: str, given: Given, has_scrat
     _normalize(tree)
     _reject_nested_tests(tree)
     functions, classes = _find_tests(tree)
+    check_discarded_calls(tree, _asserting_definitions(tree) - {function.name for function in functions})
     tested = scope.tested | names.mark_tested_builtins(tree, scope.ordinary_builtins, scope.tested, prompt)
     patched = patched_attributes(tree, scope.solution_modules)
     needs_pytest = _needs_pytest(tree, functions, classes, _uses_pytest(tree, scope))
@@ -205,7 +214,7 @@ def _trusted_definitions(given: Given, entry_name: str) -> list[tuple[ast.stmt, 
     for statement, source in given.definitions:
         packages = [module.partition(".")[0] for module, _ in names.imported_modules(statement)]
         if isinstance(statement, Function):
-            is_trusted = any(isinstance(node, ast.Return | ast.Yield | ast.YieldFrom) for node in ast.walk(statement))
+            is_trusted = any(isinstance(node, ReturnOrYield) for node in ast.walk(statement))
         else:
             is_trusted = bool(packages and names_bound(statement)) and all(map(names.is_installed, packages))
         is_helper = isinstance(statement, ast.Import) or (entry_name and entry_name not in names_bound(statement))
@@ -308,12 +317,15 @@ def _check_test_class(kind: ast.ClassDef, tree: ast.Module) -> None:
     """Raise BadTests if a test runner would skip the class or the body of one of its tests."""
     if _has_init(kind) and not _is_unittest(kind, tree):
         raise BadTests(f"its test class {kind.name} has an __init__, so pytest would not run it")
-    is_synchronous = any(last_name(base) == "TestCase" for base in kind.bases)
-    for method in _test_methods(kind):
+    hierarchy = _with_ancestors(kind, tree)
+    is_synchronous = _is_synchronous_unittest(hierarchy)
+    methods = {method.name: method for owner in reversed(hierarchy) for method in _test_methods(owner)}
+    for method in methods.values():
         if is_synchronous and isinstance(method, ast.AsyncFunctionDef) and not method.decorator_list:
             raise BadTests(f"nothing awaits its test {method.name}; use IsolatedAsyncioTestCase")
         is_called = any(last_name(call) == method.name for call in calls(tree))
-        if not is_called:
+        # The parameters of an inherited test may come from a decorator of its own class.
+        if not is_called and (method in kind.body or is_generator(method)):
             check_test_function(method, tree)
 
 
@@ -338,11 +350,28 @@ def _reject_nested_tests(tree: ast.Module) -> None:
             raise BadTests(f"nothing runs its test {node.name}, which is not at the top level")
 
 
-def _is_unittest(kind: ast.ClassDef, tree: ast.Module) -> bool:
-    bases = {last_name(base) for base in kind.bases}
+def _with_ancestors(kind: ast.ClassDef, tree: ast.Module) -> list[ast.ClassDef]:
+    """Return a class and the script's classes that it inherits from, each before its own bases."""
     earlier = [node for node in tree.body if isinstance(node, ast.ClassDef) and node.lineno < kind.lineno]
-    own_bases = [node for node in earlier if node.name in bases]
-    return any(name.endswith("TestCase") for name in bases) or any(_is_unittest(base, tree) for base in own_bases)
+    own_bases = [node for base in kind.bases for node in earlier if node.name == last_name(base)]
+    hierarchy = [kind]
+    for base in own_bases:
+        inherited = _with_ancestors(base, tree)
+        hierarchy = [node for node in hierarchy if node not in inherited] + inherited
+    return hierarchy
+
+
+def _base_names(hierarchy: list[ast.ClassDef]) -> set[str]:
+    return {last_name(base) for kind in hierarchy for base in kind.bases}
+
+
+def _is_unittest(kind: ast.ClassDef, tree: ast.Module) -> bool:
+    return any(name.endswith("TestCase") for name in _base_names(_with_ancestors(kind, tree)))
+
+
+def _is_synchronous_unittest(hierarchy: list[ast.ClassDef]) -> bool:
+    bases = _base_names(hierarchy)
+    return "TestCase" in bases and "IsolatedAsyncioTestCase" not in bases
 
 
 def _needs_pytest(tree: ast.Module, functions: list[Function], classes: list[ast.ClassDef], uses_pytest: bool) -> bool:

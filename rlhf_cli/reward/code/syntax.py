@@ -8,6 +8,7 @@ from collections.abc import Iterator
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef
+ReturnOrYield = ast.Return | ast.Yield | ast.YieldFrom
 
 
 class BadTests(Exception):
@@ -49,6 +50,18 @@ def calls(node: ast.AST) -> Iterator[ast.Call]:
 
 def names_read(node: ast.AST) -> set[str]:
     return {child.id for child in ast.walk(node) if isinstance(child, ast.Name) and isinstance(child.ctx, ast.Load)}
+
+
+def is_generator(function: Function) -> bool:
+    """Return whether a function yields, not counting the functions that are defined inside it."""
+    pending: list[ast.AST] = list(function.body)
+    while pending:
+        node = pending.pop()
+        if isinstance(node, ast.Yield | ast.YieldFrom):
+            return True
+        if not isinstance(node, Function | ast.Lambda):
+            pending += ast.iter_child_nodes(node)
+    return False
 
 
 def parameters(function: Function) -> list[str]:

@@ -11,6 +11,7 @@ from rlhf_cli.reward.code.syntax import (
     Function,
     calls,
     dotted,
+    is_generator,
     last_name,
     names_bound,
     names_read,
@@ -98,7 +99,7 @@ def _is_harmless(package: str, statement: ast.Import | ast.ImportFrom, tree: ast
 
 def check_test_function(function: Function, tree: ast.Module) -> None:
     """Raise BadTests if no test runner would run the body of this function."""
-    if _is_generator(function):
+    if is_generator(function):
         raise BadTests(f"its test {function.name} is a generator")
     fixtures = _available_fixtures(tree)
     unknown = [name for name in parameters(function) if name not in fixtures]
@@ -107,9 +108,25 @@ def check_test_function(function: Function, tree: ast.Module) -> None:
         raise BadTests(f"nothing calls its test {function.name}, and the fixture {unknown[0]!r} is not available")
 
 
-def _is_generator(function: Function) -> bool:
-    nested = {id(node) for child in function.body if isinstance(child, Function) for node in ast.walk(child)}
-    return any(isinstance(node, ast.Yield | ast.YieldFrom) and id(node) not in nested for node in ast.walk(function))
+def check_discarded_calls(tree: ast.Module, helpers: set[str]) -> None:
+    """Raise BadTests if a statement calls one of these helpers and discards the generator or coroutine that it gets."""
+    methods = {child for node in ast.walk(tree) if isinstance(node, ast.ClassDef) for child in node.body}
+    definitions: dict[str, list[Function]] = {}
+    for node in ast.walk(tree):
+        if isinstance(node, Function) and node.name in helpers:
+            callee = f"self.{node.name}" if node in methods else node.name
+            definitions.setdefault(callee, []).append(node)
+    deferred = {callee for callee, functions in definitions.items() if all(map(_defers_its_body, functions))}
+    for node in ast.walk(tree):
+        match node:
+            case ast.Expr(ast.Call(func)) if dotted(func) in deferred:
+                raise BadTests(f"nothing awaits or iterates over {dotted(func)}(), so its assertions never run")
+
+
+def _defers_its_body(function: Function) -> bool:
+    if function.decorator_list:  # a decorator may run it
+        return False
+    return isinstance(function, ast.AsyncFunctionDef) or is_generator(function)
 
 
 def _available_fixtures(tree: ast.Module) -> set[str]:
