@@ -111,7 +111,8 @@ def dry_run(
     rows += describe_check(config, data.train, bundle.tokenizer)
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
-    display.table("the first row to train on, as the model reads it", first_example(data, partial(shown_text, bundle)))
+    example = first_example(data, partial(shown_text, bundle))
+    display.table("the first row to train on, as the model reads it", example, breaks_words=True)
     few_steps(length_in_epochs(config.train, num_rows, world_size))
     finish_dry_run(choice, unplanned, requested, resolver, workload.dtype)
 

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from rich.cells import cell_len
 
 from rlhf_cli import cli
 from rlhf_cli.notices import Handler, Notice, install
@@ -121,6 +122,22 @@ def test_details_are_printed_only_on_request(is_verbose):
     assert other == ""
 
 
+@pytest.mark.parametrize("whole", ["/data/my runs/" + "long/" * 20, "`rlhf sft" + " optim.lr=0.1" * 8 + "`"])
+def test_a_table_keeps_paths_and_commands_whole(whole):
+    display, screen = opened()
+    display.table("export", [("output", f"see {whole} for more"), ("[red]", "床前 word " * 20)])
+    assert [line for line in screen.lines[1:] if cell_len(line) != 80] == [f"│        │ {whole}"]
+    assert screen.sent.count("word") == 20
+    assert "│ [red]  │" in screen.sent
+
+
+def test_a_table_folds_the_text_of_a_dataset():
+    display, screen = opened()
+    display.table("first row", [("chosen", "床" * 200 + "\n\treturn 1")], breaks_words=True)
+    assert set(map(cell_len, screen.lines[1:])) == {80}
+    assert screen.sent.count("床") == 200
+
+
 # --- the closing lines
 
 
@@ -163,6 +180,13 @@ def test_only_a_stage_outside_a_chain_prints_next_commands(command, monkeypatch,
     assert screen.lines == ["", "sft", f"details: {LOG}"]
     cli.main(["sft"])
     assert screen.lines[-2:] == ["next: rlhf rm", "      rlhf chat"]
+
+
+def test_the_log_gets_the_closing_lines_unbroken():
+    display, screen = opened()
+    show_closing(display, [sentence("why", 30)], [], ["rlhf rm"], LOG)
+    assert max(map(len, screen.lines)) <= 80
+    assert sentence("why", 30) in screen.log.getvalue()
 
 
 def test_the_main_metrics_say_whether_they_are_held_out():

@@ -61,28 +61,29 @@ def show_closing(
     extras = [with_stage(text) for text in extras]
     warnings = notices.affecting_result(notices.handler.notices)
 
-    def wrapped(*paragraphs: str) -> list[str]:
-        return [line for text in paragraphs for part in message(text).splitlines() for line in _wrap(part, width)]
+    def lines_of(*paragraphs: str) -> list[str]:
+        return [_cut_if_indented(line, width) for text in paragraphs for line in message(text).splitlines()]
 
     def room(*parts: Sequence[str]) -> int:
-        return MAX_LINES - sum(max(1, math.ceil(cell_len(line) / width)) for lines in parts for line in lines)
+        wrapped = [piece for lines in parts for line in lines for piece in wrap_line(line, width)]
+        return MAX_LINES - sum(max(1, math.ceil(cell_len(line) / width)) for line in wrapped)
 
-    lines = wrapped(*result)
-    recaps = wrapped(*(notice.recap for notice in warnings))
+    lines = lines_of(*result)
+    recaps = lines_of(*(notice.recap for notice in warnings))
     ending = [f"details: {log}", *(f"next: {command}" for command in commands[:1])]
     above = []
     if warnings and room(lines, recaps, ending) < 0:
         above = recaps
-        recaps = wrapped(f"see the warnings above: {', '.join(dict.fromkeys(notice.name for notice in warnings))}")
+        recaps = lines_of(f"see the warnings above: {', '.join(dict.fromkeys(notice.name for notice in warnings))}")
     if room(lines, recaps, ending) < 0:
-        above = [*wrapped(result[-1]), *above]
+        above = [*lines_of(result[-1]), *above]
         start = textwrap.shorten(result[-1].partition(". ")[0], 2 * min(width, 80), placeholder="")
-        lines = wrapped(*result[:-1], f"{start} (see above)")
+        lines = lines_of(*result[:-1], f"{start} (see above)")
     if room(lines, recaps, ending) < 0:
         ending[0] = f"details: {Path(*log.parts[-2:])}"
     for extra in extras:
-        if room(lines, recaps, ending, wrapped(extra)) >= 0:
-            lines += wrapped(extra)
+        if room(lines, recaps, ending, lines_of(extra)) >= 0:
+            lines += lines_of(extra)
         else:
             display.detail(extra)
     for command in commands[1:]:
@@ -92,7 +93,7 @@ def show_closing(
         display.say(line)
 
 
-def _wrap(line: str, width: int) -> list[str]:
+def _cut_if_indented(line: str, width: int) -> str:
     if line.startswith(" ") and len(line) > width:
-        return [f"{line[: width - 4]} ..."]
-    return wrap_line(line, width)
+        return f"{line[: width - 4]} ..."
+    return line

@@ -15,6 +15,7 @@ from rich.table import Table as RichTable
 from rich.text import Text
 
 from rlhf_cli.errors import message, visible
+from rlhf_cli.runtime.output.box import boxed
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import Terminal
 from rlhf_cli.wrapping import wrap
@@ -221,14 +222,18 @@ class Display:
         else:
             self._print(Text(message(text)), is_detail=True)
 
-    def table(self, title: str, rows: list[tuple[str, str]], is_detail: bool = False) -> None:
-        """A two-column summary."""
-        table = RichTable(title=escape(message(title)), show_header=False, title_justify="left")
-        table.add_column()
-        table.add_column(overflow="fold")  # rendered rows and paths have no spaces to break at
-        for name, value in rows:
-            table.add_row(Text(message(name)), Text(message(value)))
-        self._print(table, is_detail)
+    def table(
+        self, title: str, rows: list[tuple[str, str]], is_detail: bool = False, breaks_words: bool = False
+    ) -> None:
+        """Print a two-column summary, in which paths and commands stay whole.
+
+        Args:
+            breaks_words: Break any word that is too wide instead, for a dataset's text that may have no spaces.
+        """
+        console = self._details if is_detail else self.console
+        cells = [(message(name), message(value)) for name, value in rows]
+        self._print(Text(wrap(message(title), console.width), style="table.title"), is_detail)
+        self._print(Text("\n".join(boxed(cells, console, breaks_words))), is_detail)
 
     def grid(self, table: Table, lines: bool = False, is_detail: bool = False) -> None:
         """A table with a head; lines: between its rows, for texts of several lines. Not shown with progress=none."""
