@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
@@ -19,7 +20,7 @@ from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import REWARD
 from rlhf_cli.store.layout import REPLACED
 from rlhf_cli.store.manifest import is_result_missing
-from rlhf_cli.wrapping import print_help, print_wrapped, terminal_width, text_width, wrap_line
+from rlhf_cli.wrapping import print_help, print_wrapped, terminal_width, text_width
 
 HELP = """\
 usage: rlhf status [DIR ...] [--json]
@@ -32,7 +33,8 @@ A run is outdated if a model, data or code that it read has changed since, or co
 command with resume=redo to run it again, or with resume=keep to accept it."""
 COLUMNS = ("run", "stage", "state", "result", "parents", "size")
 EXPENDABLE = ("parents", "size", "stage")  # omitted in this order until the table fits the terminal
-ELLIPSIS = " ..."
+ELLIPSIS = "..."
+CLAUSE_END = re.compile(r", |\s\(")
 MAX_PARENTS = 4  # in a row; the evaluation of a sweep has one for each run
 
 
@@ -75,10 +77,8 @@ class RunStatus:
         """Say if the result is missing, and which policy it is unless that is simply the last one."""
         if self.is_result_missing:
             yield f"{self.run.manifest['output'].get('path')} is missing or incomplete"
-        selection = self.run.selection or ""
-        has_caveat = ". " in selection  # any further sentence, such as on weights that could not be saved
-        if self.run.earlier_result is not None or has_caveat:
-            yield selection
+        if self.run.selection and not self.run.is_selection_routine:
+            yield self.run.selection
 
     def as_json(self) -> dict[str, object]:
         return {
@@ -146,15 +146,20 @@ def _fitted(rows: Sequence[Sequence[str]], width: int) -> list[str]:
         if excess() > 0:
             del columns[name]
     if excess() > 0:
+        head, *cells = columns["result"]
         result_width = max(map(text_width, columns["result"])) - excess()
-        columns["result"] = [_shortened(cell, result_width) for cell in columns["result"]]
+        columns["result"] = [head, *(_shortened(cell, result_width) for cell in cells)]
     if excess() > 0:
         del columns["result"]
     return _aligned(columns.values())
 
 
 def _shortened(cell: str, width: int) -> str:
-    return cell if text_width(cell) <= width else wrap_line(cell, width - len(ELLIPSIS))[0] + ELLIPSIS
+    """Shorten a result to its first clause, or omit it. Half of "reward 1 → 2" would pass for another result."""
+    for text in (cell, f"{CLAUSE_END.split(cell)[0]} {ELLIPSIS}"):
+        if text_width(text) <= width:
+            return text
+    return ELLIPSIS
 
 
 def _aligned(columns: Iterable[Sequence[str]]) -> list[str]:

@@ -143,6 +143,12 @@ class RunRecord(RunMetrics):
             return f"model/ is {stored.get('reason')}"
         return None if self.earlier_result is None else f"model/ is the policy from iteration {self.earlier_result}."
 
+    @property
+    def is_selection_routine(self) -> bool:
+        """Whether model/ is known to be the last policy, without a caveat. Releases up to 0.6.0 did not store this."""
+        stored = self.manifest.get("selection")
+        return isinstance(stored, dict) and bool(stored.get("routine"))
+
     def last(self, *names: str) -> float | None:
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""
         final = [self.final_metrics[name] for name in names if name in self.final_metrics]

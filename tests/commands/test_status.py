@@ -10,7 +10,7 @@ from tests.support.terminals import output_of
 
 FINISHED = {
     "metrics": {"eval_gain": 1.25, "eval_gain_stderr": 0.5, "eval_truncated": 0.0},
-    "selection": {"iteration": 2, "reason": "the last policy, from iteration 2."},
+    "selection": {"iteration": 2, "reason": "the last policy, from iteration 2.", "routine": True},
 }
 
 
@@ -21,7 +21,7 @@ FINISHED = {
         (20, "run stage state result size", "0.0 MB"),
         (25, "run stage state result", "0% truncated"),
         (36, "run state result", "0% truncated"),
-        (45, "run state result", "0.500, ..."),
+        (45, "run state result", "0.500 ..."),
         (68, "run state", "complete"),
     ],
 )
@@ -51,8 +51,15 @@ def test_each_warning_is_stated_once(tmp_path):
     assert records[2]["warnings"][1] == {"code": "unscored", "message": "only in c"}
 
 
-def test_a_caveat_about_the_last_policy_is_stated_once(tmp_path):
-    reason = "the last policy, from iteration 2. Iteration 1 would have been chosen, but saving its weights failed."
+@pytest.mark.parametrize("stored", [{"routine": False}, {}], ids=["current", "0.6.0"])
+def test_a_caveat_about_the_last_policy_is_stated_once(stored, tmp_path):
+    reason = "the moving average (ppo.ema, not evaluated) that ends at the last policy, from iteration 2."
     for name in "ab":
-        make_run(tmp_path / name, "ppo", PPO, manifest={"selection": {"reason": reason}})
+        make_run(tmp_path / name, "ppo", PPO, manifest={"selection": {"reason": reason, **stored}})
     assert output_of("status", tmp_path, in_terminal=False).endswith(f"\n\na, b: model/ is {reason}\n")
+
+
+def test_a_narrow_column_never_shows_the_initial_reward_as_the_result(tmp_path):
+    make_run(tmp_path / ("x" * 50), "ppo", PPO)
+    assert "reward -1.500 → -0.500" in output_of("status", tmp_path, in_terminal=False)
+    assert output_of("status", tmp_path).endswith("complete  ...\n")

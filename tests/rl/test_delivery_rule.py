@@ -156,6 +156,7 @@ def test_the_result_its_gain_and_its_warnings(name, stage):
     assert metrics["eval_kl"] == pytest.approx(job.kls[job.result])
     assert metrics["eval_truncated"] == fmean(job.text(job.result, i).endswith(CUT) for i in range(N))
     assert ("because" in outcome.reason) == (job.result < 4)
+    assert selection_entry(monitor.config, monitor.state, outcome)["routine"] == (job.result == 4)
     warnings = {notice.name for notice in notices.affecting_result(notices.handler.notices)}
     assert warnings == set(job.alarms.split())
     if name in HEALTHY:
@@ -186,6 +187,15 @@ def test_a_collapse_is_recorded_also_if_the_user_asks_for_the_last_policy(stage)
     outcome, monitor = replay(BROKEN["blanks"], stage, result="last")
     assert outcome.iteration == 4
     assert selection_entry(monitor.config, monitor.state, outcome)["collapsed"]
+
+
+def test_a_last_policy_with_a_caveat_is_not_routine():
+    assert replay(Job(), result="last")[0].is_routine
+    assert not replay(BROKEN["blanks"], result="last")[0].is_routine
+    assert not replay(Job(), ema=0.9)[0].is_routine
+    _, monitor = replay(BROKEN["blanks"])
+    monitor.state.best_step = monitor.state.sound_step = None
+    assert not choose_outcome(monitor.config, monitor.state).is_routine
 
 
 def test_a_run_that_recovers_from_a_divergence_has_not_collapsed():

@@ -29,6 +29,7 @@ class Outcome(NamedTuple):
         reason: Which policy it is and why. It goes into the model card, so it has no path.
         advice: For the terminal only.
         faults: The reasons why the last policy is ineligible.
+        is_routine: It is the last policy, and `reason` has no caveat about it.
     """
 
     iteration: int
@@ -36,6 +37,7 @@ class Outcome(NamedTuple):
     reason: str = ""
     advice: str = ""
     faults: Faults = {}
+    is_routine: bool = False
 
 
 def excess_of(config: RlConfig, state: RlState) -> Excess | None:
@@ -83,7 +85,8 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
     if plan is None:
         return Outcome(state.iteration)
     last = f"the last policy, from iteration {state.iteration}"
-    if config.models.ema_decay is not None:
+    is_average = config.models.ema_decay is not None
+    if is_average:
         last = f"the moving average (ppo.ema, not evaluated) that ends at {last}"
     if not state.evaluations:
         advice = f"To compare it with earlier policies and keep the best, {HOLD_OUT}."
@@ -97,10 +100,12 @@ def choose_outcome(config: RlConfig, state: RlState) -> Outcome:
         advice = f"To train on after an alarm, set {config.stage}.alarms.action=warn."
         return Outcome(state.best_step, True, _because(state, state.best_step, why), advice, faults)
     if not plan.chooses:
-        return Outcome(state.iteration, False, f"{last}, as {config.stage}.result=last requests.", faults=faults)
+        reason = f"{last}, as {config.stage}.result=last requests."
+        return Outcome(state.iteration, False, reason, faults=faults, is_routine=not (is_average or faults))
     lost = _lost_policy(config, state, choice)
     if choice.result == state.iteration:
-        return Outcome(state.iteration, False, f"{last}.{lost or _why_last(state, plan.measure, faults)}", "", faults)
+        caveat = lost or _why_last(state, plan.measure, faults)
+        return Outcome(state.iteration, False, f"{last}.{caveat}", faults=faults, is_routine=not (is_average or caveat))
     reason = _because(state, choice.result, _why_earlier(state, plan.measure, choice)) + lost
     if own_faults := choice.faults[choice.result]:
         reason += f" No eligible policy was kept, and in this one {', and '.join(own_faults.values())}."
@@ -166,6 +171,7 @@ def selection_entry(config: RlConfig, state: RlState, outcome: Outcome) -> dict[
     return {
         "iteration": outcome.iteration,
         "reason": outcome.reason,
+        "routine": outcome.is_routine,
         "measure": config.selection.measure,
         "collapsed": has_diverged or any(name in COLLAPSE for name in outcome.faults),
     }
