@@ -11,7 +11,7 @@ from statistics import fmean
 from rlhf_cli.report.runs import Group, RunRecord, entries
 from rlhf_cli.runtime.output.plots import Point, as_number
 from rlhf_cli.runtime.output.score_tables import score_tables
-from rlhf_cli.runtime.output.tables import Cell, Table, gain_cell, with_error
+from rlhf_cli.runtime.output.tables import Cell, Table, gain_cell, is_shown, with_error
 from rlhf_cli.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 from rlhf_cli.store.manifest import describe_memory_plan
 
@@ -48,8 +48,24 @@ def _held_out(name: str, in_training: Sequence[str], digits: int) -> Callable[[R
 
 
 def _estimate(run: RunRecord, *names: str, digits: int = 3) -> Cell:
-    """Return the first of these metrics that the run has, with its standard error."""
-    return with_error(run.last(*names), run.last(*(f"{name}_stderr" for name in names)), digits)
+    """Return the first of these metrics that the run has for its result, with the standard error of that value."""
+    final = run.final_metrics
+    points = _up_to_result(run, run.series(*names))
+    for name in names:
+        if name in final:
+            logged_errors = {point.y: point.error for point in points}
+            return with_error(final[name], final.get(f"{name}_stderr", logged_errors.get(final[name])), digits)
+    return with_error(points[-1].y, points[-1].error, digits) if points else None
+
+
+def _training_reward(run: RunRecord) -> Cell:
+    """Return the reward of the result's last training batch. The initial policy has none."""
+    return None if run.earlier_result == 0 else _last(".3f", *REWARD)(run)
+
+
+def _all_metrics(run: RunRecord) -> Cell:
+    shown = [f"{name} {value:.4g}" for name, value in run.final_metrics.items() if is_shown(name, value)]
+    return ", ".join(shown) or None
 
 
 def _mean(form: str, name: str) -> Callable[[RunRecord], Cell]:
@@ -70,7 +86,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
         "held-out reward, before → after": reward_change,
         "gain": _gain,
         "best": _best,
-        "reward in training": _last(".3f", *REWARD),
+        "reward in training": _training_reward,
         "KL": _held_out("eval_kl", KL, digits=2),
         "distinct-2": _held_out("eval_distinct_2", DISTINCT_2, digits=3),
         "length": _held_out("eval_length", LENGTH, digits=1),
@@ -95,7 +111,7 @@ def results(runs: Sequence[RunRecord]) -> list[Table]:
     others = {
         "stage": lambda run: run.stage,
         "status": lambda run: run.status,
-        "metrics": lambda run: ", ".join(f"{k} {v:.4g}" for k, v in run.final_metrics.items()) or None,
+        "metrics": _all_metrics,
     }
     if not any(map(_gain, runs)):
         del policies["gain"]

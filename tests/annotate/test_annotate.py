@@ -223,7 +223,7 @@ def test_ratings_by_policy_beside_the_reward(tmp_path: Path) -> None:
         "b": {"responses": 2, "scales": {"good": (4, 1), "kind": (2.5, 0.5)}, "reward": (1, 0)},
     }
     shown = [[cell.replace("\u00a0", " ") for cell in row] for row in opinion(found).figures[0].rows]  # type: ignore[union-attr]
-    assert shown[1] == ["b", "2", "4.00 ± 1.00", "2.50 ± 0.50", "1.00 ± 0.00"]
+    assert shown[1] == ["b", "2", "4.00 ± 1.00", "2.50 ± 0.50", "1.00"]
     (ranking,) = rows(tmp_path / "comparisons.jsonl")
     assert ranking == {"prompt": "Why?", "responses": ["a0", "b0"], "scores": [0.0, 1.0], "rater": "ann"}
     # Worth 1/8, 1, 1/2, 1/2 with rewards 0, 1, 0, 1.

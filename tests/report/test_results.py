@@ -43,3 +43,21 @@ def test_equal_values_claim_no_certainty():
     metrics = {"reward": 1.0, "reward_stderr": 0.0}
     assert comparison({"policies": {"a": metrics}, "win_rates": {}}, "").rows == [["reward", "1.000"]]
     assert summary_rows(metrics) == [("reward", "1")]
+
+
+def test_a_delivered_initial_policy_gets_no_values_of_the_last_one(tmp_path):
+    manifest = {"metrics": {"eval_reward": -1.5, "best_iteration": 0, "iterations": 2}}
+    shown = cells(read_run(make_run(tmp_path / "ppo", "ppo", PPO, manifest=manifest), "ppo"))
+    assert {shown[name] for name in ("KL", "length", "distinct-2", "reward in training")} == {"None"}
+
+
+def test_an_accuracy_has_the_error_of_its_own_step(tmp_path):
+    name = "eval_rewards/accuracies"
+    lines = [{"step": 1, name: 0.9, f"{name}_stderr": 0.03}, {"step": 2, name: 0.5, f"{name}_stderr": 0.05}]
+    run_dir = make_run(tmp_path / "dpo", "dpo", lines, manifest={"metrics": {name: 0.9, "best_step": 1}})
+    assert cells(read_run(run_dir, "dpo"))["accuracy"] == "0.900 ± 0.030"
+
+
+def test_a_scoring_run_shows_no_error_of_0(tmp_path):
+    run_dir = make_run(tmp_path / "score", "score", [], manifest={"metrics": {"accuracy": 1, "accuracy_stderr": 0}})
+    assert cells(read_run(run_dir, "score"))["metrics"] == "accuracy 1"

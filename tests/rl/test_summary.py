@@ -96,7 +96,7 @@ def test_a_run_that_delivers_its_initial_policy_says_so_and_so_do_later_stages(r
     falling = f"{{type: function, path: {tmp_path}/falling.py, function: score}}"
     runs.run(run_dir, f"reward.sources=[{falling}]", "ppo.num_iterations=2", "ppo.result=best")
     shown = " ".join(said(run_dir).split())
-    assert "the initial policy, iteration 0 of 2, because it beats the last policy by 2 ± 0" in shown
+    assert "the initial policy, iteration 0 of 2, because it beats the last policy by 2 in" in shown
     assert f"{run_dir}/last_policy, gain -2.000" in shown
     assert "best evaluation" not in shown
     for row in rows(run_dir / "samples/eval_00000002.jsonl")[:2]:

@@ -113,7 +113,7 @@ def paired_gain(evaluations: Sequence[Evaluation], iteration: int, measure: str 
 
 
 def describe(lead: Mean) -> str:
-    return f"{lead.mean:.3g}" + ("" if lead.stderr is None else f" ± {lead.stderr:.2g}")
+    return f"{lead.mean:.3g}" + ("" if lead.stderr is None or lead.stderr < ROUNDING else f" ± {lead.stderr:.2g}")
 
 
 def evaluation_at(evaluations: Sequence[Evaluation], iteration: int | None) -> Evaluation | None:
