@@ -160,6 +160,35 @@ def test_replaced_weights_are_kept_until_their_replacement_is_complete(tmp_path,
     assert weights in deleted(tmp_path)
 
 
+def test_a_replacement_that_has_lost_one_shard_is_not_a_result(tmp_path):
+    weights = ".replaced/a.1/model/model.safetensors"
+    first, second = (f"model-0000{number}-of-00002.safetensors" for number in (1, 2))
+    write_run(tmp_path / ".replaced/a.1")
+    write_run(tmp_path / "a", output_files={first: {}, second: {}})
+    (tmp_path / "a/model/model.safetensors").rename(tmp_path / "a/model" / first)
+    assert deleted(tmp_path).isdisjoint({weights, f"a/{STEP}/{STATE}"})
+    write_text(tmp_path / "a/model" / second, "{}")
+    assert deleted(tmp_path) >= {weights, f"a/{STEP}/{STATE}"}
+
+
+def test_the_checkpoint_of_an_unsaved_model_is_kept_until_the_replacement_is_complete(tmp_path):
+    write_run(tmp_path / ".replaced/a.1", alarms=[{"name": "model_not_saved", "subject": "last_policy"}])
+    write_run(tmp_path / "a", "failed")
+    assert not deleted(tmp_path)
+    write_run(tmp_path / "a")
+    assert f".replaced/a.1/{STEP}/{STATE}" in deleted(tmp_path)
+
+
+@pytest.mark.parametrize(("name", "is_kept"), [("adapter_model.safetensors", True), ("model.safetensors", False)])
+def test_a_set_aside_run_keeps_its_unmarked_base_only_if_it_is_an_adapter(tmp_path, name, is_kept):
+    model, _ = write_run(tmp_path / ".replaced/a.1")
+    write_run(tmp_path / "a")
+    reader = tmp_path / ".replaced/b.1"
+    write_run(reader, inputs={"runs/a": model}, output_files={name: {}})
+    (reader / "model/model.safetensors").rename(reader / "model" / name)
+    assert (".replaced/a.1/model/model.safetensors" not in deleted(tmp_path)) == is_kept
+
+
 def test_the_base_of_an_adapter_that_left_no_mark_is_kept_in_the_default_layout(tmp_path):
     """Releases up to 0.6.0 left none."""
     model, _ = write_run(tmp_path / "runs/sft/.replaced/a.1")

@@ -15,6 +15,7 @@ from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.versions import set_aside_versions
 from tests.support.stand_in_project import FAILURES, KILLS, Failed, load, stand_in_project
 
 LORA = "lora.enabled=true"
@@ -93,6 +94,18 @@ def test_other_nodes_wait_until_the_first_has_restored_the_run(project, monkeypa
     node(0)
     follower.join()
     assert (results, project.num_steps, load("runs/a").seed) == ([True, True], 4, 1)
+
+
+def test_the_tenth_version_is_newer_than_the_ninth(tmp_path):
+    for name in ("a.9", "a.10", "a.2"):
+        (tmp_path / ".replaced" / name).mkdir(parents=True)
+    assert [path.name for path in set_aside_versions(tmp_path / "a")] == ["a.10", "a.9", "a.2"]
+
+
+def test_redo_trains_a_longer_run_from_its_start(project):
+    """An extension would keep two steps of the shorter learning rate schedule."""
+    assert project.train("runs/a", "ppo.num_iterations=5")
+    assert (load("runs/a").steps, project.num_steps) == (5, 2 + 5)
 
 
 def test_the_first_command_keeps_and_restores_an_extended_run(project, capsys):
