@@ -124,6 +124,12 @@ def test_an_option_that_an_earlier_release_did_not_store_is_chosen(rule):
         assert to_dict(run_for(rule, resumed=record).config) == to_dict(started.config)
 
 
+def test_choosing_a_missing_option_keeps_the_stored_one_of_the_same_rule():
+    requested = composed_for("dpo").config
+    config = resolved(requested, resumed=Record.of({"derived": {"dpo.sft_coef": 0.25}})).config
+    assert (config.dpo.sft_coef, config.optim.lr) == (0.25, resolved(requested).config.optim.lr)
+
+
 def test_the_rates_in_an_earlier_releases_checkpoint_are_kept(tmp_path):
     write_json(tmp_path / "checkpoints/step_00000001" / LOOP_STATE, {"loop": {"lr": 0.25, "critic_lr": 0.5}})
     requested = composed_for("ppo", "optim.lr=0").config

@@ -37,6 +37,7 @@ def protections(config):
         ("grpo reward.sources=[{type:math},{path:org/rm,weight:0}]", (0, None, 0)),
         ("grpo reward.sources=[{type:math},{path:org/rm}]", (64, "initial", 0.04)),
         ("grpo reward.sources=[{type:classifier,path:org/mood,label:happy}]", (64, None, 0.04)),
+        ("grpo reward.sources=[{type:classifier,path:org/mood,label:angry,weight:-1}]", (64, None, 0.04)),
         ("grpo method=dapo", (64, None, 0)),
         ("ppo data.validation_split_percentage=0", (0, "initial", 0.05)),
         ("ppo data.eval_path=other.jsonl", (0, "initial", 0.05)),

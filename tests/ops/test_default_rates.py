@@ -3,7 +3,8 @@
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.automatic.facts import NUM_ROWS, WIDTH
+from rlhf_cli.automatic.facts import CRITIC, NUM_ROWS, WIDTH
+from rlhf_cli.automatic.models import CriticStart
 from rlhf_cli.ops.defaults import policy_rate
 from rlhf_cli.ops.schedule import learning_rate
 from tests.support.automatic import resolved
@@ -34,6 +35,11 @@ def test_the_rate_of_a_policy(width, rate):
 def test_the_rate_of_a_reward_model(words, width, num_rows, rate):
     config = resolved(api.compose("rm", words), {NUM_ROWS: num_rows, WIDTH: width}).config
     assert config.optim.lr == pytest.approx(rate)
+
+
+def test_the_rate_of_a_critic_follows_its_own_width():
+    config = resolved(api.compose("ppo", []), {WIDTH: 576, CRITIC: CriticStart(4096, "")}).config
+    assert (config.optim.lr, config.ppo.critic_lr) == pytest.approx((3e-5, 3e-5 * 576 / 4096))
 
 
 def test_the_warmup_of_a_short_rl_run_loses_nothing():

@@ -66,6 +66,13 @@ def test_what_a_short_run_measures(length, text, template, options, trials, deri
     assert (run.config.generation.max_new_tokens, run.config.ppo.missing_eos) == derived
 
 
+def test_responses_of_a_longer_trial_count_as_truncated_at_a_lower_limit():
+    samples = [Mock(num_sampled=length, is_finished=True) for length in (128, 129)]
+    trials = Trials(lambda limit: samples, 100)
+    assert trials.lengths(512) == [128, 129]
+    assert trials.lengths(128) == [128, NEVER]
+
+
 def test_a_program_can_compute_with_the_default_limit():
     config = compose_stage("generate", ["model.path=a", "data.path=a.jsonl"]).config
     assert 2 * config.generation.max_new_tokens == 256
