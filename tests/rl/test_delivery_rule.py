@@ -4,6 +4,7 @@ import random
 import re
 from collections.abc import Callable
 from statistics import fmean
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ import torch
 
 from rlhf_cli import notices
 from rlhf_cli.reward.shaping import Response
+from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.held_out import record_evaluation
 from rlhf_cli.rl.evaluation.outcome import choose_outcome, final_metrics, selection_entry
 from rlhf_cli.rl.evaluation.signs import PHRASE, SHORT, baseline_of, count_signs
@@ -196,6 +198,21 @@ def test_a_last_policy_with_a_caveat_is_not_routine():
     _, monitor = replay(BROKEN["blanks"])
     monitor.state.best_step = monitor.state.sound_step = None
     assert not choose_outcome(monitor.config, monitor.state).is_routine
+
+
+@pytest.mark.parametrize(
+    ("name", "iterations"),
+    [
+        ("a noisy plateau", {"model": None, "best_policy": 2}),
+        ("a peak, and then loops", {"model": 1, "last_sound_policy": 2, "last_policy": None}),
+        ("a plateau, and then loops", {"model": 2, "best_policy": 1, "last_policy": None}),
+    ],
+)
+def test_each_directory_gets_the_weights_of_its_iteration(name, iterations):
+    """None stands for the current weights."""
+    _, monitor = replay(JOBS[name])
+    delivery = Delivery(SimpleNamespace(config=monitor.config, average=None), monitor.state)
+    assert delivery.policies(load_weights=lambda iteration: iteration) == iterations
 
 
 def test_a_run_that_recovers_from_a_divergence_has_not_collapsed():

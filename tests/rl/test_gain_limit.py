@@ -91,6 +91,11 @@ def test_an_edit_of_other_code_does_not_reset_the_gain():
     assert delivered([1.0, 1.5, 1.9, 3.0, 4.0], edit_before=2)[0].iteration == 3
 
 
+@pytest.mark.parametrize("weight", [0.1, 10])
+def test_the_size_of_a_weight_does_not_scale_the_gain(weight):
+    assert delivered([0.5, 1.9, 2.5, 4.0], sources=[MODEL | {"weight": weight}])[0].iteration == 2
+
+
 def test_a_negative_weight_reverses_the_gain():
     assert delivered([-1.9, -3, -4], sources=[MODEL | {"weight": -2}])[0].iteration == 1
 
