@@ -48,7 +48,7 @@ def own_modules(tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", sys.path.copy())
 
 
-def write_model(path, name=None, logits="scores.sum(-1)", positions=4096):
+def write_model(path, name=None, logits="scores.sum(-1)", positions=4096, **options):
     """Write a published Llama classifier, or one with its own class. Return its score by transformers."""
     tokenizer = word_tokenizer()
     tokenizer.add_special_tokens({"bos_token": "[CLS]", "eos_token": "[SEP]"})
@@ -56,7 +56,7 @@ def write_model(path, name=None, logits="scores.sum(-1)", positions=4096):
     tokenizer.model_max_length = 64
     tokenizer.model_input_names = ["input_ids", "attention_mask"]
     tokenizer.save_pretrained(path)
-    shape = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2}
+    shape = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 1, "num_attention_heads": 2} | options
     config = LlamaConfig(
         vocab_size=len(tokenizer), pad_token_id=1, max_position_embeddings=positions, initializer_range=0.4, **shape
     )
@@ -111,6 +111,16 @@ def test_truncation_keeps_the_template_and_both_ends_of_each_part(tmp_path, name
     assert reward.rewards.take_metrics() == {"reward_stats/model/truncated_fraction": 0.5}
     # The earlier turns keep 6 tokens at each end, the last 3 of which end them and start the question.
     assert found == expected(*(kept or ["low " * 6 + "side " * 3 + "[SEP] why ? what of", "yes no"]))
+
+
+def test_a_long_response_does_not_change_the_rope_of_a_short_one_with_its_prompt(tmp_path):
+    """LongRoPE uses other frequencies for a whole pass if any of its inputs exceeds the original context length."""
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "original_max_position_embeddings": 64}
+    rope |= {"factor": 2.0, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    expected = write_model(tmp_path, positions=128, rope_parameters=rope)
+    prompts = ["what of", "what of", "the room", "the room"]
+    responses = ["good", "yes no " * 40] * 2
+    assert open_reward(tmp_path, batch_size=2).score(prompts, responses) == list(map(expected, prompts, responses))
 
 
 def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_handler):

@@ -122,6 +122,18 @@ def test_scoring_starts_early_with_the_same_result(name, num_ranks, ppo, run_on_
     assert not (early / early_rewards.FOLDER).exists()
 
 
+def test_the_replacement_of_a_discarded_response_gets_its_own_reward(ppo, tmp_path):
+    server = Server()
+    server.answers = [lengths]
+    source = f"reward.sources=[{{type: http, url: '{server.url}'}}]"
+    run_dir = tmp_path / "run"
+    ppo.run(run_dir, *WORDS, source, "reward.rules=[{name: k, pattern: k, action: discard}]")
+    assert lines(run_dir)[0]["rules/k_redrawn"] > 0
+    samples = rows(run_dir / "samples" / "iteration_00000000.jsonl")
+    assert [row["score"] for row in samples] == [len(row["response"]) for row in samples]
+    assert not any("k" in response for request in server.asked for response in request["responses"])
+
+
 def test_a_judge_that_never_gives_a_verdict_ends_the_run(ppo, tmp_path):
     server = Server()
     server.answers = [{"choices": [{"message": {"content": "no idea"}, "finish_reason": "stop"}]}]
