@@ -77,7 +77,7 @@ def test_an_8b_model_fits_without_options_and_offloads_only_on_small_gpus(plan_8
 
 
 def test_no_plan_on_a_grid_is_faster(plan_8b):
-    choice = plan_8b("ppo", 80)
+    choice = plan_8b("ppo ppo.num_mini_batches=1", 80)  # 16 rows per rank and step
     grid = {
         "deepspeed": ["zero2", "zero3"],
         "ppo.frozen": ["auto", "shard"],
