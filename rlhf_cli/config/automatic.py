@@ -63,6 +63,9 @@ def choose_again(config: Any, earlier: Chosen, is_set: IsSet, parent: Path | Non
         parent: The run that the config branches from.
     """
     unchosen = {key: value for key, value in earlier.replaced.items() if not is_set(key)}
+    if parent and (earlier.is_grpo or any(map(is_set, PPO_STEPS.options))):
+        # The rule no longer applies, so the schema's defaults would replace the values of the parent or of GRPO.
+        unchosen = {key: value for key, value in unchosen.items() if key not in PPO_STEPS.options}
     config = collect(type(config), with_options(to_dict(config), unchosen))[0]
     lines = stored_lines(parent) if parent else {}
     return choose(config, lambda key: is_set(key) or key in earlier.set_options, earlier.is_grpo, lines)

@@ -60,6 +60,26 @@ def test_a_repeated_command_chooses_as_a_new_one(tmp_path, before, now, expected
     assert steps(compose(f"{now} run_dir={tmp_path} resume=redo")) == expected
 
 
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("ppo.continue_from={}", (1, 4)),
+        ("ppo.continue_from={} method=grpo", (1, 4)),
+        ("ppo.continue_from={} method=dapo", (1, 4)),
+        ("ppo.continue_from={} ppo.num_mini_batches=8", (1, 8)),
+        ("ppo.continue_from={} ppo.ppo_epochs=1", (1, 4)),
+        ("ppo.continue_from={} ppo.rollout_batch_size=6", (4, 1)),
+        ("conf={}/config.yaml ppo.num_mini_batches=8", (1, 8)),
+        ("conf={}/config.yaml ppo.num_mini_batches=8 ppo.kl_coef=0.2", (1, 8)),
+        ("conf={}/config.yaml ppo.kl_coef=0.2", (1, 4)),
+    ],
+)
+def test_a_run_that_starts_from_stored_settings(tmp_path, arguments, expected):
+    store(tmp_path / "parent", "")
+    composed = compose(f"{arguments.format(tmp_path / 'parent')} run_dir={tmp_path / 'child'}")
+    assert steps(composed) == expected
+
+
 @pytest.mark.parametrize("arguments", ["run_dir={}", "resume=redo run_dir={}", "ppo.continue_from={}"])
 def test_a_run_of_an_earlier_release_keeps_four_epochs(tmp_path, arguments):
     store(tmp_path, "ppo.ppo_epochs=4")
