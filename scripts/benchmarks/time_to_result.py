@@ -7,8 +7,8 @@
 
 Both programs start from the example's SFT and reward models. They get the same prompts, LoRA (also on the critic),
 batches, optimizer steps, KL penalty, length limit and threads, in fp32, and neither evaluates nor saves. They run one
-after the other, so the machine must be idle. TRL's PPO does not clip gradients, and its critic keeps the reward head.
-harness/peers/reviews_trl.py corrects TRL's step count, positions and end token, so that both learn the same task.
+after the other, so the machine must be idle. TRL's PPO does not clip gradients. harness/peers/reviews_trl.py
+corrects TRL's step count, positions and end token, so that both learn the same task, and starts its critic like ours.
 
 No prompt is used twice, so the training responses measure the policy. After each iteration, the program is paused
 while the example's classifier judges them. The clock runs from the start of the process, without these pauses, until
@@ -148,7 +148,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("method", choices=list(TRL))
     parser.add_argument("--reviews", type=Path, default=Path("runs/reviews/seed0"), help="the example's runs")
     parser.add_argument("--programs", nargs="+", choices=[OURS, PEER], default=[OURS, PEER])
-    parser.add_argument("--rates", type=float, nargs="+", default=[1e-3, 2e-3, 5e-4])
+    parser.add_argument("--rates", type=float, nargs="+", default=[5e-4, 1e-3, 2.5e-4])
     parser.add_argument("--seeds", type=int, nargs="+", default=[0, 1, 2])
     parser.add_argument("--target", type=float, default=0.85, help="the favorable fraction; default 0.85")
     add_numbers(parser, SIZES | {"window": 96, "threads": 2})

@@ -84,13 +84,21 @@ def open_ppo(job: dict[str, Any], prompts: list[str], recorder: Recorder) -> Any
     tokenizer = AutoTokenizer.from_pretrained(job["reward"], padding_side="left")  # its padding is not the end token
     reward_model = load_reward_model(job)
     get_reward = ppo_trainer.get_reward
+    # Like ours, the critic starts at the mean reward. With the reward model's head, TRL needs more responses.
+    critic = load_reward_model(job)
+    torch.nn.init.zeros_(critic.score.weight)
+    initial_mean = None
 
     def recorded_reward(model: Any, texts: torch.Tensor, pad: int, start: int) -> Any:
+        nonlocal initial_mean
         if model is not reward_model:
             return get_reward(model, texts, pad, start)
         parts = (texts[:, :start], texts[:, start:])
         recorder.add(*(tokenizer.batch_decode(part, skip_special_tokens=True) for part in parts))
-        return get_reward(model, close(texts, start, pad, tokenizer.eos_token_id)[1], pad, start)
+        logits, scores, lengths = get_reward(model, close(texts, start, pad, tokenizer.eos_token_id)[1], pad, start)
+        if initial_mean is None:
+            initial_mean = scores.mean()
+        return logits, scores - initial_mean, lengths
 
     ppo_trainer.get_reward = recorded_reward
     trainer = PPOTrainer(
@@ -109,7 +117,7 @@ def open_ppo(job: dict[str, Any], prompts: list[str], recorder: Recorder) -> Any
         model=AutoModelForCausalLM.from_pretrained(job["model"], dtype=torch.float32),
         ref_model=None,
         reward_model=reward_model,
-        value_model=get_peft_model(load_reward_model(job), lora("SEQ_CLS")).get_base_model(),
+        value_model=get_peft_model(critic, lora("SEQ_CLS")).get_base_model(),
         train_dataset=Dataset.from_dict({"input_ids": tokenizer(prompts).input_ids}),
         peft_config=lora("CAUSAL_LM"),
         callbacks=[recorder],
