@@ -84,7 +84,7 @@ def dry_run(
     config, resolver = start_dry_run(config)
     with tempfile.TemporaryDirectory() as scratch:
         bundle = load_tokenizer_bundle(config, Path(scratch), None)
-        data: Dataset = prepare_rows(config.data, bundle, print)
+        data: Dataset = prepare_rows(config.data, bundle, print_wrapped)
         eval_rows_seen(Path(scratch), data)
     bundle = for_data(bundle, data, config)
     print_wrapped(describe_template(bundle, data))

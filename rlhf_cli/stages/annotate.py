@@ -47,6 +47,7 @@ from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.status import Status
+from rlhf_cli.wrapping import print_wrapped
 
 RESULTS_SECONDS = 30.0
 
@@ -109,7 +110,7 @@ def show_page(study: Study, run_dir: Path, display: Display, process: RankProces
 
 def dry_run(config: AnnotateConfig, world_size: int) -> None:
     """Read the responses; print what would be judged."""
-    read_items(config.data, config.annotate, print)
+    read_items(config.data, config.annotate, print_wrapped)
 
 
 # --- rows with responses -> what is judged at once

@@ -43,6 +43,7 @@ from rlhf_cli.supervised.reference import reference_logprobs
 from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequence_weights
 from rlhf_cli.supervised.samples import SampleWriter, preference_samples
 from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
+from rlhf_cli.wrapping import print_wrapped
 
 # The metrics of `evaluate_comparisons` that are logged, and the names that dashboards know them by.
 EVAL_METRICS = {
@@ -331,7 +332,7 @@ def train(config: DpoConfig, run: Run[DpoConfig]) -> dict[str, float]:
 
 
 def dry_run(config: DpoConfig, world_size: int) -> None:
-    PreferenceLoss.load(config.dpo, print)
+    PreferenceLoss.load(config.dpo, print_wrapped)
     plan.dry_run(config, world_size)
 
 

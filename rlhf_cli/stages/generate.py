@@ -41,6 +41,7 @@ from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import GenerateConfig
+from rlhf_cli.wrapping import print_wrapped
 
 OUTPUT = "responses.jsonl"
 
@@ -110,7 +111,7 @@ def dry_run(config: GenerateConfig, world_size: int) -> None:
     """Read the prompts and the policy's config for a job of `world_size` ranks; print what it would do."""
     config, resolver = start_dry_run(config)
     toolbox = open_toolbox(config.environment)
-    questions = read_questions(config.model, config.data, print, toolbox)
+    questions = read_questions(config.model, config.data, print_wrapped, toolbox)
     rows = describe_plan(questions.prompts, config, [config.model], world_size)
     format = questions.format
     rows += try_episode(toolbox, questions.prompts, format.tokenizer, format.template, config)[0]

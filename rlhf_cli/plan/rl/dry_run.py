@@ -49,6 +49,7 @@ from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.schema.alarms import MAX_KL_PER_TOKEN
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.wrapping import print_wrapped
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 
@@ -79,7 +80,7 @@ def show_plan(
     tools_of = toolbox.tools_of if toolbox else None
     if prompts is None:
         prompts = prepare_prompts(
-            config.data, bundle.tokenizer, bundle.template, print, tools=tools_of, processor=bundle.processor
+            config.data, bundle.tokenizer, bundle.template, print_wrapped, tools=tools_of, processor=bundle.processor
         )
         with TemporaryDirectory() as scratch:
             record_prompts(Path(scratch), prompts.train, prompts.eval)

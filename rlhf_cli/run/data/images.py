@@ -22,6 +22,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.layout_probes import Call, decoder_output
 from rlhf_cli.schema import DataConfig, LoadedModelConfig, RlConfig, SupervisedConfig
+from rlhf_cli.wrapping import print_wrapped
 
 UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
 NUM_LONGEST = 1000
@@ -103,7 +104,9 @@ def load_text(
         DataError: It has images or, in a run with images, their tokens.
     """
     text_only = bundle._replace(processor=None)
-    text: PreparedText = prepare_rows(data, text_only, print) if run is None else load_rows(data, text_only, run, role)
+    text: PreparedText = (
+        prepare_rows(data, text_only, print_wrapped) if run is None else load_rows(data, text_only, run, role)
+    )
     for token in () if bundle.used_processor is None else bundle.used_processor.reserved_ids():
         if token in text.train.input_ids:
             raise DataError(

@@ -13,6 +13,7 @@ from rlhf_cli.run.model.end_tokens import find_end_tokens
 from rlhf_cli.schema import DistillConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
+from rlhf_cli.wrapping import print_wrapped
 
 
 def dry_run(config: DistillConfig, world_size: int) -> None:
@@ -20,10 +21,10 @@ def dry_run(config: DistillConfig, world_size: int) -> None:
     config, resolver = start_dry_run(config)
     bundle = pretrained_tokenizer_bundle(config.model, config.data)
     check_teacher(config, bundle)
-    find_end_tokens(config, bundle, print)
+    find_end_tokens(config, bundle, print_wrapped)
     prompts = None
     if config.distill.responses == "data":
-        text = prepare_rows(text_settings(config), bundle, print)
+        text = prepare_rows(text_settings(config), bundle, print_wrapped)
         prompts = prompts_of(text, config, for_data(bundle, text, config))
     show_plan(config, resolver, world_size, describe, bundle, prompts)
 

@@ -81,6 +81,7 @@ from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
+from rlhf_cli.wrapping import print_wrapped
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL
@@ -130,7 +131,7 @@ def dry_run(config: EvaluateConfig, world_size: int) -> None:
     """Check the prompts and the reward sources, and print what a job of `world_size` ranks would do."""
     config, resolver = start_dry_run(config)
     models = policy_models(config)
-    questions = read_common(models, config, print)
+    questions = read_common(models, config, print_wrapped)
     rows = describe_plan(questions[0].prompts, config, models, world_size)
     toolbox = open_toolbox(config.environment)
     trials = [

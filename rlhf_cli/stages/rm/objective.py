@@ -54,6 +54,7 @@ from rlhf_cli.supervised.evaluation import (
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
 from rlhf_cli.supervised.train import prepare_run, train_model
+from rlhf_cli.wrapping import print_wrapped
 
 # Without evaluation data, the mean and standard deviation of the scores come from this many training rows.
 REFERENCE_ROWS = 1000
@@ -315,4 +316,4 @@ run = as_rank(train)
 
 
 def dry_run(config: RmConfig, world_size: int) -> None:
-    supervised.dry_run(config, world_size, add_rows=partial(_training_data, config, print))
+    supervised.dry_run(config, world_size, add_rows=partial(_training_data, config, print_wrapped))
