@@ -35,7 +35,7 @@ SHOWN_RULES = [rule for rule in RULES if rule.options]
 COMMANDS = sorted({command_for(rule) for rule in RULES})
 # Adam's usual epsilon would turn the rounding of a gradient near 0 into a whole step.
 COMMON = ["logging.tensorboard=false", "logging.progress=none", "optim.eps=1e-5"]
-PPO = ["ppo.num_iterations=2", "ppo.rollout_batch_size=16", "ppo.ppo_epochs=1", "ppo.result=last", "eval.num_prompts=4"]
+PPO = ["ppo.num_iterations=2", "ppo.rollout_batch_size=16", "ppo.result=last", "eval.num_prompts=4"]
 RAFT = [
     "raft.num_iterations=1",
     "raft.batch_size=4",
@@ -177,7 +177,7 @@ def test_the_dry_run_the_log_the_report_and_the_trackers_agree(trained, command,
 
 @pytest.mark.parametrize(("stage", "name"), [("ppo", "raw_kl_coef"), ("grpo", "grpo_penalty")])
 def test_the_raw_scale_gives_the_same_training_with_a_large_kl_and_truncated_responses(trained, stage, name):
-    command = (stage, "optim.lr=0.02", "generation.max_new_tokens=8", "ppo.missing_eos=last")
+    command = (stage, "ppo.ppo_epochs=1", "optim.lr=0.02", "generation.max_new_tokens=8", "ppo.missing_eos=last")
     automatic = trained(*command)
     typed = typed_line(automatic, name)
     assert_same_training(automatic, trained(*command, *typed), trained.policy)

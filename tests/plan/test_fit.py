@@ -184,10 +184,9 @@ def test_ppo_stays_within_the_gpu_that_it_was_planned_for(gib, group):
     """With two blocks; `python -m tests.support.simulated_plans` runs all of them, in every stage."""
     model = copy.deepcopy(LLAMA3_1_8B)
     model.num_hidden_layers = 2
+    overrides = [f"deepspeed={group}", "ppo.num_mini_batches=1"]  # so that a step has enough rows to fill the GPU
     with ProcessPoolExecutor(1, fork_context()) as pool:
-        planned, peaks = pool.submit(
-            simulated_plans.simulate, "ppo", gib * GIB, 128, model, f"deepspeed={group}"
-        ).result()
+        planned, peaks = pool.submit(simulated_plans.simulate, "ppo", gib * GIB, 128, model, *overrides).result()
     assert peaks["train"] < planned["train"] + 2 * GIB
     assert 0.7 * gib < max(peaks.values()) / GIB < gib - 1
     assert peaks["train"] <= 1.01 * peaks["trial"], "the trial is the largest pass, and scoring leaves nothing behind"
