@@ -28,6 +28,7 @@ from rlhf_cli.files import memory_file
 from rlhf_cli.launch.launcher import JobResult, JobStart, job_result
 from rlhf_cli.launch.layout import Layout
 from rlhf_cli.launch.worker import main
+from rlhf_cli.runtime.output import next_commands
 from rlhf_cli.runtime.process import STORE_VARIABLE, clear_last_start
 from tests.support import ROOT
 
@@ -73,7 +74,8 @@ def fork_context() -> Any:
     variables = {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", "PYTHONPATH": path}
     variables["THP_MEM_ALLOC_ENABLE"] = "1"  # huge pages for large tensors, of which simulated offloading has gigabytes
     with mock.patch.dict(os.environ, variables):  # as what is imported finds them
-        os.environ.pop(stage_prefix.VARIABLE, None)  # the server outlives the command that happens to start it
+        for name in (stage_prefix.VARIABLE, next_commands.VARIABLE):
+            os.environ.pop(name, None)  # the server outlives the command that happens to start it
         forkserver.ensure_running()
     return context
 
