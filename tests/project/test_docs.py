@@ -40,7 +40,8 @@ GENERATED = [
 ]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *MANUAL]
 DATA_PAGES = [DOCS / "topics/data.md", DOCS / "topics/images.md", DOCS / "reference/data.md"]
-PROJECT_PAGES = ("pipeline.md:", "sweep.md:", "eight-gpus.md:")  # their commands run in a project of `rlhf init`
+# Their commands run in a project of `rlhf init`.
+PROJECT_PAGES = ("README.md:", "pipeline.md:", "sweep.md:", "eight-gpus.md:")
 READMES = sorted(page for folder in ("examples", "scripts") for page in (ROOT / folder).glob("*/README.md"))
 RECIPES = sorted((ROOT / "conf" / "recipe").rglob("*.yaml"))
 SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".html")
@@ -133,6 +134,8 @@ def code_lines(page: Path) -> Iterator[tuple[int, str]]:
 def test_every_command_shown_composes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     project = tmp_path / "project"
     assert main(["init", str(project)]) == 0
+    for name, text in re.findall(r"(?ms)^cat > (\S+) <<'END'\n(.*?)^END$", (ROOT / "README.md").read_text("utf-8")):
+        (project / name).write_text(text)
     # The project's evaluations take their rewards from these runs.
     for experiment in ([], ["+experiment=brief"], ["size=gpus8"]):
         ppo = compose_stage("ppo", [f"conf={project}/conf/chain.yaml", *experiment])
