@@ -61,7 +61,7 @@ def measure(workload: Workload, options: argparse.Namespace, work: Path) -> dict
         trl_env = options.trl_ppo_env or work / "trl-ppo-env"
     else:
         trl_env = options.trl_env or work / "trl-env"
-    result = work / "figures.json"
+    result = work / "metrics.json"
     command = [sys.executable, str(BENCHMARKS / workload.script), *workload.arguments.split()]
     command += [f"--variants={','.join(workload.variants)}", f"--runs={options.runs}", f"--skip={SKIPPED_STEPS}"]
     command += [f"--trl-env={trl_env}", f"--json={result}"]
