@@ -62,7 +62,8 @@ from rlhf_cli.plan.search import Hardware
 from rlhf_cli.reward.distributed import own_calls
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
-from rlhf_cli.reward.model.source import ModelSource, plan_passes
+from rlhf_cli.reward.model.passes import plan_passes
+from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.rl.forward import response_batches
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.passes import num_kl_samples

@@ -14,7 +14,8 @@ from rlhf_cli.models.save import save_model
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.model.flat_row import flat_row
 from rlhf_cli.reward.model.inputs import Inputs
-from rlhf_cli.reward.model.source import load_classifier, plan_passes
+from rlhf_cli.reward.model.passes import plan_passes
+from rlhf_cli.reward.model.source import load_classifier
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.frozen import load_frozen

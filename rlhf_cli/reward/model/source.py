@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import accumulate, groupby
+from itertools import groupby
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -63,6 +63,7 @@ from rlhf_cli.notices import notify
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs, encoder_inputs
+from rlhf_cli.reward.model.passes import ROW_TOKENS, plan_passes
 from rlhf_cli.reward.model.truncation import ImagesTooLong
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
 from rlhf_cli.runtime.distributed import out_of_memory
@@ -71,7 +72,6 @@ from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.stored_heads import GENERATES, find_head, stored_moments
 
 MEASURES = ("log_prob", "probability", "margin")
-ROW_TOKENS = 2048  # where no memory plan says otherwise, a pass has the memory of reward.batch_size inputs this long
 
 
 class RewardModelInfo(NamedTuple):
@@ -397,24 +397,6 @@ class ModelSource:
     def _scores(self, input_ids: Tensor, position_ids: Tensor, **options: Any) -> Tensor:
         scores: Tensor = self.model(input_ids=input_ids, position_ids=position_ids, **options)
         return scores
-
-
-def rows_per_pass(batch_size: int, length: int, row_tokens: int = ROW_TOKENS) -> int:
-    """The inputs of `length` that fit the memory of a batch of `row_tokens`, even where attention is quadratic."""
-    return max(1, batch_size * row_tokens**2 // max(length, row_tokens) ** 2)
-
-
-def plan_passes(inputs: Inputs, groups: list[list[int]], batch_size: int, row_tokens: int) -> Iterator[list[list[int]]]:
-    """The parts of groups in each pass. Those with the longest inputs come first."""
-    lengths = list(map(len, inputs.token_ids))
-    group_of = {row: number for number, group in enumerate(groups) for row in group}
-    longest = [max(lengths[row] for row in group) for group in groups]
-    order = sorted(group_of, key=lambda row: (-longest[group_of[row]], group_of[row], -lengths[row]))
-    while order:
-        widths = accumulate((lengths[row] for row in order[:batch_size]), max)
-        size = sum(count < rows_per_pass(batch_size, width, row_tokens) for count, width in enumerate(widths))
-        yield [list(part) for _, part in groupby(order[:size], group_of.get)]
-        del order[:size]
 
 
 def measured(logits: Tensor, label: int, measure: str, *, multi_label: bool = False) -> Tensor:
