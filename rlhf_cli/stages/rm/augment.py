@@ -23,8 +23,8 @@ from rlhf_cli.notices import notify
 from rlhf_cli.reward.quality.probes import first_part, other_responses
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RmConfig
-from rlhf_cli.stages.rm.baselines import prompt_digests
 from rlhf_cli.stages.rm.probes import best_response
+from rlhf_cli.supervised.row_prompts import prompt_digests
 
 COURTESIES = (
     "Thanks for reading!",

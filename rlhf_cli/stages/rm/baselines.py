@@ -5,8 +5,7 @@ Shapes: G rows, S sequences, C scores per sequence.
 
 from __future__ import annotations
 
-from hashlib import blake2b
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
@@ -14,44 +13,10 @@ from torch import Tensor
 
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
-from rlhf_cli.data.prepare.held_out import FEW_PROMPTS
 from rlhf_cli.reward.quality.verdict import BAG_OF_WORDS, CHANCE, LENGTH, Baseline
 from rlhf_cli.stages.rm.linear import RowLosses, fit_head, minimize, sample_rows
 
 MOST_TOKENS = 8_000_000  # that the bag of words is fitted to, times the number of scores; a few seconds on one core
-
-
-def prompt_digests(source: ComparisonRows, rows: np.ndarray, has_prompts: bool) -> np.ndarray:
-    """Return a digest (G,) of each row's prompt and images, or of its texts if it has no prompt."""
-    digests = np.add.reduceat(source.sequence_digests, source.groups[:-1])[rows]  # wraps around
-    for position, row in enumerate(rows if has_prompts else ()):
-        first = source.groups[row]
-        ids, trained = source.tokens_of(first)
-        if num_prompt_tokens := int(trained.argmax()):
-            images = repr([image.digest for image in source.images_of(row)]).encode()
-            digest = blake2b(ids[:num_prompt_tokens].tobytes() + images, digest_size=8).digest()
-            digests[position] = int.from_bytes(digest, "little")
-    return digests
-
-
-class HeldOutUnits(NamedTuple):
-    """What an interval counts: the prompt (G,) of each evaluation row, or its number if the dataset has few prompts.
-
-    `num_trained_prompts` of the evaluation prompts also occur in the training rows.
-    """
-
-    units: np.ndarray
-    num_trained_prompts: int
-
-
-def held_out_units(data: PreparedComparisons) -> HeldOutUnits:
-    assert data.eval is not None
-    rows = np.arange(len(data.eval))
-    prompts = prompt_digests(data.eval, rows, data.templated)
-    trained = prompt_digests(data.train, np.flatnonzero(data.train.repeats), data.templated)
-    is_trained = np.isin(np.unique(prompts), trained)
-    is_by_row = is_trained.all() and len(is_trained) < FEW_PROMPTS
-    return HeldOutUnits(rows if is_by_row else prompts, int(is_trained.sum()))
 
 
 def row_accuracies(source: ComparisonRows, scores: np.ndarray, has_labels: bool) -> np.ndarray:

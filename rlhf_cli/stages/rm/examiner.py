@@ -20,10 +20,11 @@ from rlhf_cli.reward.quality.verdict import BAG_OF_WORDS, LENGTH, Baseline, make
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.schema.reward import file_names
-from rlhf_cli.stages.rm.baselines import HeldOutUnits, fit_baselines, held_out_units, row_accuracies
+from rlhf_cli.stages.rm.baselines import fit_baselines, row_accuracies
 from rlhf_cli.stats.intervals import Estimate
 from rlhf_cli.stats.means import Mean, ratio_of
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.supervised.row_prompts import HeldOutUnits, held_out_units
 
 MOST_SEEN = 0.02  # of the evaluation rows; memorizing that many lowers the held-out loss by about 0.01
 # The pooled head is advised only as far as it was measured, and where accuracy has room to rise.

@@ -37,7 +37,6 @@ from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import RmConfig
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
-from rlhf_cli.stages.rm.baselines import prompt_digests
 from rlhf_cli.stages.rm.examiner import Examiner, knows_held_out_rows, rows_seen_before
 from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head
 from rlhf_cli.stages.rm.linear import NUM_FOLDS, RowLosses, fit_factor, sample_rows
@@ -53,6 +52,7 @@ from rlhf_cli.supervised.evaluation import (
 )
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
+from rlhf_cli.supervised.row_prompts import prompt_digests
 from rlhf_cli.supervised.train import prepare_run, train_model
 from rlhf_cli.wrapping import print_wrapped
 
