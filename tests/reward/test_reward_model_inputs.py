@@ -113,14 +113,16 @@ def test_truncation_keeps_the_template_and_both_ends_of_each_part(tmp_path, name
     assert found == expected(*(kept or ["low " * 6 + "side " * 3 + "[SEP] why ? what of", "yes no"]))
 
 
-def test_a_long_response_does_not_change_the_rope_of_a_short_one_with_its_prompt(tmp_path):
+@pytest.mark.parametrize("batch_size", [2, 8])
+def test_a_long_response_does_not_change_the_rope_of_a_short_one(tmp_path, batch_size):
     """LongRoPE uses other frequencies for a whole pass if any of its inputs exceeds the original context length."""
     rope = {"rope_type": "longrope", "rope_theta": 1e4, "original_max_position_embeddings": 64}
     rope |= {"factor": 2.0, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
     expected = write_model(tmp_path, positions=128, rope_parameters=rope)
-    prompts = ["what of", "what of", "the room", "the room"]
-    responses = ["good", "yes no " * 40] * 2
-    assert open_reward(tmp_path, batch_size=2).score(prompts, responses) == list(map(expected, prompts, responses))
+    prompts = ["a", "a", "a", "the room", "the room"]
+    responses = ["good", "yes " * 56, "yes " * 57, "good", "yes no " * 40]  # the second input has exactly 64 tokens
+    scores = open_reward(tmp_path, batch_size=batch_size).score(prompts, responses)
+    assert scores == list(map(expected, prompts, responses))
 
 
 def test_long_inputs_get_smaller_batches_than_the_plan_has(tmp_path, notice_handler):

@@ -35,7 +35,7 @@ from rlhf_cli.data.render.tokenize import (
 )
 from rlhf_cli.data.rows import half_character
 from rlhf_cli.errors import DataError, ModelError, RunFailed
-from rlhf_cli.models.architecture import has_varying_rope, is_causal, plain_model
+from rlhf_cli.models.architecture import has_varying_rope, is_causal, plain_model, rope_thresholds
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads.foreign_head import SCORE_TOKENS
 from rlhf_cli.models.heads.pooled_head import is_pooled
@@ -289,7 +289,8 @@ class ModelSource:
         shares = self._shares(inputs)
         runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)) if shares else i)
         image_token = self.info.processor.token_id if inputs.images else None
-        for groups in plan_passes(inputs, [list(run) for _, run in runs], self.batch_size, self.row_tokens):
+        thresholds = rope_thresholds(self.model)
+        for groups in plan_passes(inputs, [list(run) for _, run in runs], self.batch_size, self.row_tokens, thresholds):
             rows = [row for group in groups for row in group]
             flat = flat_row(inputs, groups, image_token) if shares else None
             logits = self._logits(inputs, rows, flat).float()
