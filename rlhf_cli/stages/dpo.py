@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +41,7 @@ from rlhf_cli.supervised.evaluation import RewardEvaluation, evaluate_comparison
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
 from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequence_weights
+from rlhf_cli.supervised.row_prompts import held_out_units
 from rlhf_cli.supervised.samples import SampleWriter, preference_samples
 from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 from rlhf_cli.wrapping import print_wrapped
@@ -283,6 +284,10 @@ class PreferenceObjective(Objective):
         is_rejected = np.concatenate([ranks == ranks.max() for ranks in ranks_by_row])
         return preference_movement(after - before, is_chosen, is_rejected)
 
+    @cached_property
+    def _units(self) -> np.ndarray:
+        return held_out_units(self.data).units
+
     def _responses(self, engine: Engine, batch: GroupBatch, split: str) -> Responses:
         """Run the policy on a batch of the split "train" or "eval"."""
         logprobs = self.reader.logprobs(engine, batch)
@@ -313,7 +318,9 @@ class PreferenceObjective(Objective):
                 f"gave the loss {loss.item()} on the evaluation rows; look for an overflow, or a log or a division at 0"
             )
         num_worst = self.settings.num_worst
-        evaluation = evaluate_comparisons(self.data.kind, held_out, rewards.numpy(), loss.item(), num_worst)
+        evaluation = evaluate_comparisons(
+            self.data.kind, held_out, rewards.numpy(), loss.item(), num_worst, units=self._units
+        )
         measured = evaluation.report["figures"]
         metrics = {logged: measured[name] for name, logged in EVAL_METRICS.items() if name in measured}
         metrics |= {name: mean.item() for name, mean in loss_metrics.items()}

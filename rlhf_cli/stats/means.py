@@ -7,7 +7,8 @@ counts as significant.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from statistics import fmean, variance
 from typing import Any, NamedTuple
 
@@ -59,6 +60,16 @@ def ratio_of(sums: Sequence[float], sizes: Sequence[float], ddof: int = 1) -> Me
     residuals = [total - mean * size for total, size in zip(sums, sizes, strict=True)]
     squares = sum(residual * residual for residual in residuals)
     return Mean(mean, math.sqrt(squares * count / (count - ddof)) / total_size, count)
+
+
+def accuracy_of(correct: Iterable[float], prompts: Iterable[Hashable]) -> Mean:
+    """Average the accuracies of rows, with a standard error that counts their distinct prompts."""
+    sums: defaultdict[Hashable, float] = defaultdict(float)
+    sizes: defaultdict[Hashable, int] = defaultdict(int)
+    for value, prompt in zip(correct, prompts, strict=True):
+        sums[prompt] += float(value)
+        sizes[prompt] += 1
+    return ratio_of(list(sums.values()), list(sizes.values()), ddof=0)
 
 
 def mean_over_seeds(by_seed: Sequence[Mapping[Any, float]]) -> Mean | None:

@@ -21,7 +21,7 @@ from rlhf_cli.ops.losses import ranked_pairs
 from rlhf_cli.reward.model.source import MEASURES, measured
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text
 from rlhf_cli.run.session import Run
-from rlhf_cli.stats.means import mean_of
+from rlhf_cli.stats.means import accuracy_of, mean_of
 from rlhf_cli.supervised.samples import image_column
 
 Table = tuple[str, list[tuple[str, str]]]  # title and rows
@@ -80,7 +80,13 @@ def _report_path(run_dir: Path, step: int) -> Path:
 
 
 def evaluate_comparisons(
-    kind: str, rows: ComparisonRows, scores: np.ndarray, loss: float, num_worst: int, reference: str = "chosen"
+    kind: str,
+    rows: ComparisonRows,
+    scores: np.ndarray,
+    loss: float,
+    num_worst: int,
+    reference: str = "chosen",
+    units: np.ndarray | None = None,
 ) -> RewardEvaluation:
     """Evaluate the scores of pairs or rankings. Every row has the same weight, however many pairs it contains.
 
@@ -90,6 +96,7 @@ def evaluate_comparisons(
         loss: The stage's loss on these scores.
         num_worst: The number of pairs with the lowest margins to keep.
         reference: The responses whose mean and standard deviation are reported: "chosen", "rejected" or "all".
+        units: Shape (G,), from `held_out_units`. None treats the rows as independent.
     """
     pairs = ranked_pairs(torch.tensor(rows.ranks), torch.tensor(rows.owners))
     better = pairs.better.numpy()
@@ -112,7 +119,7 @@ def evaluate_comparisons(
     longer_wins = ranking.pairwise_accuracy(response_lengths[better] - response_lengths[worse])
     metrics = {
         "loss": loss,
-        **mean_of(accuracies, ddof=0).metrics("accuracy"),
+        **accuracy_of(accuracies, range(len(rows)) if units is None else units).metrics("accuracy"),
         "margin": float(mean_per_row(differences).mean()),
         "mean_reward": float((np.add.reduceat(scores, rows.groups[:-1]) / rows.counts).mean()),
         "chosen_mean": float(chosen.mean()),

@@ -145,6 +145,15 @@ def test_rows_without_a_reply_are_counted_or_end_the_run(tmp_path: Path) -> None
 # --- statistics
 
 
+def test_the_error_of_the_accuracy_counts_prompts():
+    pair = {"chosen": "a", "rejected": "b", "rejected_score": 0.0}
+    lines = [
+        pair | {"prompt": prompt, "chosen_score": score} for prompt, score in zip("pqrs", (1, 1, 1, -1), strict=True)
+    ]
+    metrics = summarise(lines * 9, ScoreSummaryConfig())
+    assert (metrics["accuracy"], metrics["accuracy_stderr"]) == pytest.approx((0.75, math.sqrt(0.75 * 0.25 / 4)))
+
+
 def test_accuracy_by_hand() -> None:
     texts = {"chosen": "a", "rejected": "b", "responses": []}
     metrics_of = lambda lines: summarise([texts | line for line in lines], ScoreSummaryConfig())

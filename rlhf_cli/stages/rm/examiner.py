@@ -22,7 +22,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.schema.reward import file_names
 from rlhf_cli.stages.rm.baselines import fit_baselines, row_accuracies
 from rlhf_cli.stats.intervals import Estimate
-from rlhf_cli.stats.means import Mean, ratio_of
+from rlhf_cli.stats.means import accuracy_of
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.row_prompts import HeldOutUnits, held_out_units
 
@@ -46,12 +46,6 @@ def knows_held_out_rows(run_dir: Path, num_rows: int) -> bool:
             if (read_manifest(earlier).get("output") or {}).get("task") == "sequence_classification":
                 num_seen += count
     return num_seen > MOST_SEEN * num_rows
-
-
-def _mean_over_prompts(correct: np.ndarray, units: np.ndarray) -> Mean:
-    """The accuracy of rows (G,), with a standard error that counts their prompts."""
-    prompts = np.unique(units, return_inverse=True)[1]
-    return ratio_of(np.bincount(prompts, correct).tolist(), np.bincount(prompts).tolist(), ddof=0)
 
 
 @dataclass
@@ -93,7 +87,7 @@ class Examiner:
             self._cross_validated(),
             [*self._caveats(), *self._advice(correct)],
         )
-        accuracy = _mean_over_prompts(correct, self.units)
+        accuracy = accuracy_of(correct, self.units)
         if accuracy.stderr is None:  # several rows of one prompt
             report["figures"].pop("accuracy_stderr", None)
         else:
@@ -105,7 +99,7 @@ class Examiner:
         names = file_names(data.eval.paths[source] for source in np.unique(data.eval.sources))
         for path, name in names.items() if len(names) > 1 else ():
             is_own = np.array(data.eval.paths)[data.eval.sources] == path
-            own = _mean_over_prompts(correct[is_own], self.units[is_own])
+            own = accuracy_of(correct[is_own], self.units[is_own])
             report["figures"] |= own.metrics(f"by_file/{name}/accuracy")
 
     @cached_property

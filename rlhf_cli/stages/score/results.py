@@ -19,7 +19,7 @@ from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
-from rlhf_cli.stats.means import mean_of
+from rlhf_cli.stats.means import accuracy_of
 from rlhf_cli.store.layout import COMPARISONS
 
 
@@ -104,6 +104,8 @@ class _ScoreStats:
         self._scores = array("d")
         self._margins = array("d")
         self._accuracies = array("d")
+        self._prompts: list[Hashable] = []  # a key for each accuracy
+        self._prompt_of = ProblemKeys()
         self._by_source: defaultdict[str, array[float]] = defaultdict(lambda: array("d"))
 
     def add(self, line: dict[str, Any]) -> None:
@@ -118,6 +120,7 @@ class _ScoreStats:
         self._scores.extend(scores)
         if len(set(ranks)) > 1:
             self._accuracies.append(ranking_accuracy(scores, ranks))
+            self._prompts.append(self._prompt_of({"prompt": line["prompt"]}) if "prompt" in line else self._num_rows)
         for name in line.get("by_source", ()):
             self._by_source[name].extend(value for value in source_scores(line, name) if value is not None)
 
@@ -132,7 +135,7 @@ class _ScoreStats:
             if values:
                 metrics[f"mean_{name}"] = float(np.mean(values))
                 metrics[f"std_{name}"] = float(np.std(values))
-        metrics |= mean_of(self._accuracies, ddof=0).metrics("accuracy")
+        metrics |= accuracy_of(self._accuracies, self._prompts).metrics("accuracy")
         if self._margins:
             metrics["mean_margin"] = float(np.mean(self._margins))
         return metrics
