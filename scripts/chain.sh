@@ -32,7 +32,7 @@ typed() {
 
 run() {
     echo "\$ $(typed "$@")"
-    "$@"
+    RLHF_IN_CHAIN=1 "$@" # no `next:` commands, since the script runs the next stage itself
 }
 
 # Without an active environment, that of the checkout.

@@ -13,6 +13,7 @@ from rlhf_cli.errors import EXIT_BAD_REQUEST
 from rlhf_cli.report.conditions import group_by_seed
 from rlhf_cli.report.ranking import describe_notices, rank_settings
 from rlhf_cli.report.runs import RunRecord, read_run
+from rlhf_cli.runtime.output.next_commands import shows_next_commands
 from rlhf_cli.runtime.output.tables import Cell, Table, with_error
 from rlhf_cli.schema.stages.info import KL, REWARD
 from rlhf_cli.stats.means import mean_of
@@ -48,7 +49,9 @@ def summary(rows: Sequence[Mapping[str, Any]], directory: Path, width: int) -> l
         lines += wrap_line(verdict, width)
     if ranking and ranking.settings[0].is_sound:
         lines += ["the runs of the first row:", *(f"  {run.path}" for run in ranking.settings[0].runs)]
-    return ["", *lines, f"next: {shlex.join(['rlhf', 'report', str(directory)])}"]
+    if shows_next_commands():
+        lines.append(f"next: {shlex.join(['rlhf', 'report', str(directory)])}")
+    return ["", *lines]
 
 
 def _as_record(row: Mapping[str, Any]) -> RunRecord:

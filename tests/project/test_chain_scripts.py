@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 import subprocess
+import sys
 from pathlib import Path
 from unittest import mock
 
@@ -28,6 +29,15 @@ def test_the_quickstart_script_passes_everything_on(tmp_path: Path) -> None:
     command, runs, sft, rm, _ = shown.splitlines()
     assert (command, runs, rm) == ("quickstart train.seed=7", "runs/mine", "")
     assert shlex.split(sft) == [f"data.path={tmp_path}/a.jsonl", "data.columns={text: the body}"]
+
+
+def test_the_stages_of_a_script_print_no_next_commands():
+    program = "from rlhf_cli.runtime.output.next_commands import shows_next_commands; print(shows_next_commands())"
+    script = 'source scripts/chain.sh; run "$@"; "$@"'
+    shown = subprocess.check_output(
+        ["bash", "-c", script, "-", sys.executable, "-c", program], cwd=SCRIPTS.parent, text=True
+    )
+    assert shown.splitlines()[1:] == ["False", "True"]
 
 
 def test_every_script_parses() -> None:
