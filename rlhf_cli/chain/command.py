@@ -67,7 +67,7 @@ def dry_run(stages: list[str], words: list[str]) -> int:
 
 def _plan(arguments: list[str]) -> int:
     """Plan in another process, since this one never loads torch."""
-    command = [sys.executable, "-m", "rlhf_cli.chain.planner", *arguments]
+    command = [sys.executable, "-m", "rlhf_cli.chain.worker", *arguments]
     return subprocess.run(command, env={**os.environ, "TOKENIZERS_PARALLELISM": "true"}, check=False).returncode
 
 

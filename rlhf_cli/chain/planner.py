@@ -1,17 +1,14 @@
-"""The dry runs of a chain's stages, in one process: `python -m rlhf_cli.chain.planner STAGE... ARGUMENT...`."""
+"""The dry runs of a chain's stages, in one process."""
 
 from __future__ import annotations
 
 import copy
-import logging
 import sys
 from collections.abc import Mapping
 from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
-
-from huggingface_hub.utils.tqdm import disable_progress_bars
 
 from rlhf_cli import notices
 from rlhf_cli.automatic.composed import planning
@@ -93,12 +90,3 @@ def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
             tell(f"{named.path} has yet to be trained; {path} stands in, without weights")
             set_path(values, named._replace(path=str(path)))
     return collect(type(link.composed.config), values)[0]
-
-
-if __name__ == "__main__":
-    logging.disable(logging.WARNING)  # there is no log for the output of libraries
-    disable_progress_bars()
-    try:
-        sys.exit(main(sys.argv[1:]))
-    except KeyboardInterrupt:
-        sys.exit(130)

@@ -71,6 +71,7 @@ def test_the_dry_run_in_its_own_process_tries_the_reward_function(new_project):
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode != 0
     assert "ZeroDivisionError" in done.stderr
+    assert "[WARNING]" not in done.stdout, "DeepSpeed logs one when it is imported without a GPU"
     assert not Path("runs").exists()
 
 
