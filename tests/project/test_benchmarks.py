@@ -243,6 +243,23 @@ def test_speed_and_memory_by_hand() -> None:
     assert memory_mib(runs) == 150
 
 
+@pytest.mark.parametrize(
+    ("name", "reference_seconds", "speed"), [("packed", 0, "4.00"), ("dpo", 6, "2.00"), ("ppo", 0, "2.00")]
+)
+def test_the_ratios_beside_trl(name, reference_seconds, speed):
+    """Our two timed steps take 4 seconds instead of 8, with twice the tokens and two thirds of the reference pass."""
+    from beside_trl import WORKLOADS, table_row
+    from harness.probe import Probe
+
+    ours = Probe(
+        imports_mib=100, peak_mib=300, times=[50, 52, 54], tokens=[20] * 3, reference_seconds=reference_seconds
+    )
+    theirs = Probe(imports_mib=50, peak_mib=400, times=[10, 14, 18], tokens=[10] * 3)
+    workload = WORKLOADS[name]
+    row = table_row(workload, dict(zip(workload.variants, ([ours], [theirs]), strict=True)))
+    assert (row["speed ÷ TRL"], row["memory ÷ TRL"]) == (speed, "0.75")
+
+
 def test_programs_that_differ_make_the_comparison_void() -> None:
     from ppo import disagreements
 
