@@ -107,7 +107,7 @@ def settings_of(stage: str, options: argparse.Namespace) -> dict[str, Any]:
         "train.micro_batch_size": options.micro_batch,
         "train.seed": options.seed,
         "launch.num_processes": 1,
-        **({"generation.num_prompts": 0} if stage == "sft" else {}),
+        **({"generation.num_prompts": 0} if stage != "rm" else {}),
         "data.validation_split_percentage": 0,
     }
 
