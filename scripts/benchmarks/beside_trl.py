@@ -51,7 +51,7 @@ WORKLOADS = {
     ),
     "ppo": Workload("PPO, responses of up to 32 tokens", "ppo.py", f"--model {MODEL} --steps 3", "hh"),
     "ppo-ragged": Workload("PPO of a 7M Llama, varied lengths", "ppo.py", "--ragged --batch 32", None),
-    "ppo-full": Workload("PPO of a 7M Llama, responses of 64 tokens", "ppo.py", "--batch 32", None),
+    "ppo-full": Workload("PPO of a 7M Llama, nearly equal lengths", "ppo.py", "--batch 32", None),
 }
 
 

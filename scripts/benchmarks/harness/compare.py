@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from importlib import metadata
 from itertools import pairwise, product
 from pathlib import Path
 from statistics import median
@@ -203,13 +204,14 @@ def local_model(name: str) -> str:
 
 
 def trl_python(options: argparse.Namespace, work: Path) -> Path:
-    """The interpreter of an environment with TRL and our torch; makes the environment when it is not there."""
+    """The interpreter of an environment with TRL and our torch and transformers, which is created if it is missing."""
     home = (options.trl_env or work / "trl-env").expanduser().absolute()
     python = home / "bin" / "python"
     if not python.is_file():
         print(f"installing {options.trl} into {home}", file=sys.stderr, flush=True)
         run([sys.executable, "-m", "venv", home], os.environ, work)
-        run([python, "-m", "pip", "install", options.trl, f"torch=={TORCH}"], os.environ, work)
+        shared = [f"torch=={TORCH}", f"transformers=={metadata.version('transformers')}"]
+        run([python, "-m", "pip", "install", options.trl, *shared], os.environ, work)
     return python
 
 
@@ -251,8 +253,8 @@ def compare(
             list(pool.map(measure, [ours, [name for name in chosen if name not in ours]]))
     else:
         measure(list(chosen))
-    versions = {name: version for found in probes.values() for name, version in found[0].versions.items()}
-    print(f"\n{', '.join(f'{name} {version}' for name, version in sorted(versions.items()))}\n")
+    versions = {pair for found in probes.values() for pair in found[0].versions.items()}
+    print(f"\n{', '.join(f'{name} {version}' for name, version in sorted(versions))}\n")
     return probes
 
 
