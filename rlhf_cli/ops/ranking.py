@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.stats.means import Z_95, Mean, mean_of
+from rlhf_cli.stats.means import Z_95, Mean, accuracy_of, mean_of
 
 
 def pass_at_k(num_samples: int, num_correct: int, k: int) -> float:
@@ -111,17 +111,26 @@ def expected_calibration_error(bins: list[Bin]) -> float:
     return sum(b.num * abs(b.accuracy - b.mean_confidence) for b in bins) / max(1, total)
 
 
-def area_under_curve(positives: np.ndarray, negatives: np.ndarray) -> Mean:
-    """How often a positive scores above a negative, with ties counting half, and DeLong's standard error of that."""
+def area_under_curve(positives: np.ndarray, negatives: np.ndarray, prompts: np.ndarray | None = None) -> Mean:
+    """How often a positive scores above a negative, with ties counting half, and DeLong's standard error of that.
+
+    Args:
+        prompts: Of the positives and then of the negatives. The error counts these; None treats all as independent.
+    """
 
     def fractions_below(scores: np.ndarray, others: np.ndarray) -> np.ndarray:
         ordered = np.sort(others)
         return (ordered.searchsorted(scores, "left") + ordered.searchsorted(scores, "right")) / (2 * len(others))
 
-    wins = mean_of(fractions_below(positives, negatives), ddof=0)
-    losses = mean_of(fractions_below(negatives, positives), ddof=0)
-    stderr = None if wins.stderr is None or losses.stderr is None else math.hypot(wins.stderr, losses.stderr)
-    return wins._replace(stderr=stderr)
+    wins = fractions_below(positives, negatives)
+    losses = 1 - fractions_below(negatives, positives)
+    area = mean_of(wins)._replace(stderr=None)
+    if min(len(wins), len(losses)) < 2:
+        return area
+    # To first order, the area is the mean of these values, one per score.
+    count = len(wins) + len(losses)
+    values = np.concatenate([area.mean + (side - area.mean) * count / len(side) for side in (wins, losses)])
+    return area._replace(stderr=accuracy_of(values, range(count) if prompts is None else prompts).stderr)
 
 
 def win_rate(shares: np.ndarray) -> dict[str, float]:

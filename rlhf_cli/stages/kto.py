@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import numpy as np
@@ -36,6 +36,7 @@ from rlhf_cli.supervised.evaluation import RewardEvaluation, record_evaluation, 
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs
 from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequence_weights
+from rlhf_cli.supervised.row_prompts import held_out_units
 from rlhf_cli.supervised.samples import SampleWriter, image_column, preference_samples
 from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
 
@@ -151,6 +152,10 @@ class FeedbackObjective(Objective):
         is_desirable = self._is_desirable(probe_rows(self.data.train.repeats))
         return preference_movement(after - before, is_desirable, ~is_desirable)
 
+    @cached_property
+    def _units(self) -> np.ndarray:
+        return held_out_units(self.data).units
+
     def _is_desirable(self, rows: np.ndarray) -> np.ndarray:
         """Return the label of each response in these training rows, shape (S,)."""
         return np.asarray(np.concatenate(sequence_ranks(self.data.train, rows)) == DESIRABLE)
@@ -182,7 +187,7 @@ class FeedbackObjective(Objective):
         kl = self._estimate_kl(engine, EVAL_MISMATCHES, 0, stoppable=True)
         is_desirable = np.asarray(held_out.ranks == DESIRABLE)
         loss = self._losses(torch.from_numpy(rewards), torch.from_numpy(is_desirable), kl).mean().item()
-        metrics = {"loss": loss, "kl": kl, **_reward_metrics(held_out, rewards, is_desirable)}
+        metrics = {"loss": loss, "kl": kl, **_reward_metrics(held_out, rewards, is_desirable, self._units)}
         lines = [
             held_out.place(row) | {"label": bool(label), "reward": float(reward)}
             for row, label, reward in zip(held_out.owners, is_desirable, rewards, strict=True)
@@ -197,14 +202,21 @@ class FeedbackObjective(Objective):
         return RewardEvaluation({"figures": metrics}, lines, worst)
 
 
-def _reward_metrics(rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.ndarray) -> dict[str, float]:
-    """Measure how well the rewards (S,) separate the labels, over all responses and within prompts that have both."""
+def _reward_metrics(
+    rows: ComparisonRows, rewards: np.ndarray, is_desirable: np.ndarray, units: np.ndarray
+) -> dict[str, float]:
+    """Measure how well the rewards (S,) separate the labels, over all responses and within prompts that have both.
+
+    Args:
+        units: One per row, from `held_out_units`.
+    """
     sides = {"chosen": rewards[is_desirable], "rejected": rewards[~is_desirable]}
     metrics = {f"rewards/{side}": float(values.mean()) for side, values in sides.items() if len(values)}
     if len(metrics) < 2:
         return metrics
     metrics["rewards/margins"] = metrics["rewards/chosen"] - metrics["rewards/rejected"]
-    metrics |= ranking.area_under_curve(*sides.values()).metrics("rewards/auc")
+    owners = np.concatenate([rows.owners[is_desirable], rows.owners[~is_desirable]])
+    metrics |= ranking.area_under_curve(sides["chosen"], sides["rejected"], units[owners]).metrics("rewards/auc")
     by_prompt = defaultdict(list)
     for sequence, row in enumerate(rows.owners):
         by_prompt[rows.prompt_ids(row).tobytes(), rows.images_of(row)].append(sequence)

@@ -19,13 +19,14 @@ from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.ops.ranking import area_under_curve
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES
-from rlhf_cli.stages.kto import kto_losses
+from rlhf_cli.stages.kto import _reward_metrics, kto_losses
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family
 from tests.support.family_runs import ZERO3
 from tests.support.preference_losses import preference_loss
 from tests.support.report_cases import texts
 from tests.support.stage_cases import write_rows
+from tests.support.tiny_models import comparison_rows
 
 PROMPTS = ("Speak.", "hear me, Citizen", "Tell it", "Before we proceed any further?", "All", "You are resolved", "ay")
 RESPONSES = ("We are all resolved.", "No.", "ay", "rather die", "12 crowns", "to famish, proceed", "stop!")
@@ -76,6 +77,23 @@ def test_the_area_under_the_curve_by_hand():
     """The positives beat 1/4 and all of the negatives, which beat 1/4 and 1/2 of the positives."""
     found = area_under_curve(np.array([1.0, 3.0]), np.array([1.0, 2.0]))
     assert found[:2] == pytest.approx((0.625, math.hypot(0.375, 0.125) / math.sqrt(2)))
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_the_error_of_the_area_is_its_deviation_over_new_prompts(is_shared):
+    """Each prompt has four pairs. Its effect moves the two sides together, or apart."""
+    random = np.random.default_rng(0)
+    prompts = np.repeat(np.arange(40), 4)
+    rows = comparison_rows([[[prompt, 1], [prompt, 2]] for prompt in prompts])
+    is_desirable = np.tile([True, False], len(prompts))
+    found = []
+    for _ in range(200):
+        effects = random.normal(size=40).repeat(8) * np.where(is_desirable | is_shared, 1, -1)
+        rewards = effects + 0.5 * is_desirable + random.normal(scale=0.5, size=len(effects))
+        metrics = _reward_metrics(rows, rewards, is_desirable, prompts)
+        found.append((metrics["rewards/auc"], metrics["rewards/auc_stderr"]))
+    areas, errors = np.array(found).T
+    assert errors.mean() == pytest.approx(areas.std(), rel=0.15)
 
 
 @pytest.fixture(scope="module")
