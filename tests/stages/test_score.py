@@ -23,6 +23,7 @@ from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages import score
 from rlhf_cli.stages.score.results import summarise
 from rlhf_cli.stages.score.rows import survey_rows
+from rlhf_cli.stages.score.summary import make_summary
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.reward_models import write_decoder, write_run
 from tests.support.stage_cases import run_stage, write_pairs, write_rows
@@ -152,6 +153,14 @@ def test_the_error_of_the_accuracy_counts_prompts():
     ]
     metrics = summarise(lines * 9, ScoreSummaryConfig())
     assert (metrics["accuracy"], metrics["accuracy_stderr"]) == pytest.approx((0.75, math.sqrt(0.75 * 0.25 / 4)))
+
+
+@pytest.mark.parametrize(("prompt", "count"), [("", 4), ([], 4), ("Write a poem.", 36)])
+def test_the_error_counts_rows_with_an_empty_prompt_or_only_one(prompt, count):
+    pair = {"prompt": prompt, "chosen": "a", "rejected": "b", "rejected_score": 0.0}
+    lines = [pair | {"chosen_score": (-1.0) ** number} for number in range(count)]
+    assert summarise(lines, ScoreSummaryConfig())["accuracy_stderr"] == pytest.approx(0.5 / math.sqrt(count))
+    assert make_summary(lines, {"rm": 1.0})["pairs"][0]["num_prompts"] == (1 if prompt else count)
 
 
 def test_accuracy_by_hand() -> None:

@@ -51,7 +51,7 @@ def prompt_key(example: Example) -> int:
     return row_key(example)
 
 
-def has_few_prompts(keys: Sequence[int]) -> bool:
+def has_few_prompts(keys: Sequence[object]) -> bool:
     """Whether a dataset is about a few prompts with many rows each, so that single rows have to be held out."""
     return len(set(keys)) < min(FEW_PROMPTS, len(keys) / FEW_PROMPTS)
 

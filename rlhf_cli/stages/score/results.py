@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.data.prepare.held_out import has_few_prompts
 from rlhf_cli.data.rows import template_columns
 from rlhf_cli.files import write_rows
 from rlhf_cli.notices import notify
@@ -120,7 +121,7 @@ class _ScoreStats:
         self._scores.extend(scores)
         if len(set(ranks)) > 1:
             self._accuracies.append(ranking_accuracy(scores, ranks))
-            self._prompts.append(self._prompt_of({"prompt": line["prompt"]}) if "prompt" in line else self._num_rows)
+            self._prompts.append(self._prompt_of({"prompt": line["prompt"]}) if line.get("prompt") else self._num_rows)
         for name in line.get("by_source", ()):
             self._by_source[name].extend(value for value in source_scores(line, name) if value is not None)
 
@@ -135,7 +136,8 @@ class _ScoreStats:
             if values:
                 metrics[f"mean_{name}"] = float(np.mean(values))
                 metrics[f"std_{name}"] = float(np.std(values))
-        metrics |= accuracy_of(self._accuracies, self._prompts).metrics("accuracy")
+        units = range(len(self._prompts)) if has_few_prompts(self._prompts) else self._prompts
+        metrics |= accuracy_of(self._accuracies, units).metrics("accuracy")
         if self._margins:
             metrics["mean_margin"] = float(np.mean(self._margins))
         return metrics

@@ -36,7 +36,7 @@ def make_summary(
         is_single = "score" in line
         if is_single and not ("by_source" in line and "response" in line and "prompt" in line):
             continue
-        has_prompt = "prompt" in line
+        has_prompt = is_single or line.get("prompt")
         prompt = numbers.setdefault(prompt_of({"prompt": line["prompt"]}) if has_prompt else index, len(numbers))
         if not is_single:
             comparisons.append(_comparison(line, prompt))
