@@ -18,6 +18,7 @@ from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep, split
 from rlhf_cli.launch.sweep_plan import plan_sweep
+from rlhf_cli.runtime.output.next_commands import without_next_commands
 from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.schema.bare_paths import with_quoted_paths
 
@@ -197,6 +198,9 @@ def test_a_sweep_runs_every_combination_and_prints_a_table(monkeypatch, capsys):
         "failed with exit code 2: optim.lr=0.001 train.seed=1",
         "next: rlhf report sweep",
     ]
+    with without_next_commands():
+        run_sweep("sft", [*INPUTS, "run_dir=in_script", "optim.lr=0.01,1e-3"])
+    assert capsys.readouterr().err.splitlines()[-1] == "failed with exit code 2: optim.lr=0.001"
 
 
 @pytest.mark.parametrize("num_held_out", [0, 16])
