@@ -88,9 +88,7 @@ def test_only_the_upgrade_page_names_earlier_releases() -> None:
     release = re.compile(rf"(?<![\d.])(?:{'|'.join(map(re.escape, earlier))})(?!\.?\d)")
     texts = {str(page.relative_to(DOCS)): page.read_text("utf-8") for page in MANUAL}
     assert release.search(texts.pop("reference/upgrading.md"))
-    exempt_sections = {"options/run.md": "`defaults_of`", "reference/benchmarks.md": "Speed and memory next to TRL"}
-    for name, heading in exempt_sections.items():
-        texts[name] = re.sub(rf"(?ms)^## {heading}$.*?(?=^## |\Z)", "", texts[name])
+    texts["options/run.md"] = re.sub(r"(?ms)^## `defaults_of`$.*?(?=^## |\Z)", "", texts["options/run.md"])
     assert [(name, line) for name, text in texts.items() for line in text.splitlines() if release.search(line)] == []
 
 
