@@ -125,12 +125,13 @@ def area_under_curve(positives: np.ndarray, negatives: np.ndarray, prompts: np.n
     wins = fractions_below(positives, negatives)
     losses = 1 - fractions_below(negatives, positives)
     area = mean_of(wins)._replace(stderr=None)
-    if min(len(wins), len(losses)) < 2:
+    count = len(wins) + len(losses)
+    prompts = np.arange(count) if prompts is None else prompts
+    if any(len(set(side)) < 2 for side in np.split(prompts, [len(wins)])):
         return area
     # To first order, the area is the mean of these values, one per score.
-    count = len(wins) + len(losses)
     values = np.concatenate([area.mean + (side - area.mean) * count / len(side) for side in (wins, losses)])
-    return area._replace(stderr=accuracy_of(values, range(count) if prompts is None else prompts).stderr)
+    return area._replace(stderr=accuracy_of(values, prompts).stderr)
 
 
 def win_rate(shares: np.ndarray) -> dict[str, float]:

@@ -79,6 +79,11 @@ def test_the_area_under_the_curve_by_hand():
     assert found[:2] == pytest.approx((0.625, math.hypot(0.375, 0.125) / math.sqrt(2)))
 
 
+def test_the_area_has_no_error_if_a_label_has_only_one_prompt():
+    found = area_under_curve(np.array([1.0, 3.0]), np.array([1.0, 2.0]), np.array([0, 1, 2, 2]))
+    assert found[:2] == (0.625, None)
+
+
 @pytest.mark.parametrize("is_shared", [False, True])
 def test_the_error_of_the_area_is_its_deviation_over_new_prompts(is_shared):
     """Each prompt has four pairs. Its effect moves the two sides together, or apart."""
