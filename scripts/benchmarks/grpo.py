@@ -85,7 +85,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--full-length", action="store_true", help="forbid EOS, so that all responses are equally long")
     parser.add_argument("--heavy-tail", action="store_true", help="force log-normal response lengths")
     add_numbers(parser, NUMBERS | {"lag": 0, "threads": 1})
-    add_common(parser, VARIANTS, "ours,trl", "trl[peft]")
+    add_common(parser, VARIANTS, "ours,trl", "trl[peft]==1.21.0")
     parser.set_defaults(cpu_time=True)
     if parser.parse_args().heavy_tail:
         parser.set_defaults(**HEAVY_TAIL)

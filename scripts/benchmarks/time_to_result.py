@@ -34,7 +34,7 @@ from typing import Any
 from harness.compare import HARNESS, ROOT, add_numbers, environment, load, markdown, trl_python, work_directory
 from harness.race import Goal, Trial, race
 
-TRL = {"ppo": "trl[peft]==1.9.0", "grpo": "trl[peft]"}  # 1.9 is the last version with PPO
+TRL = {"ppo": "trl[peft]==1.9.0", "grpo": "trl[peft]==1.21.0"}  # 1.9 is the last version with PPO
 # Our defaults under a reward model. PPO's is about 0.05 times the standard deviation of the example's rewards.
 KL_COEFS = {"ppo": 0.1, "grpo": 0.04}
 SIZES = {"batch": 32, "mini-batches": 4, "group-size": 4, "response": 48, "max-iterations": 30}
@@ -153,7 +153,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--target", type=float, default=0.85, help="the favorable fraction; default 0.85")
     add_numbers(parser, SIZES | {"window": 96, "threads": 2})
     parser.add_argument("--trl-env", type=Path, help="virtual environment with TRL; created if it is missing")
-    parser.add_argument("--trl", help="what pip installs there; default 1.9.0 for ppo, and otherwise the newest")
+    parser.add_argument("--trl", help="what pip installs there; default 1.9.0 for ppo, and otherwise 1.21.0")
     parser.add_argument("--work", type=Path, help="keep the trials here")
     options = parser.parse_args()
     options.trl = options.trl or TRL[options.method]

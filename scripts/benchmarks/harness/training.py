@@ -76,7 +76,7 @@ def parse(stage: str, about: str, variants: Variants) -> argparse.Namespace:
     parser.add_argument("--dtype", choices=("fp32", "bf16"), default="fp32")
     parser.add_argument("--model", help="a real model (Hub ID or directory) instead of the random one; needs --data")
     parser.add_argument("--data", type=Path, help="HH-RLHF pairs as JSON lines with `chosen` and `rejected`")
-    add_common(parser, variants, ",".join(variants), "trl[peft]")
+    add_common(parser, variants, ",".join(variants), "trl[peft]==1.21.0")
     parser.add_argument("--no-scaling", dest="scaling", action="store_false", help="leave 1 -> 2 ranks out")
     parser.add_argument(
         "--gpu", nargs="*", metavar="SHAPE", choices=list(mfu.SHAPES), help="1b 7b, or tiny (any machine)"
