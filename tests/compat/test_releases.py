@@ -351,6 +351,8 @@ def test_runs_resume_on_their_cached_tokens_with_the_stored_metrics(rlhf, name):
     run_dir = Path("runs", name)
     names = names_in(run_dir)
     expected = read_metrics(run_dir)
+    if name == "kto":  # the stored 0.162 treats the responses to one prompt as independent
+        expected[-1]["eval_rewards/auc_stderr"] = 0.17815
     (checkpoint,) = run_dir.glob("checkpoints/step_*")
     entry = json.loads((run_dir / "data.json").read_text())["datasets"]["data"]["entry"]
     rewind(run_dir)
