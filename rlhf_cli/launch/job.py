@@ -21,8 +21,9 @@ from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.redo import aside_path, restore_version, restoring, restoring_extension, set_aside
 from rlhf_cli.config.run_dir import OutdatedRun, RunStatus, acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
+from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
-from rlhf_cli.launch.layout import layout, visible_gpus
+from rlhf_cli.launch.layout import layout
 from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log

@@ -22,8 +22,9 @@ from rlhf_cli.errors import (
     tell,
 )
 from rlhf_cli.files import write_json, write_rows
+from rlhf_cli.install.gpus import gpu_names
 from rlhf_cli.launch import job
-from rlhf_cli.launch.layout import gpu_names, layout
+from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
 from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
 from rlhf_cli.launch.sweep_table import summary

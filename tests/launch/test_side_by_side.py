@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.install import gpus
 from rlhf_cli.launch import job, layout, side_by_side
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep
 
@@ -25,7 +26,7 @@ def node(tmp_path, monkeypatch):
     for name in [*os.environ]:
         if name.startswith(("SLURM_", "PET_", "SKYPILOT_", "OMP_NUM_THREADS", "CUDA_VISIBLE_DEVICES")):
             monkeypatch.delenv(name)
-    monkeypatch.setattr(layout, "installed_gpus", lambda: 8)
+    monkeypatch.setattr(gpus, "installed_gpus", lambda: 8)
     monkeypatch.setattr(side_by_side, "threads_per_rank", lambda ranks: 16 // ranks)
 
 
@@ -83,7 +84,7 @@ def test_a_run_waits_until_its_gpus_are_free(monkeypatch):
 
 def test_a_dry_run_sees_the_gpus_of_one_run(monkeypatch):
     seen = []
-    monkeypatch.setattr(job, "dry_run", lambda stage, words: seen.append(layout.visible_gpus()) or 0)
+    monkeypatch.setattr(job, "dry_run", lambda stage, words: seen.append(gpus.visible_gpus()) or 0)
     assert preview_sweep("sft", [*WORDS, "train.seed=1,2"], job.dry_run) == 0
     assert seen == [4, 4]
 
