@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import sys
 from collections.abc import Mapping
-from importlib import import_module
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -22,6 +21,7 @@ from rlhf_cli.config.request import owners_in
 from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
+from rlhf_cli.launch.worker import plan_stage
 from rlhf_cli.run.outdated import set_path
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES
@@ -70,7 +70,7 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         tell("its options and files are checked; the rest needs trained weights")
     else:
         with planning(link.composed.planned):
-            import_module(stage.module).dry_run(config, sum(layout(getattr(config, "launch", None)).ranks))
+            plan_stage(stage.module, config, sum(layout(getattr(config, "launch", None)).ranks))
         sys.stdout.flush()
     if is_awaited:
         write_stand_in(config, stand_ins[link.run_dir])

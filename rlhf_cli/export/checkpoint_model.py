@@ -38,6 +38,7 @@ from rlhf_cli.run.outdated import located_inputs
 from rlhf_cli.run.revisions import pinned
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, zero_state
+from rlhf_cli.runtime.device import device_or_cpu
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.inputs import as_entry
 from rlhf_cli.runtime.output.model_card import write_model_card
@@ -131,7 +132,7 @@ def _for_loading(run: Run[Any]) -> Any:
     """The run's config with its lengths and Hub commit, and without what needs a GPU or several ranks."""
     config = run.config
     # The precision that training has on this node, although the model stays on the CPU.
-    dtype = resolve_dtype(config.model.dtype, torch.device("cuda" if torch.cuda.is_available() else "cpu"))
+    dtype = resolve_dtype(config.model.dtype, device_or_cpu())
     name = {torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16"}[dtype]
     model = replace(config.model, dtype=name, quantization="none", attn_implementation="auto")
     config = replace(config, model=pinned(model, run.run_dir, run.ranks), deepspeed=DeepspeedConfig())

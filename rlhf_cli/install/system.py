@@ -7,6 +7,7 @@ the default index will do.
 from __future__ import annotations
 
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -16,12 +17,18 @@ from rlhf_cli.errors import EXIT_DONE, RlhfError, tell, tell_error
 from rlhf_cli.notices import notify
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
+# As in scripts/tested-versions.txt. Other versions lack some of the builds: 2.14 has no cu129.
+TESTED_TORCH = "2.13.0"
+DEFAULT_BUILD = "cu130"
 # The first driver of each major CUDA version. It runs the builds of all minor versions.
 FIRST_DRIVER = {13: 580, 12: 525}
 # Compute capabilities. CUDA 13 dropped everything before Turing; builds for CUDA 12.6 end before Blackwell.
 TURING = 7.5
 BLACKWELL = 10.0
 NVIDIA_SMI_SECONDS = 60
+# How torch and CUDA report a build that is too new for the driver, and one that was compiled for other GPUs.
+OLD_DRIVER = re.compile(r"driver on your system is too old|driver version is insufficient")
+NO_KERNELS = re.compile(r"no kernel image is available")
 
 
 class Driver(NamedTuple):
@@ -103,6 +110,42 @@ def torch_build(driver: Driver | None) -> str | None:
     if driver.cuda >= 13:
         return None
     return "cu129" if max(driver.capabilities, default=0) >= BLACKWELL else "cu126"
+
+
+def unusable_gpu_message(version: str, cuda: str | None, failure: str) -> str:
+    """Explain why torch cannot use this node's GPUs, with the pip command if another build can.
+
+    Args:
+        version: Of the installed torch.
+        cuda: The CUDA version of its build, such as "13.0"; None for a build without CUDA.
+        failure: torch's error.
+    """
+    driver = detect_driver()
+    problem = f"torch {version} ({f'CUDA {cuda}' if cuda else 'without CUDA'}) cannot use the GPUs of this node"
+    on_cpu = "To use only the CPU, set an empty CUDA_VISIBLE_DEVICES="
+    if driver and not driver.cuda:
+        return f"{problem}: {too_old(driver)}. {on_cpu}"
+    is_too_new = bool(OLD_DRIVER.search(failure) or (driver and cuda and int(cuda.partition(".")[0]) > driver.cuda))
+    build = torch_build(driver) or ("cu126" if is_too_new else DEFAULT_BUILD)
+    lacks_kernels = bool(NO_KERNELS.search(failure))
+    if cuda and (build == f"cu{cuda.replace('.', '')}" or not (is_too_new or lacks_kernels)):
+        advice = "pytorch.org lists the builds for other GPUs" if lacks_kernels else "Check the node with nvidia-smi"
+        reason = failure.strip().partition("\n")[0].rstrip(".")
+        return f"{problem}: {reason}. {advice}. {on_cpu}"
+    if cuda and is_too_new:
+        problem += f": NVIDIA driver {driver.version} is too old for it" if driver else ": the driver is too old for it"
+    elif cuda:
+        problem += ": it has no kernels for them"
+    return f"{problem}. Install a torch build for this node:\n    {replace_torch_command(build)}\n{on_cpu}"
+
+
+def replace_torch_command(build: str) -> str:
+    """Return the command that installs a build into this environment.
+
+    Without the suffix, pip would keep any installed build of the same version.
+    """
+    requirement = f"torch=={TESTED_TORCH}+{build}"
+    return shlex.join([sys.executable, "-m", "pip", "install", requirement, "--index-url", f"{TORCH_INDEX}/{build}"])
 
 
 def main() -> int:

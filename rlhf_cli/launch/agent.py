@@ -183,11 +183,10 @@ def rank_environment(job: NodeJob, rendezvous: dict[str, str]) -> dict[str, str]
     if 0 < gpus < count:
         message = f"{count} ranks on {job.host} need as many GPUs, {gpus} are visible there"
         raise ConfigError([Problem("launch.num_processes", message)])
-    of_outer_run = (process.NUM_GPUS_VARIABLE, process.STORE_VARIABLE)  # a rank may have started this run
-    env = {name: text for name, text in os.environ.items() if name not in of_outer_run}
+    env = dict(os.environ)
+    env.pop(process.STORE_VARIABLE, None)  # a rank may have started this run
     env |= {**rendezvous, "WORLD_SIZE": str(sum(job.ranks)), "LOCAL_WORLD_SIZE": str(count)}
     if gpus:
-        env[process.NUM_GPUS_VARIABLE] = str(gpus)
         if not any(name.endswith("ALLOC_CONF") for name in env):
             # Without it, a few small tensors pin large freed segments, and vLLM cannot use that memory.
             env["PYTORCH_CUDA_ALLOC_CONF"] = "expandable_segments:True"

@@ -28,10 +28,10 @@ def main(argv: list[str]) -> int:
     if argv[1:2] == ["--dry-run"]:
         logging.disable(logging.WARNING)  # there is no log for what libraries say
         try:
-            module = _imported(stage.module)
+            _imported(stage.module)
             resumed = Path(argv[3]) if any(argv[3:]) else None
             with planning(PlannedCommand(read_chosen(path.parent), resumed)):
-                module.dry_run(from_file(stage.config, path), int(argv[2]))
+                plan_stage(stage.module, from_file(stage.config, path), int(argv[2]))
         except Exception as error:
             return tell_error(error)
         return 0
@@ -50,6 +50,15 @@ def main(argv: list[str]) -> int:
     if abandoned.is_set():
         end_rank(0)
     return 0
+
+
+def plan_stage(module: str, config: Any, world_size: int) -> None:
+    """Print the dry run of the stage in this module. Like its ranks, it fails on GPUs that torch cannot use."""
+    from rlhf_cli.runtime.device import open_device
+
+    if hasattr(config, "launch"):  # the other stages run on the CPU
+        open_device()
+    importlib.import_module(module).dry_run(config, world_size)
 
 
 def _imported(module: str) -> Any:

@@ -18,6 +18,7 @@ from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.supervised import planned_dtype
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
+from rlhf_cli.runtime.device import open_device
 from rlhf_cli.runtime.output.metrics import flops_per_token, measured_peak_flops
 from rlhf_cli.schema import PpoConfig, SftConfig
 
@@ -45,8 +46,8 @@ class Prediction(NamedTuple):
 
 def measure_device() -> Device:
     """Measure the first GPU, or the CPU. This leaves a CUDA context behind, so call it in a process of its own."""
-    on_gpu = torch.cuda.is_available()
-    device = torch.device("cuda", 0) if on_gpu else torch.device("cpu")
+    device = open_device(local_rank=0)
+    on_gpu = device.type == "cuda"
     source = torch.ones(2**30 if on_gpu else 2**26, dtype=torch.uint8, device=device)
     target = torch.empty_like(source)
     fastest = math.inf

@@ -40,6 +40,7 @@ from rlhf_cli.reward.model.source import (
 from rlhf_cli.reward.rouge import RougeSource
 from rlhf_cli.reward.shaping import Response, Scores, shape
 from rlhf_cli.reward.source import Progress, RewardSource, RunContext, ScoredText, Stats, TrainerState, describe_text
+from rlhf_cli.runtime.device import CPU, device_or_cpu, start_gpu
 from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.schema.reward import ScorePlan, source_names
 from rlhf_cli.schema.source_options import ignored_options
@@ -275,11 +276,22 @@ def open_reward(
     if callable(source.get("function")):
         source = {"type": "function", **source, "function": LoadedFunction.of(source["function"])}
     given = {"sources": [source], "normalize": normalize, "clip": clip, "batch_size": batch_size}
-    where = torch.device(device or ("cuda" if torch.cuda.is_available() else "cpu"))
     config = build(RewardConfig, given)
     for key, message in (*config.ignored(), *ignored_options(config.sources, [source])):
         notify("ignored_option", f"reward.{key}: {message}")
-    return Scorer(open_rewards(config, where))
+    return Scorer(open_rewards(config, _scoring_device(config, device)))
+
+
+def _scoring_device(config: RewardConfig, requested: str | torch.device | None) -> torch.device:
+    """The device of `open_reward`. Only a model starts a GPU."""
+    if config.sources[0].type not in ("model", "classifier"):
+        return CPU
+    if not requested:
+        return device_or_cpu()
+    device = torch.device(requested)
+    if device.type == "cuda":
+        start_gpu(device)
+    return device
 
 
 @dataclass

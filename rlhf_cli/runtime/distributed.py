@@ -19,7 +19,8 @@ from torch.distributed import distributed_c10d
 
 from rlhf_cli.errors import RunFailed, message
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.runtime.process import NUM_GPUS_VARIABLE, STORE_VARIABLE
+from rlhf_cli.runtime.device import open_device
+from rlhf_cli.runtime.process import STORE_VARIABLE
 
 if TYPE_CHECKING:
     from rlhf_cli.models.layout.sequence_shard import SequenceGroup
@@ -134,18 +135,10 @@ def own_device(local_rank: int) -> torch.device:
 
     Raises RunFailed where there are GPUs that torch cannot use.
     """
-    if not torch.cuda.is_available():
-        if num_gpus := os.environ.get(NUM_GPUS_VARIABLE):
-            raise RunFailed(
-                f"torch {torch.__version__} (CUDA {torch.version.cuda or 'none'}) cannot use the GPUs that are visible"
-                f" here ({num_gpus}); install a torch build for the driver that nvidia-smi shows, or run on the CPU"
-                " with an empty CUDA_VISIBLE_DEVICES="
-            )
+    device = open_device(local_rank)
+    if device.type == "cpu":
         keep_freed_memory()
-        return torch.device("cpu")
-    # Under Slurm's binding (--gpus-per-task=1) each process sees its own GPU alone, as device 0.
-    device = torch.device("cuda", local_rank % torch.cuda.device_count())
-    torch.cuda.set_device(device)
+        return device
     os.environ["LOCAL_RANK"] = str(device.index)  # DeepSpeed takes it for the device's index
     # torch prefers cuDNN's attention on Hopper, which builds a graph, tens of milliseconds, for every new key length.
     torch.backends.cuda.enable_cudnn_sdp(False)

@@ -121,13 +121,12 @@ def test_the_environment_of_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     env = agent.rank_environment(job, {"MASTER_ADDR": "node1"})
     assert (env["WORLD_SIZE"], env["LOCAL_WORLD_SIZE"], env["MASTER_ADDR"]) == ("6", "2", "node1")
     assert (env["OMP_NUM_THREADS"], env["GOMP_SPINCOUNT"]) == (str(threads_per_rank(2)), agent.SPIN_COUNT)
-    assert not {"RLHF_STORE", "RLHF_COUNTED_GPUS"} & set(env)
+    assert "RLHF_STORE" not in env
     monkeypatch.setenv("OMP_NUM_THREADS", "5")
     monkeypatch.setenv("OMP_WAIT_POLICY", "ACTIVE")
     env = agent.rank_environment(job, {})
     assert (env["OMP_NUM_THREADS"], "GOMP_SPINCOUNT" in env) == ("5", False)
     monkeypatch.setattr(agent, "visible_gpus", lambda: 2)
-    assert agent.rank_environment(job, {})["RLHF_COUNTED_GPUS"] == "2"
     with pytest.raises(ConfigError, match="4 ranks on node1 need as many GPUs, 2 are visible there"):
         agent.rank_environment(job._replace(node=0, host="node1"), {})
 

@@ -76,20 +76,14 @@ def test_a_port_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
             distributed._connect_to_rank_0(0, 2, 5.0)
 
 
-def test_gpus_that_torch_cannot_use(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
-    assert distributed.own_device(1) == torch.device("cpu")
-    monkeypatch.setenv("RLHF_COUNTED_GPUS", "8")
-    with pytest.raises(RunFailed, match=r"torch .* cannot use the GPUs .*\(8\).* empty CUDA_VISIBLE_DEVICES=$"):
-        distributed.own_device(1)
-
-
 @pytest.mark.parametrize(("visible", "index"), [(8, 3), (1, 0)])  # all of the machine's, or one bound by Slurm
 def test_the_gpu_of_a_rank(visible: int, index: int, monkeypatch: pytest.MonkeyPatch) -> None:
     calls: list[Any] = []
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "device_count", lambda: visible)
     monkeypatch.setattr(torch.cuda, "set_device", calls.append)
+    monkeypatch.setattr(torch, "ones", lambda size, device: torch.zeros(size))
+    monkeypatch.setenv("TORCH_DISABLE_NATIVE_JIT", "0")
     monkeypatch.setattr(torch.backends.cuda, "enable_cudnn_sdp", calls.append)
     monkeypatch.setenv("LOCAL_RANK", "3")
     assert distributed.own_device(3) == torch.device("cuda", index)
