@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, tell, tell_error
+from rlhf_cli.install.compilers import missing_build_tools
 from rlhf_cli.install.system import TORCH_INDEX, TURING, Driver, detect_driver, require_linux, too_old
 from rlhf_cli.notices import notify
 
@@ -24,7 +25,6 @@ MARKER = ".rlhf-vllm"  # in an environment that this command has started to crea
 PYTHONS = ("python3.12", "python3.13", "python3.11", "python3")
 IS_NEW_ENOUGH = "import sys; sys.exit(sys.version_info < (3, 11))"
 IMPORTS_TORCHVISION = "import torchvision.transforms.v2.functional"
-HAS_HEADERS = "import os, sys, sysconfig; sys.exit(not os.path.isfile(sysconfig.get_path('include') + '/Python.h'))"
 
 
 class Build(NamedTuple):
@@ -61,8 +61,8 @@ def main(words: list[str]) -> int:
     build = options.build or choose_build(driver)
     python = _find_python(options.python)
     on_gpu = driver is not None and build != "cpu"
-    if on_gpu:
-        _warn_of_missing_compiler(python)
+    if on_gpu and (missing := missing_build_tools("c", python)):
+        notify("installation", f"vLLM compiles Triton kernels when it starts, and this node lacks {missing}")
 
     found = f"NVIDIA driver {driver.version}" if driver else "no GPU found"
     tell(f"installing vLLM {VLLM_VERSION} ({build} build; {found}) into {directory}")
@@ -128,17 +128,6 @@ def _find_python(requested: str | None) -> str:
 
 def _succeeds(python: str, code: str) -> bool:
     return subprocess.run([python, "-I", "-c", code], capture_output=True, check=False).returncode == 0
-
-
-def _warn_of_missing_compiler(python: str) -> None:
-    """On a GPU, vLLM compiles Triton kernels when it starts."""
-    if not any(shutil.which(name) for name in (os.environ.get("CC", "cc"), "gcc", "clang")):
-        notify("installation", "vLLM needs a C compiler when it starts, and none is on PATH; install gcc")
-    if not _succeeds(python, HAS_HEADERS):
-        notify(
-            "installation",
-            f"vLLM needs Python.h when it starts, and {python} lacks it; install the python3-dev package",
-        )
 
 
 @contextmanager

@@ -244,7 +244,8 @@ def test_inductor_builds_one_kernel_for_all_lengths():
     assert counters["stats"]["unique_graphs"] == before + 1
 
 
-def test_a_failed_build_leaves_the_plain_model():
+def test_a_failed_build_leaves_the_plain_model(monkeypatch):
+    monkeypatch.setattr(probe, "missing_build_tools", lambda language: None)
     model = build()
     expected = model(**batch())
     with compiling_with(mock.Mock(side_effect=OSError("no compiler\nand a long trace"))):
@@ -252,6 +253,18 @@ def test_a_failed_build_leaves_the_plain_model():
         assert model(**batch()) == expected
     assert "OSError: no compiler)" in line
     assert "model.compile" in line
+
+
+def test_a_missing_compiler_is_named(tmp_path, monkeypatch):
+    monkeypatch.delenv("CXX", raising=False)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    with compiling_with(mock.Mock(side_effect=OSError)):
+        assert "C++ compiler (package build-essential)" in compile_alone(build())
+
+
+def test_a_failure_of_the_reference_leaves_the_plain_model(monkeypatch):
+    monkeypatch.setattr(torch.autograd, "grad", mock.Mock(side_effect=OSError))
+    assert "uncompiled" in compile_alone(build())
 
 
 @pytest.mark.parametrize(

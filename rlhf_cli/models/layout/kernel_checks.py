@@ -83,10 +83,10 @@ def passes(
     own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
     with torch.inference_mode(False), torch.enable_grad(), own_hooks:
         *states, weights = _random_states(heads, sum(num_queries), sum(num_keys))
-        expected = _with_gradients(formula, [part.float() for part in states], weights.float(), has_backward)
         try:
+            expected = _with_gradients(formula, [part.float() for part in states], weights.float(), has_backward)
             found = _with_gradients(partial(kernel, scale=scale), states, weights, has_backward)
-        except RuntimeError as failure:
+        except Exception as failure:  # a kernel that is built on first use fails with the errors of its tools
             if is_memory_error(failure):
                 raise
             notify("slow_path", f"{name} does not run here ({failure}), so a slower kernel is used", subject=name)

@@ -8,6 +8,7 @@ the head. The dry run plans memory for the uncompiled model, which needs more.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from types import MethodType
@@ -17,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.install.compilers import missing_build_tools
 from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
@@ -33,6 +35,8 @@ PROBE_TOKENS = 7
 # The largest accepted error of a result or gradient, relative to its norm. bf16 rounds to 0.4%, several times.
 TOLERANCE = 1e-5
 LOW_PRECISION_TOLERANCE = 0.02
+
+log = logging.getLogger(__name__)
 
 
 def wants_compiling(setting: bool | None, device: torch.device) -> bool:
@@ -110,12 +114,15 @@ def _agreed_problem(checks: Sequence[tuple[str, Check]], device: torch.device) -
 def _first_problem(checks: Sequence[tuple[str, Check]], device: torch.device) -> str | None:
     for part, check in {check.key: (part, check) for part, check in checks}.values():
         inputs = _random_inputs(check, device)
-        expected = _results(check.plain, inputs)
         try:
+            expected = _results(check.plain, inputs)
             found = _results(check.compiled, inputs)
         except Exception as error:  # a missing compiler or Triton, an unwritable cache and so on have no common class
             if is_memory_error(error):
                 raise
+            if missing := missing_build_tools("c" if device.type == "cuda" else "c++"):
+                log.info("the kernels of the %s failed", part, exc_info=True)
+                return f"the node lacks {missing}"
             reason = next(iter(str(error).strip().splitlines()), "")
             return f"the kernels of its {part} failed ({type(error).__name__}: {reason})"
         is_low = any(tensor.dtype.itemsize < 4 for tensor in inputs)
