@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from rich.console import Console
 from transformers.utils import logging as transformers_logging
 
@@ -40,6 +39,7 @@ from rlhf_cli.models.policy import Policy, open_policy, open_processor, open_tok
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import TESTED_MODELS, Processor
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.reward.model.image_inputs import ordinary_message, reserved_texts
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Scorer, open_reward
@@ -47,6 +47,8 @@ from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.request import Request
+from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
+from rlhf_cli.runtime.device import device_or_cpu
 from rlhf_cli.runtime.process import LogFormatter, StopRequested
 from rlhf_cli.schema import ChatConfig, ReadModelConfig
 from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
@@ -70,6 +72,7 @@ UNFINISHED = {
 }
 
 
+@advising_on_cuda_errors()
 def chat(config: ChatConfig, places: Sequence[str]) -> int:
     """Open the policies at `places` and answer until the input ends. Returns the exit code.
 
@@ -79,6 +82,7 @@ def chat(config: ChatConfig, places: Sequence[str]) -> int:
     for stream in (sys.stdin, sys.stdout):
         stream.reconfigure(errors="replace")  # type: ignore[union-attr]  # the terminal may not know all characters
     quieten_libraries()
+    fast_paths.are_on = config.fast_paths
     speakers, reward = open_all(config, places)
     talk = Talk(config, speakers, reward, has_person)
     for path in config.image:
@@ -193,7 +197,7 @@ class Speaker:
 
 def open_all(config: ChatConfig, places: Sequence[str]) -> tuple[list[Speaker], Scorer | None]:
     """The policies, and the reward model if there is one. Raises RlhfError."""
-    device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+    device = device_or_cpu()
     names = [Path(os.path.abspath(Path(place).expanduser())).name for place in places]
     names = names if len(set(names)) == len(names) else list(places)
     speakers = []

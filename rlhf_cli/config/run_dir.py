@@ -52,7 +52,7 @@ MAY_DIFFER = (
     "data.max_row_mb", "data.image_dir", "data.image_urls", "data.max_image_megapixels",
     "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.",
     "environment.timeout", "environment.max_concurrent", "model.compile", "model.varlen_attention",
-    "lora.factored_experts",
+    "lora.factored_experts", "fast_paths",
 )  # fmt: skip
 MAY_GROW = (
     "train.max_steps",

@@ -29,6 +29,7 @@ from rlhf_cli.launch.agent import NodeJob
 from rlhf_cli.launch.late_failure import report_late_failure
 from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
 from rlhf_cli.launch.signals import handling_signals, reported_signal
+from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
 from rlhf_cli.schema import LaunchConfig
@@ -390,6 +391,9 @@ def _describe_exit(ended: ProcessExit, log: Path) -> str:
     if code < 0:
         name = signal.Signals(-code).name if -code in set(signal.Signals) else f"signal {-code}"
         reason = LIKELY_REASON.get(-code, "") if ended.rank is not None else ""
+        # NCCL's watchdog aborts the process if it is the first to see the error.
+        if -code == signal.SIGABRT and log.is_file() and CUDA_ERROR.search(_newest_words(log)):
+            reason = f"native code aborted after a CUDA error. {ADVICE}"
         return f"{who} was killed by {name}{': ' if reason else ''}{reason}"
     words = _last_lines(_newest_words(log))
     return f"{who} ended with exit code {code}{'; its last output:' if words else ''}\n{words}".rstrip()

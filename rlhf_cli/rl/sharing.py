@@ -8,6 +8,7 @@ from torch import nn
 
 from rlhf_cli.models import router
 from rlhf_cli.models.layout.documents import documents_min_length, use_documents
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.rl.models import Models
 from rlhf_cli.run.model.attention import prepare_attention
@@ -32,7 +33,8 @@ def choose_batching(models: Models) -> Batching:
     has_router_loss = router.has_router_loss(models.policy.module)
     unshared = Batching(train.micro_batch_size, train.token_budget, read_last_token=has_router_loss)
     one_at_a_time = train.micro_batch_size == 1 and train.token_budget is None
-    if train.share_prompts == "never" or config.models.has_teacher or one_at_a_time:  # a teacher gets no layout
+    is_allowed = fast_paths.are_on and train.share_prompts != "never"
+    if not is_allowed or config.models.has_teacher or one_at_a_time:  # a teacher gets no layout
         return unshared
 
     def obstacle(model: nn.Module, call: Call, name: str) -> str | None:

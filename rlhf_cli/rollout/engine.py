@@ -80,6 +80,8 @@ def choose_engine(
     python = config.generation.vllm.python_path
     if not has_gpu:
         return "own", "there is no GPU"
+    if not config.fast_paths:
+        return "own", "fast_paths=false"
     if unsupported := beyond_vllm(config):
         return "own", f"vLLM does not support {' and '.join(unsupported)}"
     if not python.is_file():

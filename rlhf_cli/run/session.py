@@ -24,6 +24,7 @@ from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.run.automatic import TITLE, apply_phase, check_given_length, read_history, start_facts, with_all_rewards
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.edited_code import read_code
@@ -31,6 +32,7 @@ from rlhf_cli.run.out_of_memory import Failures, record_failure
 from rlhf_cli.run.revisions import inherit_commits, with_commits
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.checkpoint import seed_everything
+from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
 from rlhf_cli.runtime.distributed import (
     Ranks,
     any_rank,
@@ -246,7 +248,8 @@ def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, P
     def run(config: Any, run_dir: Path, process: RankProcess) -> None:
         opened = open_run(config, run_dir, process, init(config.launch.timeout))
         try:
-            work(opened.config, opened)
+            with advising_on_cuda_errors(rank_log(run_dir, process.rank)):
+                work(opened.config, opened)
         except Exception as error:
             if isinstance(config, TrainingConfig) and (cause := out_of_memory(error)) is not None:
                 raise record_failure(run_dir, opened.memory_failures, cause, process.rank) from error
@@ -259,7 +262,8 @@ def as_rank(work: Callable[[ConfigT, Run[ConfigT]], object]) -> Callable[[Any, P
 
 
 def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> Run[Any]:
-    """Seed this rank, and start the manifest and the handling of notices."""
+    """Seed this rank, apply `fast_paths`, and start the manifest and the handling of notices."""
+    fast_paths.are_on = config.fast_paths
     trains = hasattr(config, "train")
     seed_everything(config.train.seed if trains else 0, ranks.rank)
     if trains:

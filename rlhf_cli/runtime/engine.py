@@ -34,6 +34,7 @@ from rlhf_cli.models.lora import shared_copy
 from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_in_place
 from rlhf_cli.models.token_rows import ROWS
 from rlhf_cli.models.vision.inputs import FEATURES, IMAGES, vision_of
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.compiled.forwards import plain_kernels
 from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
@@ -385,7 +386,8 @@ def offloaded(engine: Engine) -> Iterator[None]:
     own_class = fused_adam.FusedAdam
     fused_adam.FusedAdam = torch.optim.AdamW
     try:
-        engine.inner.offload_states(include=states, pin_memory=engine.ranks.device.type == "cuda")
+        pins = engine.ranks.device.type == "cuda" and fast_paths.are_on
+        engine.inner.offload_states(include=states, pin_memory=pins)
     finally:
         fused_adam.FusedAdam = own_class
     try:

@@ -24,6 +24,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.models.trainable import find_blocks
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.runtime.distributed import (
     REFERENCE,
     Ranks,
@@ -211,7 +212,7 @@ class _Shards:
             sum(self.sizes),
             dtype=torch.uint8,
             device="cpu" if on_cpu else ranks.device,
-            pin_memory=on_cpu and ranks.device.type == "cuda",
+            pin_memory=on_cpu and ranks.device.type == "cuda" and fast_paths.are_on,
         )
         for layout, share in zip(self.layouts, self.storage.split(self.sizes), strict=True):
             for parameter, _, offset in layout:

@@ -7,6 +7,7 @@ from typing import Any, Literal
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.data import TemplateName, template_problems
 from rlhf_cli.schema.environment import EnvironmentConfig
+from rlhf_cli.schema.model import FAST_PATHS_HELP
 from rlhf_cli.schema.options import Options, distinct, opt, section, unread
 from rlhf_cli.schema.reward import (
     RewardConfig,
@@ -196,6 +197,7 @@ class ChatConfig(Options):
     environment: EnvironmentConfig = section(EnvironmentConfig, "tools; each user message starts an episode")
     quantization: Literal["none", "nf4"] = opt("none", "nf4: policies with 4-bit weights, on a GPU only")
     trust_remote_code: bool = opt(False, "run Python code that ships with a model; only for sources you trust")
+    fast_paths: bool = opt(True, FAST_PATHS_HELP)
 
     def check(self) -> Iterator[Problem]:
         yield from template_problems(self.template)

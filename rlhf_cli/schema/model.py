@@ -9,6 +9,10 @@ from rlhf_cli.errors import Problem
 from rlhf_cli.schema.options import Options, opt, section
 
 MOST_LAYERS = 1000
+FAST_PATHS_HELP = (
+    "false = use the plain code instead of CUDA graphs, compiled, varlen and cuDNN kernels, shared prompts and the"
+    " other fast paths, e.g. after a CUDA error"
+)
 
 
 @dataclass

@@ -109,6 +109,8 @@ def _cache_entry(
         content.append("compiled")
     if settings.varlen_attention and dtype.itemsize < 4:
         content.append("varlen")
+    if not config.fast_paths:
+        content.append("plain")
     return cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
 
 

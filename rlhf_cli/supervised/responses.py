@@ -20,6 +20,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
@@ -65,7 +66,7 @@ class ResponseReader:
         Only the model and the data decide, so a resumed run decides the same. Must be called on all ranks.
         """
         saved = saved_fraction(source, prefixes)
-        if saved < LEAST_SAVED:
+        if saved < LEAST_SAVED or not fast_paths.are_on:
             return self
         obstacle = sharing_obstacle(_module(model), model.forward, self.run.ranks)
         if obstacle is not None:

@@ -171,7 +171,7 @@ FACTORS = {
         "whole": Choice(),
         "tiled": Choice(("model.tiled_mlp=true",), only={"model": ("untied", "tied", "wrapper", "hybrid", *SEEING)}),
     },
-    "kernels": {"eager": Choice(), "compiled": Choice(("model.compile=true",))},
+    "kernels": {"eager": Choice(), "compiled": Choice(("model.compile=true",)), "plain": Choice(("fast_paths=false",))},
     "lag": {"on_policy": Choice(), "lag": Choice(LAG, only={"stage": ("ppo", "grpo")}, rejected_as="ppo.lag")},
     "tools": {
         "no_tools": Choice(),

@@ -76,6 +76,7 @@ class Draw:
             self._supervised()
         else:
             self._rl()
+        self.layout += self.maybe("fast_paths=false")
 
     def pick(self, *choices):
         return self.random.choice(choices)

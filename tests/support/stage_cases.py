@@ -18,6 +18,7 @@ import torch
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.errors import RlhfError
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rl import loop
 from rlhf_cli.run import session
 from rlhf_cli.runtime.distributed import Ranks, barrier
@@ -123,6 +124,7 @@ def quick(plots: bool) -> Iterator[None]:
     rest of a small run."""
     peak_flops, nothing = lambda device, dtype: 1e12, lambda *_: None
     with (
+        mock.patch.object(fast_paths, "are_on", True),  # a run sets it, and the next test shares this process
         mock.patch.object(trainer, "measured_peak_flops", peak_flops),
         mock.patch.object(loop, "measured_peak_flops", peak_flops),
         mock.patch.dict(vars(session), {} if plots else {"plot_run": nothing, "plot_scores": nothing}),

@@ -18,6 +18,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from rlhf_cli.models.layout import kernel_checks
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
+from rlhf_cli.ops.fast_paths import fast_paths
 
 MIN_TOKENS = 16384
 LENGTH_STEP = 1024
@@ -36,8 +37,9 @@ def long_row_kernel(heads: Heads, scale: float | None) -> Callable[[Tensor, Tens
 
 
 def has_cudnn(device: torch.device) -> bool:
+    """Whether this run may use cuDNN's attention on a device."""
     is_recent = device.type == "cuda" and torch.cuda.get_device_capability(device) >= CAPABILITY
-    return is_recent and torch.backends.cudnn.is_available()
+    return fast_paths.are_on and is_recent and torch.backends.cudnn.is_available()
 
 
 def _attend(query: Tensor, key: Tensor, value: Tensor, scale: float | None) -> Tensor:

@@ -4,9 +4,9 @@ Attention takes one call per layer on an Ampere or later GPU in bf16 or fp16, if
 and grouped heads, as in 2.13. On Hopper and later, sequences of 16,384 tokens or more use cuDNN.
 
 Otherwise, there is one SDPA call per document, whose memory is still linear. That is the case on a CPU, in fp32, with
-attention dropout, and if keys and values differ in width, as in DeepSeek. Runs with images, hybrid models, Gemma 2,
-gpt-oss and Llama 4 keep transformers' masks. With `model.attn_implementation=flash_attention_2` or `3`, transformers'
-own calls are used.
+attention dropout or `fast_paths=false`, and if keys and values differ in width, as in DeepSeek. Runs with images,
+hybrid models, Gemma 2, gpt-oss and Llama 4 keep transformers' masks. With `model.attn_implementation=flash_attention_2`
+or `3`, transformers' own calls are used.
 
 Shapes: N queries and M keys of all sequences, one sequence after the other; H query heads, K key/value heads, D head
 width. The queries of a sequence belong to its last keys.
@@ -26,6 +26,7 @@ from torch import Tensor
 
 from rlhf_cli.models.layout import kernel_checks
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
+from rlhf_cli.ops.fast_paths import fast_paths
 
 # Queries and keys of each probed sequence: among them a single token, several of the kernel's tiles, a shared prefix.
 PROBE_QUERIES = (5, 1, 300, 7, 9)
@@ -56,11 +57,15 @@ AttendVarlen = Callable[[Tensor, Tensor, Tensor, Spans], Tensor]
 
 def varlen_kernel(heads: Heads, window: int | None, scale: float | None) -> AttendVarlen | None:
     """The kernel, if this torch and device have one that has passed its check."""
-    if not (fast_kernels.are_allowed and heads.suit_flash() and _torch_function() is not None):
+    if not (_is_allowed() and heads.suit_flash() and _torch_function() is not None):
         return None
     if not _is_correct(heads, window is not None):
         return None
     return partial(_attend, window=window, scale=scale)
+
+
+def _is_allowed() -> bool:
+    return fast_paths.are_on and fast_kernels.are_allowed
 
 
 @cache
@@ -139,7 +144,7 @@ def reads_cache(heads: Heads, num_rows: int) -> bool:
     function = _torch_function()
     is_available = function is not None and "seqused_k" in inspect.signature(function).parameters
     is_suited = heads.suit_flash() and num_rows * heads.num_keys <= MAX_SEQUENCES
-    return fast_kernels.are_allowed and is_available and is_suited and _reads_correctly(heads)
+    return _is_allowed() and is_available and is_suited and _reads_correctly(heads)
 
 
 @cache

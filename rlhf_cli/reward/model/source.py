@@ -60,6 +60,7 @@ from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs, encoder_inputs
@@ -317,7 +318,7 @@ class ModelSource:
         return find_score_token(info.found, info.architecture, info.tokenizer, self.config.template)
 
     def _shares(self, inputs: Inputs) -> bool:
-        if not self.may_share or min(self.batch_size, len(inputs.token_ids)) < 2:
+        if not (self.may_share and fast_paths.are_on) or min(self.batch_size, len(inputs.token_ids)) < 2:
             return False
         return not (inputs.images and has_bidirectional_images(self.model)) and self._passes_probe
 

@@ -22,6 +22,7 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.varlen import CachedRows, reads_cache
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rollout.builtin import ragged
 from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window
 from rlhf_cli.rollout.builtin.chunks import prefill_chunks
@@ -83,7 +84,7 @@ def open_decoder(model: Any, num_rows: int, num_columns: int) -> Decoder:
     cache_argument(model)  # refuses a model without one
     kinds = {type(layer) for layer in DynamicCache(config=model.config).layers}
     if kinds <= {DynamicLayer, DynamicSlidingWindowLayer}:
-        if next(model.parameters()).device.type == "cuda" and fits_graphs(model, num_columns):
+        if fast_paths.are_on and next(model.parameters()).device.type == "cuda" and fits_graphs(model, num_columns):
             return GraphDecoder(model, num_rows, num_columns)
         return InPlaceDecoder(model, num_rows, num_columns)
     return PaddedDecoder(model)

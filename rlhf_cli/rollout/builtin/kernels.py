@@ -17,6 +17,7 @@ from rlhf_cli.models import architecture
 from rlhf_cli.models.lora import merged_copies, merged_copy_bytes
 from rlhf_cli.models.memory.estimate import cache_bytes, logit_bytes
 from rlhf_cli.models.vision.inputs import vision_of
+from rlhf_cli.ops.fast_paths import fast_paths
 
 SINGLE_QUERY = "rlhf_single_query"
 # What some models pass beside the mask; transformers' wrapper of the fused kernel knows what to do with it, or refuses.
@@ -31,11 +32,11 @@ def merged_adapters(model: Any, num_rows: int, num_columns: int) -> Iterator[Non
     """Inside, a model on a GPU decodes with merged copies of the weights under its adapters, if there is room for them.
 
     Adapters take two thirds as many kernels again. num_rows, num_columns: of the cache, which needs room, too; as much
-    as the copies take is left for activations. On a CPU only models with adapters on fused experts are merged: PEFT
-    would otherwise merge all experts again in every step.
+    as the copies take is left for activations. On a CPU, and without fast paths, only models with adapters on fused
+    experts are merged: PEFT would otherwise merge all experts again in every step.
     """
     weight, copies = next(model.parameters()), merged_copy_bytes(model)
-    if weight.device.type != "cuda" or not copies:
+    if weight.device.type != "cuda" or not copies or not fast_paths.are_on:
         adapts_experts = any(isinstance(module, ParamWrapper) for module in model.modules())
         with _merged(model) if adapts_experts else nullcontext():
             yield

@@ -12,6 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout.builtin.decoder import Decoder
 from rlhf_cli.rollout.request import Request, Sampled
@@ -58,7 +59,7 @@ class RunningRows:
         device = decoder.device
         self.table = torch.from_numpy(stops.table).to(device)
         self.hashes = token_hashes(self.table.shape[1], device)
-        self.steps_per_look = STEPS_PER_LOOK.get(device.type, 1)
+        self.steps_per_look = STEPS_PER_LOOK.get(device.type, 1) if fast_paths.are_on else 1
         self.rows: list[Row] = []
         self.token_ids = np.zeros(shape, np.int32)  # (R, L)
         self.logprobs = np.zeros(shape, np.float32)

@@ -26,6 +26,7 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
@@ -121,7 +122,7 @@ def open_slots(
         full_rows = min(wanted_rows, rows_at_once(base, requests, demand.max_episodes, refill, sampling.top_p))
     refill = refill and (full_rows < len(requests) or has_turns)
     shapes = []
-    if refill and full_rows < wanted_rows and _gains_by_reshaping(base):
+    if refill and full_rows < wanted_rows and fast_paths.are_on and _gains_by_reshaping(base):
         shapes = cache_shapes(base, base.dtype, full_rows, wanted_rows, num_columns, sampling.top_p)
     max_rows = shapes[0].rows if shapes else full_rows
     max_kept_tokens = full_rows * num_columns if has_turns else 0

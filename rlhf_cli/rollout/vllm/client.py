@@ -25,6 +25,7 @@ from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.save import write_processor_files
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops
@@ -94,7 +95,7 @@ class VllmClient:
             "logprobs_mode": "processed_logprobs",  # of the distribution that tokens are sampled from
             "generation_config": "vllm",  # only the request says where a response ends
             "language_model_only": architecture.is_wrapper(served),
-            "enforce_eager": on_cpu,  # compiling takes longer there than it saves
+            "enforce_eager": on_cpu or not fast_paths.are_on,  # on a CPU, compiling takes longer than it saves
             "enable_sleep_mode": sleeps,
             "scheduling_policy": "priority",
             "seed": int(np.random.SeedSequence([*seed, ranks.rank]).generate_state(1)[0]),

@@ -25,6 +25,7 @@ import torch
 
 from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
 from rlhf_cli.models.memory.errors import FAILED_ALLOCATION, NO_ROOM_FOR_KV_CACHE
+from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR, fast_paths
 from rlhf_cli.runtime.distributed import PHASE, VLLM, Ranks, gather_objects, launch_timeout
 
 SERVER = Path(__file__).with_name("server.py")
@@ -181,9 +182,10 @@ class VllmProcess:
             error = "its process ended"
             if self._process is not None:
                 error += f" with exit code {self._process.wait()}"
+        advice = f". {ADVICE}" if fast_paths.are_on and CUDA_ERROR.search(error) else ""
         return RunFailed(
             f"vLLM failed: {error}. Its output is in logs/rank_{self.first_rank}.log. Run the same command to resume,"
-            " or add generation.engine=own"
+            f" or add generation.engine=own{advice}"
         )
 
 

@@ -19,6 +19,7 @@ from rlhf_cli.models.lora.adapter import ADAPTER_NAME
 from rlhf_cli.models.lora.experts import adapted_experts, use_factors
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.engine import full_shape
@@ -63,7 +64,7 @@ def why_not_factored(model: nn.Module, run: Run[Any]) -> str | None:
 
 
 def _wanted(model: nn.Module, run: Run[Any]) -> list[Any]:
-    return list(adapted_experts(model)) if run.config.lora.factored_experts else []
+    return list(adapted_experts(model)) if fast_paths.are_on and run.config.lora.factored_experts else []
 
 
 def _probe(wrapper: Any, width: int, dtype: torch.dtype, device: torch.device) -> str | None:

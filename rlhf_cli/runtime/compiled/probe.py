@@ -23,6 +23,7 @@ from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import fused_heads, use_head_kernels
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.logprobs import HeadKernels
 from rlhf_cli.runtime.compiled.forwards import Method, suspendable
 from rlhf_cli.runtime.compiled.head import has_wide_products, head_checks
@@ -41,7 +42,7 @@ log = logging.getLogger(__name__)
 
 def wants_compiling(setting: bool | None, device: torch.device) -> bool:
     """Resolve model.compile."""
-    return device.type == "cuda" if setting is None else setting
+    return fast_paths.are_on and (device.type == "cuda" if setting is None else setting)
 
 
 def compile_model(

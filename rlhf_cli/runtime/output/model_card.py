@@ -314,6 +314,8 @@ def _training_rows(stages: Sequence[Stage]) -> Iterator[list[str]]:
             chosen.append("continues an earlier run with a new optimizer")
         elif settings.get("lora.enabled") and not has_new_adapter:
             chosen.append("continues the adapter")
+        if settings.get("fast_paths") is False:
+            chosen.append(_code("fast_paths=false"))
         if plan := describe_memory_plan(stage.manifest):
             chosen.append(f"memory plan: {_code(plan)}")
         cells = (_data_cell(stage), _rewards_cell(stage), chosen)

@@ -6,6 +6,7 @@ from typing import ClassVar, Literal, NamedTuple
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema.model import (
+    FAST_PATHS_HELP,
     LoadedModelConfig,
     LoraConfig,
 )
@@ -68,6 +69,7 @@ class StageConfig:
     defaults_of: Literal["0.5.0", "0.6.0"] | None = opt(
         None, "the release whose defaults apply to the options that you do not set; null = this one", before="0.5.0"
     )
+    fast_paths: bool = opt(True, FAST_PATHS_HELP)
 
     # Whether the policy is compared with the model that it started from: then no dropout may tell the two apart, and
     # that model must not change while the run goes on.

@@ -24,6 +24,7 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, remote_class
 from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, continues_head
+from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.losses import (
     ComparisonStats,
 )
@@ -212,7 +213,7 @@ class RewardModelObjective(Objective):
             return source.prompt_lengths if self.settings.pooled_head else source.common_starts
 
         data = self.data
-        if self.settings.share_prompts == "never" or data.kind == "labels":
+        if self.settings.share_prompts == "never" or data.kind == "labels" or not fast_paths.are_on:
             return reader
         if self.settings.layout != "legacy":
             return reader.sharing_if_faster(engine, data.train, common_starts)
