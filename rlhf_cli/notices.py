@@ -86,7 +86,7 @@ KINDS = {
     "rewarded_penalty": Kind(WARNING, ALARM, "A rule with a positive score raised some rewards.", True),
     "negative_kl": Kind(RESULT, ALARM, "The KL estimate is negative.", True),
     "critic": Kind(RESULT, ALARM, "The critic's values are worse than a constant.", True),
-    "engine": Kind(RESULT, ALARM, "vLLM's log-probabilities differ from the policy's.", True),
+    "engine": Kind(RESULT, ALARM, "The generation engine's log-probabilities differ from the policy's.", True),
     "kl_budget": Kind(RESULT, ALARM, "The KL to the reference exceeds its budget.", True),
     "distinct_2_drop": Kind(RESULT, ALARM, "Responses have become alike.", True),
     "repetition_rise": Kind(RESULT, ALARM, "Responses have begun to repeat themselves.", True),

@@ -36,6 +36,7 @@ from rlhf_cli.plan.rl.memory import largest_pass
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.shaping import RunningMoments, Scores
 from rlhf_cli.reward.source import TrainerState
+from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rl.evaluation.delivery import AVERAGED, BEST, LAST, SOUND, Delivery
 from rlhf_cli.rl.evaluation.held_out import (
     HeldOutPrompts,
@@ -310,15 +311,21 @@ class IterationLoop(Generic[StateT]):
         self._has_reward_scale = True
         self.run.resolve(Phase.REWARD, {REWARD_STD: lambda: moments.std, SOURCE_WEIGHTS: self.models.source_weights})
 
-    def report(self, line: dict[str, Any], shown: dict[str, str], warnings: Mapping[str, str] = {}) -> None:
+    def report(
+        self, line: dict[str, Any], shown: dict[str, str], warnings: Mapping[str, str], gap: EngineGap | None
+    ) -> None:
         """Check a finished iteration for alarms, and print its row.
 
         Args:
             line: Its metrics. They are logged after the evaluation that may follow.
             shown: The cells of the row, by label. The first two stay beside the progress bar.
             warnings: The messages of the algorithm's own alarms, by name. They never stop the run.
+            gap: The result of its `EngineCheck`.
         """
         state = self.state
+        if gap is not None:
+            line |= gap.metrics
+            warnings = {**warnings, **gap.alarms}
         line |= self.models.rewards.take_metrics()
         line = {name: value for name, value in line.items() if not math.isnan(value)}  # such as a mean of no scores
         state.line = line

@@ -99,6 +99,17 @@ class ForwardPasses:
         call = partial(call, sequence_group=self.run.ranks.sequence)  # a frozen model has no engine to say so
         return self.measure(lambda batch: predict_tokens(call, batch, temperature).logprobs, samples, rows)
 
+    @torch.no_grad()
+    def logprobs_and_entropy(self, samples: Sequence[Sample]) -> tuple[Tensor, Tensor]:
+        """The policy's log-probability and entropy at each token, at the sampling temperature; (R, T) each."""
+        ranks = self.run.ranks
+        batches = list(response_batches(samples, range(len(samples)), self.models.pad_id, self.batching, ranks))
+        temperature = self.config.generation.temperature
+        results = [predict_tokens(self.models.policy.forward, batch, temperature) for batch in batches]
+        logprobs = gather_tokens(zip(batches, (result.logprobs for result in results), strict=True), samples, ranks)
+        entropy = gather_tokens(zip(batches, (result.entropy for result in results), strict=True), samples, ranks)
+        return logprobs, entropy
+
     def measure(
         self, measure: Callable[[ResponseBatch], Tensor], samples: Sequence[Sample], rows: Iterable[int] | None = None
     ) -> Tensor:

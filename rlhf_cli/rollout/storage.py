@@ -20,9 +20,9 @@ from rlhf_cli.rollout.sample import AgentRecord, Episode, Sample, ToolUse
 Row = dict[str, Any]
 
 
-def response_line(number: int, sample: Sample) -> str:
-    """Sample `number` as a line for a file that `open_to_append` opens."""
-    return json.dumps({"sample": number, **response_row(sample)}, ensure_ascii=False) + "\n"
+def response_line(number: int, sample: Sample, **columns: Any) -> str:
+    """Sample `number` and further columns as a line for a file that `open_to_append` opens."""
+    return json.dumps({"sample": number, **response_row(sample), **columns}, ensure_ascii=False) + "\n"
 
 
 def read_responses(folder: Path) -> dict[int, Row]:

@@ -74,7 +74,8 @@ def run_on_responses(ranks, stage, run_dir, overrides):
         samples = generate(*args, **kwargs)
         for key, ids in zip(samples, cycle(map(np.array, RESPONSES))):
             episode = Episode((), (Message("assistant", ""),)) if RESULT in ids else None
-            samples[key] = replace(samples[key], response_ids=ids, loss_mask=ids != RESULT, episode=episode)
+            sample = replace(samples[key], logprobs=None, versions=None)
+            samples[key] = replace(sample, response_ids=ids, loss_mask=ids != RESULT, episode=episode)
         return samples
 
     terminal = io.StringIO()

@@ -14,6 +14,7 @@ from torch import Tensor
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.rl.engine_check import EngineCheck
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work, text_metrics
@@ -112,6 +113,7 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
     parts = [rows[start : start + settings.step_size] for start in rows[:: settings.step_size]]
     mini_batches = loop.distiller.read(samples, parts)
     loop.note_initial_policy(samples)
+    gap = EngineCheck(loop.passes, samples, state.iteration).result()
     loop.clock.lap("score")
     loop.run.phase("updating")
     steps = []
@@ -135,7 +137,7 @@ def iterate(config: DistillConfig, loop: DistillLoop) -> None:
         "length": f"{line['text/length']:.0f}",
         "tokens/s": f"{line['perf/tokens_per_s']:,.0f}",
     }
-    loop.report(line, shown, check_endings(config, state, samples) if loop.text is None else {})
+    loop.report(line, shown, check_endings(config, state, samples) if loop.text is None else {}, gap)
     if loop.text is None:
         loop.store_responses(samples, None, {"group": range(len(samples))})
 
@@ -166,7 +168,7 @@ def next_samples(config: DistillConfig, loop: DistillLoop) -> list[Sample]:
         return [sample_of(loop.text.train, prompt.row_number) for prompt in prompts]
     limits = response_limits(config.generation, size, (config.train.seed, state.iteration))
     requests = {i: request_for(prompt, state.cursor + i, int(limits[i])) for i, prompt in enumerate(prompts)}
-    return list(loop.generator.generate(prompts, requests, config.generation).values())
+    return list(loop.generator.generate(prompts, requests, config.generation, version=state.iteration).values())
 
 
 def _per_token(name: str, sums: Tensor, samples: Sequence[Sample]) -> dict[str, float]:

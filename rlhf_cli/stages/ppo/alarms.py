@@ -1,4 +1,4 @@
-"""Alarms about PPO's own estimates: the KL, the critic and the generation engine."""
+"""Alarms about PPO's own estimates: the KL and the critic."""
 
 from __future__ import annotations
 
@@ -12,16 +12,14 @@ MISLEADING = -0.1  # not 0: a critic that has learned nothing yet is a little be
 CRITIC_ITERATIONS = 10  # for which it may mislead, as the critics of healthy runs do at first
 # In nats per response. The test is repeated in every iteration, so a KL near zero would fail it by chance.
 NEGATIVE_KL = -0.1
-LARGEST_GAP = 0.5  # nats a token; rounding in bf16 makes 0.05 to 0.1
 
 
-def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]], gap: float) -> dict[str, str]:
-    """Return a message by alarm name for a negative KL, a misleading critic, or an engine with other weights.
+def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]]) -> dict[str, str]:
+    """Return a message by alarm name for a negative KL or a misleading critic.
 
     Args:
         kl: The logged estimate. Responses are its independent samples, since their tokens are not.
         watched: The watched metrics of the first iteration and of the latest ones.
-        gap: The mean difference between the engine's and the trainer's log-probabilities.
     """
     alarms = {}
     deficit = kl._replace(mean=-kl.mean)
@@ -38,10 +36,5 @@ def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]], gap: float
             "the critic predicts returns worse than their mean does (val/explained_variance"
             f" {explained[-1]:.2f}), which misleads the policy: lower ppo.critic_lr, raise ppo.rollout_batch_size, or"
             " train without a critic (ppo.advantage=rloo)"
-        )
-    if gap > LARGEST_GAP:
-        alarms["engine"] = (
-            f"vLLM's log-probabilities differ from the policy's by {gap:.2f} nats per token: it has stale weights or"
-            " implements the model differently; set generation.engine=own"
         )
     return alarms

@@ -25,6 +25,7 @@ from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.reward.shaping import Tier
+from rlhf_cli.rl.engine_check import EngineCheck
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.tax_text import warn_of_trained_rows
@@ -37,7 +38,7 @@ from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
 from rlhf_cli.stages.ppo.critic import calibrate_critic
 from rlhf_cli.stages.ppo.flight import IN_FLIGHT, Flight
 from rlhf_cli.stages.ppo.losses import PolicyLoss
-from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, planned_work
+from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, planned_work, reuses_logprobs
 from rlhf_cli.stages.ppo.metrics import objective_metrics, report_iteration
 from rlhf_cli.stages.ppo.plan import describe_own_functions
 from rlhf_cli.stages.ppo.ptx import load_ptx
@@ -166,11 +167,15 @@ def train_on_rollout(
 
     # Update
     measure_for_update(loop.passes, batch, updater, state.iteration)
+    has_own_logprobs = not reuses_logprobs(loop.models)
+    check = EngineCheck(loop.passes, samples, state.iteration, gets_logprobs=has_own_logprobs)
     work = planned_work(batch, updater, state.iteration, loop.passes)
     loop.clock.lap("score")
     loop.run.phase("updating")
     update_metrics, num_steps = updater.update(batch, state.iteration)
     loop.clock.lap("train")
+    measured = batch.measured_mask.any(1).nonzero()[:, 0].tolist()  # the first step has added its responses
+    gap = check.result(batch.logprobs[measured], measured) if has_own_logprobs else check.result()
 
     # The state of the next iteration
     metrics = objective_metrics(batch, scores, state.kl_coef, rewards) | critic_metrics | update_metrics
@@ -178,7 +183,7 @@ def train_on_rollout(
     state.moments = scores.measured._asdict()
     state.kl_coef = next_kl_coef(state.kl_coef, metrics["objective/kl"], len(samples), ppo)
     counters = loop.finish_iteration(samples, num_steps, work)
-    report_iteration(config, loop, batch, scores, counters | metrics | rollout.metrics)
+    report_iteration(config, loop, batch, scores, counters | metrics | rollout.metrics, gap)
 
 
 def describe_resumed_rate(config: PpoConfig, state: PpoState, run: Run[PpoConfig]) -> str:

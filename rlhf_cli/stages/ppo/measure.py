@@ -63,7 +63,7 @@ def measure_rollout(
     critic = passes.models.critic
     if critic is not None:
         batch.values = passes.measure(partial(token_values, critic.forward), samples)
-    if samples[0].logprobs is not None and not reuses_logprobs(passes.models):
+    if samples[0].logprobs is not None and (passes.models.engine_name == "vllm" or version is not None):
         batch.engine_logprobs = _per_token([sample.logprobs for sample in samples], keep_mask)
     if version is not None:
         batch.lags = version - _per_token([sample.versions for sample in samples], keep_mask)

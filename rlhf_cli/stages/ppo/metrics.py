@@ -9,10 +9,11 @@ from torch import Tensor
 
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.ops.kl import kl_estimate
-from rlhf_cli.ops.masks import masked_mean, masked_sum
+from rlhf_cli.ops.masks import masked_sum
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
+from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.metrics import reward_metrics, text_metrics
@@ -26,18 +27,20 @@ from rlhf_cli.stages.ppo.lag_advice import suggest_lag
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stats.means import Mean, mean_of
 
-ENGINE_GAP = "rollout/logprob_gap"
-
 
 def report_iteration(
-    config: PpoConfig, loop: IterationLoop[PpoState], batch: RolloutBatch, scores: Scores, line: dict[str, Any]
+    config: PpoConfig,
+    loop: IterationLoop[PpoState],
+    batch: RolloutBatch,
+    scores: Scores,
+    line: dict[str, Any],
+    gap: EngineGap | None,
 ) -> None:
     """Complete a finished iteration's line of metrics, check it for alarms, and store and show its responses."""
     models = loop.models
     samples = batch.samples
     line |= text_metrics(samples, models.bundle.tokenizer, models.vocab_size)
     line |= lag_metrics(batch, config.ppo.weight_cap)
-    line |= engine_gap(batch) if models.engine_name == "vllm" else {}
     critic = {EXPLAINED: line[EXPLAINED]} if EXPLAINED in line else {}
     kl = Mean(line["objective/kl"], line.get("objective/kl_stderr"), int(line["objective/kl_samples"]))
     loop.monitor.watch(watched_metrics(kl, line, samples, scores) | critic, samples)
@@ -46,8 +49,8 @@ def report_iteration(
         symptoms.pop("equal_rewards", None)  # it does not only compare within groups
     alarms = due_alarms(symptoms, loop.state, config.ppo.num_iterations) | find_bonus_alarm(scores)
     watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
-    alarms |= find_ppo_alarms(kl, watched, line.get(ENGINE_GAP, 0.0))
-    loop.report(line, progress_line(line, bool(config.reward.sources)), alarms)
+    alarms |= find_ppo_alarms(kl, watched)
+    loop.report(line, progress_line(line, bool(config.reward.sources)), alarms, gap)
     if loop.run.ranks.is_main:
         suggest_lag(config, plain_model(models.policy.module).config, line, loop.run.ranks.device.type == "cuda")
     loop.store_responses(samples, scores, response_columns(batch))
@@ -87,16 +90,6 @@ def objective_metrics(batch: RolloutBatch, scores: Scores, kl_coef: float, rewar
         "objective/reward": scores.total.nanmean().item(),
     }
     return metrics | reward_metrics(scores)
-
-
-def engine_gap(batch: RolloutBatch) -> dict[str, float]:
-    """How far the engine's log-probabilities are from those of the same weights in the trainer, in nats per token."""
-    known = batch.measured_mask
-    if batch.lags is not None:
-        known = known & (batch.lags == 0)
-    if batch.engine_logprobs is None or not known.any():
-        return {}
-    return {ENGINE_GAP: masked_mean((batch.logprobs - batch.engine_logprobs).abs(), known).item()}
 
 
 def engine_metrics(counts: Counts, engine: EngineName) -> dict[str, float]:

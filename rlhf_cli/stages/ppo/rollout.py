@@ -23,7 +23,6 @@ from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
-from rlhf_cli.stages.ppo.measure import reuses_logprobs
 from rlhf_cli.stages.ppo.metrics import engine_metrics
 from rlhf_cli.stages.ppo.state import PpoState
 
@@ -182,8 +181,7 @@ def _generate(
     prompts = [loop.generator.take(each.number // config.iterations.group_size, 1)[0] for each in ids]
     limits = response_limits(config.generation, len(ids), (config.train.seed, iteration, attempt))
     requests = {i: request_for(prompts[i], sample_number(iteration, attempt, i), int(limits[i])) for i in missing}
-    version = iteration if reuses_logprobs(loop.models) else None
-    return loop.generator.generate(prompts, requests, config.generation, on_sample, on_poll, version, held_out)
+    return loop.generator.generate(prompts, requests, config.generation, on_sample, on_poll, iteration, held_out)
 
 
 def replace_equal_groups(

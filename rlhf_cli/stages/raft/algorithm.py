@@ -11,6 +11,7 @@ same directory.
     samples/iteration_03/    generated.jsonl   all responses with rewards and ranks; replaces the above
                              selected.jsonl    those that are trained on
                              reward_stats.json the reward sources' statistics, for the iteration's metrics
+                             engine_gap.json   the comparison of the engine with the policy, likewise
                              .held_out         the held-out responses that were generated alongside, as JSON lines
 """
 

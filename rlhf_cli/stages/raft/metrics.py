@@ -50,7 +50,7 @@ def report_iteration(
             f"iteration {loop.state.iteration} has no response to train on, because all are discarded, unscored or"
             " below raft.min_reward. Read why_not in samples/, then use easier prompts or a lower raft.top_fraction"
         )
-    loop.report(line, shown, alarms)
+    loop.report(line, shown, alarms, selection.gap)
     loop.store_responses(samples, scores, response_columns(selection), has_own_files=True)
 
 

@@ -20,6 +20,7 @@ from rlhf_cli.notices import notify
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards
+from rlhf_cli.rl.engine_check import EngineCheck, EngineGap
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.passes import num_kl_samples
@@ -32,7 +33,7 @@ from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
 from rlhf_cli.schema import RaftConfig
 from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of, to_rows
 from rlhf_cli.stages.raft.state import RaftState
-from rlhf_cli.stages.raft.store import ResponseStore
+from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs
 from rlhf_cli.store.manifest import read_manifest
 
 PART = 256  # responses that are scored and stored between two checks for a stop request
@@ -62,7 +63,7 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             run.say(f"iteration {number}: reusing the {len(rows)} responses in {store.finished}")
             loop.models.rewards.restore_stats(store.reward_stats())
             stored = {i: storage.sample_of(prompts[i], row) for i, row in enumerate(rows)}
-            return selection_of(config, rows, in_groups(stored), moments)
+            return selection_of(config, rows, in_groups(stored), moments)._replace(gap=store.engine_gap())
         notify("started_over", f"iteration {number}: its prompts are now parsed differently, so it starts again")
         state.tuning = None
         barrier()  # all ranks have read the responses
@@ -86,9 +87,10 @@ def produce_rollout(loop: IterationLoop[RaftState], config: RaftConfig) -> Selec
             by_source = _score(loop, store, samples, parts, early)
         else:
             by_source = _score_by_policy(loop, samples)
-    selection = select(config, samples, by_source, *_measure_kl(loop, config, samples), moments)
+    kl, ref_logprobs, gap = _measure(loop, config, samples)
+    selection = select(config, samples, by_source, kl, ref_logprobs, moments)._replace(gap=gap)
     if run.ranks.is_main:
-        store.finish(to_rows(selection, config, loop.models.format), loop.models.rewards.export_stats())
+        store.finish(to_rows(selection, config, loop.models.format), loop.models.rewards.export_stats(), gap)
     barrier()
     loop.clock.lap("score")
     return selection
@@ -136,9 +138,11 @@ def _generate(
     run = loop.run
     sampling = loop.config.generation
     iteration = loop.state.iteration
+    engine = loop.models.engine_name
     prompts = store.prompts
     rows = broadcast_object(store.written() if run.ranks.is_main else {})
     known = {i: storage.sample_of(prompt, rows[i]) for i, prompt in enumerate(prompts) if i in rows}
+    known = {i: with_logprobs(sample, rows[i], engine, iteration) for i, sample in known.items()}
     if known:
         loop.clock.resumed = True
         run.say(f"reusing {len(known)} of {len(prompts)} responses from the interrupted run")
@@ -154,7 +158,8 @@ def _generate(
 
         def keep(number: int, sample: Sample) -> None:
             if not start_failure(sample):  # a resumed run tries such an episode again
-                file.write(storage.response_line(number, sample))
+                columns = {} if number in held_out else logprob_columns(sample, engine)
+                file.write(storage.response_line(number, sample, **columns))
             if early is not None:
                 early.add(number, sample)
 
@@ -162,7 +167,7 @@ def _generate(
             if early is not None:
                 early.poll()
 
-        return known | loop.generator.generate(prompts, missing, sampling, keep, poll, held_out=held_out)
+        return known | loop.generator.generate(prompts, missing, sampling, keep, poll, iteration, held_out)
 
 
 def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_size: int) -> dict[range, Row | None]:
@@ -215,8 +220,13 @@ def _score_by_policy(loop: IterationLoop[RaftState], samples: Sequence[Sample]) 
     return {OWN: logprobs.double().sum(1) / torch.tensor([sample.num_sampled for sample in samples])}
 
 
-def _measure_kl(loop: IterationLoop[RaftState], config: RaftConfig, samples: Sequence[Sample]) -> tuple[Tensor, Tensor]:
-    """(kl, ref_logprobs), each (N,): of all responses if they are ranked by it, else of a sample across prompts."""
+def _measure(
+    loop: IterationLoop[RaftState], config: RaftConfig, samples: Sequence[Sample]
+) -> tuple[Tensor, Tensor, EngineGap | None]:
+    """Return the KL and the reference's log-probability of the responses, (N,) each, and the engine's gap.
+
+    All responses are measured if they are ranked by the KL, and otherwise a sample across prompts.
+    """
     measured = list(range(len(samples)))
     if not config.raft.kl_coef:
         across_prompts = sorted(measured, key=lambda i: i % config.raft.samples_per_prompt)
@@ -226,4 +236,5 @@ def _measure_kl(loop: IterationLoop[RaftState], config: RaftConfig, samples: Seq
     kl, ref_logprobs = torch.full((2, len(samples)), torch.nan, dtype=torch.float64)
     kl[measured] = logprobs - reference
     ref_logprobs[measured] = reference
-    return kl, ref_logprobs
+    check = EngineCheck(loop.passes, samples, loop.state.iteration, gets_logprobs=True)
+    return kl, ref_logprobs, check.result(both[0], measured)

@@ -16,6 +16,7 @@ from torch import Tensor
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import NO_MOMENTS, Response, RunningMoments, Scores, Tier, discarding_rules, shape
 from rlhf_cli.reward.source import ResponseFormat, stored_response
+from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import Row
@@ -37,6 +38,7 @@ class Selection(NamedTuple):
         is_eligible: True for the ranked responses that reach raft.min_reward, (N,).
         chosen: The indices of the responses that are trained on, ascending; (S,).
         weights: Their weights, (S,); None for equal ones.
+        gap: How far the engine that generated them was from the policy.
     """
 
     samples: list[Sample]
@@ -47,6 +49,7 @@ class Selection(NamedTuple):
     is_eligible: Tensor
     chosen: Tensor
     weights: Tensor | None
+    gap: EngineGap | None = None
 
 
 def select(

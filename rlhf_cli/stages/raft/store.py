@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import shutil
 from collections.abc import Sequence
+from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from rlhf_cli.compat.raft_prompts import has_prompt_texts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.files import directory_aside, write_json, write_rows
+from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
+from rlhf_cli.rollout.engine import EngineName
+from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import Row
 
 REWARD_STATS = "reward_stats.json"
+ENGINE_GAP = "engine_gap.json"
 HELD_OUT = ".held_out"  # without a suffix, so that no pattern for training data matches it
 
 
@@ -27,6 +35,21 @@ def discard_iterations_after(run_dir: Path, iteration: int) -> None:
         number = folder.name.rpartition("_")[2]
         if folder.is_dir() and number.isdecimal() and int(number) > iteration:
             shutil.rmtree(folder)
+
+
+def logprob_columns(sample: Sample, engine: EngineName) -> Row:
+    """The engine's log-probabilities for a response's line. As decimals, they would triple its size."""
+    if sample.logprobs is None:
+        return {}
+    return {"engine": engine, "logprobs": base64.b64encode(sample.logprobs.astype("<f4").tobytes()).decode()}
+
+
+def with_logprobs(sample: Sample, row: Row, engine: EngineName, version: int) -> Sample:
+    """Add the `logprob_columns` of a row, unless they are another engine's. Releases before 0.8.0 stored none."""
+    if row.get("engine") != engine:
+        return sample
+    logprobs = np.frombuffer(base64.b64decode(row["logprobs"]), "<f4")
+    return replace(sample, logprobs=logprobs, versions=np.full(len(logprobs), version, np.int32))
 
 
 class ResponseStore:
@@ -77,7 +100,7 @@ class ResponseStore:
         """first -> what add_scores kept."""
         return {part["first"]: part for part in storage.complete_rows(self.partial / "scored.jsonl")}
 
-    def finish(self, rows: Sequence[Row], reward_stats: Row | None = None) -> None:
+    def finish(self, rows: Sequence[Row], reward_stats: Row | None = None, gap: EngineGap | None = None) -> None:
         """Replace the parts by the final files. Rank 0 only."""
         rows = with_kept_images(rows, self.run_dir)
         written = storage.read_responses(self.partial)
@@ -88,6 +111,8 @@ class ResponseStore:
             write_rows(aside / "generated.jsonl", rows)
             write_rows(aside / "selected.jsonl", [row for row in rows if row["kept"]])
             write_json(aside / REWARD_STATS, reward_stats or {})
+            if gap is not None:
+                write_json(aside / ENGINE_GAP, gap._asdict())
             write_json(aside / "request.json", self.request | {"prompts": self._prompts_digest()})
         shutil.rmtree(self.partial)
 
@@ -107,7 +132,15 @@ class ResponseStore:
 
     def reward_stats(self) -> Row:
         """The statistics given to `finish`; releases before 0.4.0 stored none. Raises CheckpointError."""
-        path = self.finished / REWARD_STATS
+        return self._read_optional(REWARD_STATS)
+
+    def engine_gap(self) -> EngineGap | None:
+        """The gap given to `finish`; releases before 0.8.0 stored none. Raises CheckpointError."""
+        stored = self._read_optional(ENGINE_GAP)
+        return EngineGap(**stored) if stored else None
+
+    def _read_optional(self, name: str) -> Row:
+        path = self.finished / name
         try:
             return json.loads(path.read_bytes()) if path.is_file() else {}
         except ValueError as error:

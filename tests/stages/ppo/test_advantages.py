@@ -268,28 +268,27 @@ def test_what_ppo_alone_looks_at() -> None:
         keep = torch.ones_like(logprobs) > 0
         return RolloutBatch([], keep, logprobs, torch.zeros_like(logprobs), None, logprobs[:, 0], torch.zeros(0))
 
-    def alarms_of(batch: RolloutBatch, watched: list[dict[str, float]], gap: float) -> dict[str, str]:
+    def alarms_of(batch: RolloutBatch, watched: list[dict[str, float]]) -> dict[str, str]:
         scores = shape(ScorePlan([]), {}, [Response("")] * len(batch.scores))
         line = objective_metrics(batch, scores, 0.0, batch.logprobs)
         kl = Mean(line["objective/kl"], line["objective/kl_stderr"], int(line["objective/kl_samples"]))
-        return find_ppo_alarms(kl, watched, gap)
+        return find_ppo_alarms(kl, watched)
 
     same = batch_of(torch.zeros(8, 1))
-    found = lambda *values: alarms_of(same, [{EXPLAINED: value} for value in values], gap=0.1)
+    found = lambda *values: alarms_of(same, [{EXPLAINED: value} for value in values])
     assert not found(-5.0), "the first responses are those that set its scale"
     assert not found(-5.0, -0.2, -600.0, 0.1)
     assert "lower ppo.critic_lr" in found(0.0, -0.2, -0.3)["critic"]
-    assert not alarms_of(same, [{"KL": 1.0}, {"KL": 1.0}], 0.0), "without a critic"
-    assert list(alarms_of(same, [], gap=0.6)) == ["engine"]
+    assert not alarms_of(same, [{"KL": 1.0}, {"KL": 1.0}]), "without a critic"
     # KL is never negative. Sums of −1 and −3, four times each: mean −2, variance 8 · 1² / 7, SE = √(8/7) / √8
     same.logprobs -= torch.tensor([[1.0], [3.0]] * 4)
-    assert "-2.000 ± 0.378 nats per response" in alarms_of(same, [], 0.0)["negative_kl"]
-    assert not alarms_of(batch_of(same.logprobs[:4]), [], 0.0), "four responses are too few"
-    assert not alarms_of(batch_of(same.logprobs / 250), [], 0.0), "−0.008 is significant, but too small to matter"
+    assert "-2.000 ± 0.378 nats per response" in alarms_of(same, [])["negative_kl"]
+    assert not alarms_of(batch_of(same.logprobs[:4]), []), "four responses are too few"
+    assert not alarms_of(batch_of(same.logprobs / 250), []), "−0.008 is significant, but too small to matter"
     sampled = batch_of(torch.cat([same.logprobs, torch.full((8, 1), 99.0)]))
     sampled.has_reference = torch.arange(16) < 8
-    assert "negative_kl" in alarms_of(sampled, [], 0.0), "5.3 standard errors; Student's t asks for 4.5"
+    assert "negative_kl" in alarms_of(sampled, []), "5.3 standard errors; Student's t asks for 4.5"
     sampled.logprobs += 0.6
-    assert not alarms_of(sampled, [], 0.0), "3.7 standard errors"
+    assert not alarms_of(sampled, []), "3.7 standard errors"
     same.logprobs += 0.9
-    assert not alarms_of(same, [], 0.0), "−1.1 + 3 · 0.378 is above 0: it may be chance"
+    assert not alarms_of(same, []), "−1.1 + 3 · 0.378 is above 0: it may be chance"

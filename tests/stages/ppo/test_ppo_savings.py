@@ -21,7 +21,7 @@ from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.measure import measure_for_update, measure_rollout, reuses_logprobs
-from rlhf_cli.stages.ppo.metrics import engine_gap, objective_metrics
+from rlhf_cli.stages.ppo.metrics import objective_metrics
 from rlhf_cli.stages.ppo.rollout import num_replacements
 from rlhf_cli.stages.ppo.update import Updater, mini_batches
 from tests.support.dist_cases import first_moments
@@ -127,7 +127,7 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
     measure_for_update(forward, batch, updater, iteration)
     metrics, _ = updater.update(batch, iteration)
     scored = SimpleNamespace(total=torch.zeros(16), plain_reward=torch.zeros(16), by_source={}, hits={})
-    metrics |= objective_metrics(batch, scored, 0.0, torch.zeros_like(batch.logprobs)) | engine_gap(batch)
+    metrics |= objective_metrics(batch, scored, 0.0, torch.zeros_like(batch.logprobs))
     moments = {name: moment.numpy().ravel().copy() for name, moment in first_moments(models.policy).items()}
     models.policy.destroy()
     return moments, metrics, passes
