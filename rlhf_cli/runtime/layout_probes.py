@@ -22,6 +22,7 @@ from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.vision.inputs import has_bidirectional_images, vision_of
+from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # A prefix's length and the lengths of its suffixes. Attention treats short and long prefixes differently.
@@ -62,7 +63,11 @@ def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | 
     row = probe.flat_row()
     layout = PrefixLayout(SHARED_GROUPS, device)
     hidden = probe.hidden_states(row.input_ids, row.position_ids, layout.model_inputs(device))
-    return probe.verdict(layout, hidden[row.is_probed], "with a shared prompt")
+    reason = probe.verdict(layout, hidden[row.is_probed], "with a shared prompt")
+    if probe.differs:
+        name = type(architecture.plain_model(model)).__name__
+        notify("slow_path", f"{name} {reason}, so it reads padded rows")
+    return reason
 
 
 def documents_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
@@ -134,6 +139,7 @@ class _Probe:
         self.call = call
         self.device = device
         self.groups = groups
+        self.differs = False  # `verdict` compared the hidden states, and rejected them
         enable_layouts(model)
 
     def flat_row(self) -> Row:
@@ -159,7 +165,8 @@ class _Probe:
         tolerance = TOLERANCE if found.dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE
         error = (found.float() - expected.float()).abs().mean().item()
         effect = (contrast.float() - expected.float()).abs().mean().item()
-        return None if error < tolerance * effect else f"computes other hidden states {how}"
+        self.differs = not error < tolerance * effect
+        return f"computes other hidden states {how}" if self.differs else None
 
     def hidden_states(self, input_ids: Tensor, position_ids: Tensor, more: dict[str, Any]) -> Tensor:
         return decoder_output(self.model, self.call, more | {"input_ids": input_ids, "position_ids": position_ids})

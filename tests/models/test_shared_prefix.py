@@ -125,7 +125,7 @@ def test_remote_code_gets_no_arguments_that_it_may_not_know():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_the_probe_finds_what_a_config_does_not_tell(dtype):
+def test_the_probe_finds_what_a_config_does_not_tell(dtype, notice_handler):
     def mix_neighbors(module, inputs, output):
         return output + torch.nn.functional.pad(output, (0, 0, 1, -1))
 
@@ -134,8 +134,10 @@ def test_the_probe_finds_what_a_config_does_not_tell(dtype):
 
     model = policy_of("llama", dtype=dtype)
     assert obstacle(model) is None
+    assert notice_handler.notices == []
     with model.model.layers[0].mlp.register_forward_hook(mix_neighbors):
         assert "other hidden states" in obstacle(model)
+    assert [notice.name for notice in notice_handler.notices] == ["slow_path"], "which fails rlhf check-gpu"
     with model.model.rotary_emb.register_forward_pre_hook(ignore_positions, with_kwargs=True):
         assert "other hidden states" in obstacle(model)
 

@@ -300,21 +300,30 @@ class GraphDecoder(InPlaceDecoder):
         self._tokens[: len(tokens)] = tokens
         self._end.fill_(window.end)
         if self.device.type == "cuda":
+            uses_graph = (rows, columns, window.num_columns) in self._graphs
             try:
                 logits = self._replay(rows, columns)
             except RuntimeError as error:
-                self._out_of_memory = is_memory_error(error)
-                if not self._out_of_memory:
-                    self.without_graphs.add(type(self.model))
-                self._graphs.clear()  # gives their memory back, the lack of which may be the error
-                why = str(error).strip().split("\n")[0]
-                name = type(self.model).__name__
-                notify("slow_setup", f"{name} generates without CUDA graphs, which is slower: {why}", subject=name)
+                self._drop_graphs(error, uses_graph)
                 return super().step(tokens)
         else:
             logits = self._compute(rows, columns)
         window.end += 1
         return logits[: len(tokens)]
+
+    def _drop_graphs(self, error: RuntimeError, is_from_graph: bool) -> None:
+        """Continue without graphs. A full GPU, or a model that waits for the device, is no fault of theirs."""
+        self._out_of_memory = is_memory_error(error)
+        if not self._out_of_memory:
+            self.without_graphs.add(type(self.model))
+        self._graphs.clear()  # gives their memory back, the lack of which may be the error
+        why = str(error).strip().split("\n")[0]
+        name = type(self.model).__name__
+        text = f"{name} generates without CUDA graphs, which is slower: {why}"
+        if is_from_graph and not self._out_of_memory:
+            notify("slow_path", text, subject=name)
+        else:
+            notify("slow_setup", text, subject=name)
 
     def _has_varlen_kernel(self) -> bool:
         layer = self.cache.layers[0]
