@@ -19,6 +19,8 @@ VLLM = "generation.engine=vllm"
 ZERO3 = "deepspeed=zero3"
 CHECKPOINTING = "model.gradient_checkpointing=true"
 DENSE_MASK = "model.varlen_attention=false"
+# The cases of --quick, with their baselines: the chain, and packed rows under ZeRO-3.
+QUICK = ("chain_ppo", "chain_raft", "packed")
 
 
 class Case(NamedTuple):
@@ -30,6 +32,7 @@ class Case(NamedTuple):
         is_timed: Report its speed and memory beside the predictions.
         is_stopped: Stop it after its first steps, and resume it.
         is_large: It trains the timed model, so its weights are deleted at once.
+        needs_fast_paths: It fails unless it takes a fast path, so fast_paths=false omits it.
     """
 
     name: str
@@ -40,19 +43,20 @@ class Case(NamedTuple):
     is_timed: bool = False
     is_stopped: bool = False
     is_large: bool = False
+    needs_fast_paths: bool = False
 
     def with_overrides(self, overrides: list[str]) -> Case:
         """Add the user's overrides, which are options of the training stages."""
         return self if self.stage == "merge-lora" else self._replace(overrides=self.overrides + overrides)
 
 
-def all_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> list[Case]:
+def all_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool, has_nf4: bool = False) -> list[Case]:
     """The cases that this node can run, on the files that `write_inputs` puts into `folder`."""
     return [
         *_chain_cases(folder, size, num_ranks),
         *_timed_cases(folder, size, num_ranks, has_vllm),
         *_gain_cases(folder, size, num_ranks),
-        *_supervised_cases(folder, num_ranks),
+        *_supervised_cases(folder, num_ranks, has_nf4),
         *_image_cases(folder, num_ranks),
         *_rl_cases(folder, num_ranks, has_vllm),
     ]
@@ -71,7 +75,7 @@ def select(cases: list[Case], names: Sequence[str]) -> list[Case]:
 
 
 def _chain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
-    """The README's five stages on the timed model, without any memory option."""
+    """The README's five stages on the timed model, with the engine of `size=gpus8` and without any memory option."""
     policy = folder / "chain_sft"
     adapter = folder / chain_checks.REWARD_RUN
     merged = folder / chain_checks.MERGE_RUN
@@ -87,13 +91,16 @@ def _chain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
         ]
 
     batch = f"train.global_batch_size={4 * num_ranks}"
-    sft = [*training(folder / "models/timed", "demonstrations"), batch, "train.max_steps=6", "generation.num_prompts=0"]
+    sft = [*training(folder / "models/timed", "demonstrations"), batch, "train.max_steps=6"]
+    # Its samples exercise the built-in engine and its CUDA graphs, also if the later stages use vLLM.
+    sft += ["generation.num_prompts=4", f"generation.max_new_tokens={SHORT_RESPONSE}"]
     # The best step could be step 0, whose adapter would leave nothing to merge.
     rm = [*training(policy, "pairs"), batch, "train.max_steps=3", "lora=r16", "rm.result=last"]
     rl = [
         *training(policy, "prompts"),
         f"reward.sources=[{{path: {quoted(merged)}}}]",
         f"generation.max_new_tokens={size.response_length // 8}",
+        "generation.engine=auto",
         "train.save_every=0",
     ]
     ppo = [*rl, "ppo.num_iterations=2", f"ppo.rollout_batch_size={size.responses // 2 * num_ranks}"]
@@ -172,7 +179,7 @@ def _gain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
     return [case._replace(is_large=True) for case in cases]
 
 
-def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
+def _supervised_cases(folder: Path, num_ranks: int, has_nf4: bool) -> list[Case]:
     batch = [f"train.global_batch_size={4 * num_ranks}", "train.micro_batch_size=2"]
     # Enough steps that the stop arrives before the end.
     dense = [*_supervised(folder, "small", "uneven_text", 63), *batch, ZERO3, "data.packing=true", "train.max_steps=30"]
@@ -187,10 +194,15 @@ def _supervised_cases(folder: Path, num_ranks: int) -> list[Case]:
     same_windows = (checks.same_as("windows", "loss", "grad_norm"),)
     rebuilt = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.gain_of("experts_zero2"))
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
+    if has_nf4:
+        qlora = [*dpo, "deepspeed=zero2", "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
+        cases.append(Case("qlora", "dpo", qlora, (has_gradients, checks.dpo_learns)))
     return [
         *cases,
         Case("windows", "sft", windows),
         Case("windows_dense_mask", "sft", [*windows, DENSE_MASK], same_windows, "windows"),
+        Case("zero2_offload", "sft", [*windows, "deepspeed=zero2_offload"], same_windows, "windows"),
+        Case("zero3_offload", "sft", [*windows, "deepspeed=zero3_offload"], same_windows, "windows"),
         Case("experts_zero2", "sft", moe),
         Case("experts_zero3", "sft", [*moe, ZERO3], same_experts, "experts_zero2"),
         Case("without_factored_experts", "sft", [*moe, "lora.factored_experts=false"], rebuilt, "experts_zero2"),
@@ -232,7 +244,7 @@ def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
     lag_checks = (has_gradients, checks.tokens_lag, checks.weights_are_mild)
     cases = [
         Case("unshared_prompts", "grpo", [*long, "train.share_prompts=never"]),
-        Case("shared_prompts", "grpo", long, same, "unshared_prompts"),
+        Case("shared_prompts", "grpo", long, same, "unshared_prompts", needs_fast_paths=True),
         Case("tools", "grpo", [*agent, *tools], (has_gradients, checks.tools_answer)),
         Case("lag", "grpo", [*agent, *lag], lag_checks),
         *_distill_cases(folder, num_ranks),

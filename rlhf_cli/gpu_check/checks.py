@@ -12,10 +12,14 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from rlhf_cli.files import read_rows
+from rlhf_cli.notices import stored_notices
+from rlhf_cli.rl import engine_check
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart
+# The codes of the notices that the report repeats, and whether a case passes with one.
+PASSES_WITH = {"slow_path": False, engine_check.ALARM: False, "slow_setup": True}
 
 
 class Tolerance(NamedTuple):
@@ -66,7 +70,7 @@ def has_gradients(run: FinishedRun) -> list[Finding]:
 
 def engine_agrees(run: FinishedRun) -> list[Finding]:
     """The engine samples from the policy's current weights."""
-    return [below("log-probability gap to the engine, nats", series(run.run_dir, "rollout/logprob_gap"), MAX_GAP)]
+    return [below("log-probability gap to the engine, nats", series(run.run_dir, engine_check.METRIC), MAX_GAP)]
 
 
 def weights_are_mild(run: FinishedRun) -> list[Finding]:
@@ -112,10 +116,10 @@ def gain_of(baseline: str) -> Check:
     return check
 
 
-def keeps_fast_paths(run: FinishedRun) -> list[Finding]:
-    """A finding for each fast path that failed its own check at the start."""
-    alarms = read_manifest(run.run_dir).get("alarms") or []
-    return [Finding(alarm["message"], passed=False) for alarm in alarms if alarm["name"] == "slow_path"]
+def own_comparisons(run_dir: Path) -> list[Finding]:
+    """A run's notices about its fast paths and its engine, also if it did not finish."""
+    notices = stored_notices(read_manifest(run_dir))
+    return [Finding(notice.message, PASSES_WITH[notice.name]) for notice in notices if notice.name in PASSES_WITH]
 
 
 def rounds_otherwise_than(baseline: str) -> Check:

@@ -21,9 +21,13 @@ from rlhf_cli.gpu_check.checks import Finding
 from rlhf_cli.gpu_check.sizes import GIB, Size
 from rlhf_cli.launch import job
 from rlhf_cli.plan.predict import Device, Prediction, predict_grpo, predict_sft
+from rlhf_cli.plan.rl.dry_run import NO_ROOM_FOR_VLLM
 from rlhf_cli.plan.supervised import planned_dtype
+from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import request_stop
+from rlhf_cli.schema import RlConfig
+from rlhf_cli.store.manifest import read_manifest
 
 
 class Result(NamedTuple):
@@ -48,15 +52,18 @@ def run_case(case: Case, folder: Path, size: Size, num_ranks: int, device: Devic
         if case.is_stopped:
             findings.append(_run_until_stopped(case.stage, words, run_dir))
             if not findings[0].passed:
-                return Result(findings)
+                return Result([*findings, *checks.own_comparisons(run_dir)])
         with watching_gpus() as used_bytes:
             exit_code = job.run(case.stage, words).exit_code
     except RlhfError as error:
-        return Result([*findings, Finding(str(error), passed=False)])
+        return Result([*findings, *checks.own_comparisons(run_dir), Finding(str(error), passed=False)])
+    findings += checks.own_comparisons(run_dir)
     if exit_code:
         return Result([*findings, _failure(exit_code)])
     finished = _finished(case, config, run_dir, device)
-    findings += [finding for check in (checks.keeps_fast_paths, *case.checks) for finding in check(finished)]
+    if isinstance(config, RlConfig) and config.generation.engine == "auto":
+        findings.append(_chosen_engine(config, run_dir, device))
+    findings += [finding for check in case.checks for finding in check(finished)]
     if predicted is None:
         return Result(findings)
     last = [row for row in read_metrics(run_dir) if "perf/train_s" in row][-1]
@@ -68,6 +75,14 @@ def _finished(case: Case, config: Any, run_dir: Path, device: Device) -> checks.
         return checks.FinishedRun(run_dir, Path(config.merge.adapter), checks.LOW_PRECISION)
     is_fp32 = planned_dtype(config.model, device.num_bytes is not None) == torch.float32
     return checks.FinishedRun(run_dir, Path(config.model.path), checks.FP32 if is_fp32 else checks.LOW_PRECISION)
+
+
+def _chosen_engine(config: RlConfig, run_dir: Path, device: Device) -> Finding:
+    engine, why = choose_engine(config, has_gpu=device.num_bytes is not None)
+    planned = read_manifest(run_dir).get("memory_plan") or {}
+    if engine == "vllm" and "generation.engine=own" in planned.get("arguments", "").split():
+        return Finding(f"generation.engine=auto: {NO_ROOM_FOR_VLLM}", passed=True)
+    return Finding(f"generation.engine=auto: {engine}, since {why}", passed=True)
 
 
 def _predict(case: Case, config: Any, size: Size, num_ranks: int, device: Device) -> Prediction:

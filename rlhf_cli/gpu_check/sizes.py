@@ -28,11 +28,13 @@ SIZES = {
     "1.7b": Size(1.7, _qwen3(2048, 28, 16, 6144, tie_word_embeddings=True)),
     "8b": Size(8.2, _qwen3(4096, 36, 32, 12288)),
 }
+QUICK_BILLIONS = 0.6  # the smallest model with a real vocabulary and grouped heads
 
 
-def largest_size(gpu_bytes: int | None, num_ranks: int) -> str:
-    """The largest model whose full-parameter GRPO with ZeRO-2 fits comfortably."""
+def largest_size(gpu_bytes: int | None, num_ranks: int, is_quick: bool = False) -> str:
+    """The largest model whose full-parameter GRPO with ZeRO-2 fits comfortably, and that suits --quick if given."""
     if gpu_bytes is None:
         return "tiny"
     needed = {name: size.billions * 1e9 * (4 + 20 / num_ranks) + 8 * GIB for name, size in SIZES.items()}
-    return max((name for name in SIZES if needed[name] < gpu_bytes), key=needed.__getitem__, default="tiny")
+    names = [name for name, size in SIZES.items() if not is_quick or size.billions <= QUICK_BILLIONS]
+    return max((name for name in names if needed[name] < gpu_bytes), key=needed.__getitem__, default="tiny")

@@ -16,13 +16,16 @@ from rlhf_cli import cli
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_rows, write_text
-from rlhf_cli.gpu_check import cases, chain_checks, checks, report, runs
+from rlhf_cli.gpu_check import cases, chain_checks, checks, command, inputs, report, runs
 from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
 from rlhf_cli.launch import job
-from rlhf_cli.plan.predict import Prediction
+from rlhf_cli.plan.predict import Device, Prediction
 from rlhf_cli.runtime.process import requested_stop
+from tests.support import ROOT
 from tests.support.tiny_models import small_config, tiny_tokenizer
 from tests.support.vllm_cases import REAL_VLLM
+
+CPU = Device("CPU", None, 1e12, 1e10)
 
 
 @pytest.mark.slow
@@ -52,6 +55,7 @@ def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, 
     assert list(verdicts)[:5] == chain
     assert verdicts == dict.fromkeys([*chain, *timed, "tools"], "ok") | {"packed": "FAILED", "resume": "skipped"}
     assert len(re.findall(r"^  training, tokens/s +[\d,.]+ +[\d,.]+ +[\d.]+$", results, re.M)) == len(timed)
+    assert results.count("generation.engine=auto: own, since there is no GPU") == 2
     assert ("vLLM was not checked" in results) != REAL_VLLM
     assert f"torch {torch.__version__.partition('+')[0]}" in results
     assert tail == "Bearer ***\n" * report.TAIL_LINES
@@ -59,7 +63,7 @@ def test_the_report_has_results_and_the_logs_of_failures(forked_rank, tmp_path, 
 
 
 def test_every_case_composes_and_follows_its_baseline(tmp_path):
-    found = cases.all_cases(tmp_path, SIZES["8b"], num_ranks=8, has_vllm=True)
+    found = cases.all_cases(tmp_path, SIZES["8b"], num_ranks=8, has_vllm=True, has_nf4=True)
     for number, case in enumerate(found):
         composed = compose_stage(case.stage, case.overrides)
         assert composed.problems + composed.unmet == [], case.name
@@ -159,13 +163,50 @@ def test_wrong_scores_fail_the_checks_of_the_chain(tmp_path):
             assert verdicts(chain_checks.merge_keeps_scores, run) == [passes]
 
 
-def test_the_gain_of_a_fast_path_and_its_fallback_are_reported(tmp_path):
+def test_the_gain_of_a_fast_path_is_reported(tmp_path):
     finished(tmp_path / "fast", **{"perf/tokens_per_s": [10.0, 300.0]})
     run = finished(tmp_path / "slow", **{"perf/tokens_per_s": [10.0, 200.0]})
     assert "1.50 times" in checks.gain_of("fast")(run)[0].text
-    alarms = [{"name": name, "message": name} for name in ("few_steps", "slow_path")]
-    with mock.patch.object(checks, "read_manifest", return_value={"alarms": alarms}):
-        assert checks.keeps_fast_paths(run) == [checks.Finding("slow_path", passed=False)]
+
+
+@pytest.mark.parametrize("exit_code", [0, 1])
+@pytest.mark.parametrize(("code", "passed"), [("slow_path", False), ("engine", False), ("slow_setup", True)])
+def test_a_comparison_that_a_run_fails_fails_its_case(code, passed, exit_code, tmp_path, monkeypatch):
+    alarms = [{"name": name, "message": f"about {name}"} for name in ("few_steps", code)]
+    monkeypatch.setattr(checks, "read_manifest", lambda run_dir: {"alarms": alarms})
+    monkeypatch.setattr(job, "checked", lambda composed: composed.config)
+    monkeypatch.setattr(job, "run", lambda stage, words: job.Outcome(exit_code, tmp_path))
+    case = cases.Case("any", "sft", ["model.path=any"], checks=())
+    result = runs.run_case(case, tmp_path, SIZES["tiny"], 1, CPU)
+    assert result.findings[0] == checks.Finding(f"about {code}", passed)
+    assert result.passed == (passed and not exit_code)
+
+
+def test_the_chain_has_the_engine_of_the_guide(tmp_path):
+    for case in cases.select(cases.all_cases(tmp_path, SIZES["8b"], 8, has_vllm=True), cases.QUICK):
+        if case.stage in ("ppo", "raft"):
+            guide = compose_stage(case.stage, [f"conf={ROOT / 'examples/chain/conf/chain.yaml'}", "size=gpus8"])
+            assert compose_stage(case.stage, case.overrides).config.generation.engine == guide.config.generation.engine
+
+
+@pytest.mark.parametrize(
+    ("words", "size", "names"),
+    [
+        (["--quick"], "0.6b", "chain_sft chain_rm chain_merge chain_ppo chain_raft packed"),
+        (["--quick", "size=8b", "cases=dpo"], "8b", "dpo"),
+        (["cases=shared_prompts"], "8b", "unshared_prompts shared_prompts"),
+        (["cases=shared_prompts", "fast_paths=false"], "8b", "unshared_prompts"),
+    ],
+)
+def test_the_arguments_select_the_size_and_the_cases(words, size, names, tmp_path, monkeypatch):
+    monkeypatch.setattr(command, "_measured_device", lambda: CPU._replace(num_bytes=80 * GIB))
+    monkeypatch.setattr(command, "visible_gpus", lambda: 8)
+    monkeypatch.setattr(inputs, "write_inputs", lambda *_: None)
+    monkeypatch.setattr(runs, "run_case", lambda *_: runs.Result([]))
+    assert cli.main(["check-gpu", *words, f"run_dir={tmp_path / 'run'}"]) == 0
+    text = (tmp_path / "run/report.txt").read_text()
+    assert f"model size {size}" in text
+    assert re.findall(r"^(\w+): ok", text, re.M) == names.split()
 
 
 def test_a_feature_that_did_nothing_fails_its_check(tmp_path):
