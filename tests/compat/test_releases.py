@@ -31,6 +31,7 @@ from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
+from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
@@ -213,6 +214,11 @@ def test_an_input_record_tells_which_file_was_edited(stored, release, name):
     states = {entry.input.option: entry.state for entry in compared}
     imports = {} if release == "0.5.0" else {"environment.agent (imports agent_client.py)": "same"}
     assert states == {"model.path": "same", "data.path": "same", "environment.agent": "changed"} | imports
+
+
+@pytest.mark.parametrize("release", RELEASES[RELEASES.index("0.7.0") :])
+def test_a_base_knows_its_adapters(stored):
+    assert adapters_of(Path("runs/sft")) == [Path("runs", name).resolve() for name in ("rm", "rm_head")]
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -24,7 +24,7 @@ def _files(release: str) -> dict[str, bytes]:
 def unpack(release: str, root: Path) -> None:
     """Write the data, the token cache and the runs of a release below `root`, as if they had been made there."""
     for name, content in _files(release).items():
-        if name.endswith((".json", ".jsonl", ".yaml")):
+        if name.endswith((".json", ".jsonl", ".yaml")) or "/.adapters/" in name:
             content = content.replace(ROOT_PLACEHOLDER, bytes(root))
         path = root / name
         path.parent.mkdir(parents=True, exist_ok=True)
