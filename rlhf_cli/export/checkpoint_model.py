@@ -132,7 +132,7 @@ def _for_loading(run: Run[Any]) -> Any:
     """The run's config with its lengths and Hub commit, and without what needs a GPU or several ranks."""
     config = run.config
     # The precision that training has on this node, although the model stays on the CPU.
-    dtype = resolve_dtype(config.model.dtype, device_or_cpu())
+    dtype = resolve_dtype(config.model.dtype, device_or_cpu(takes_memory=False))
     name = {torch.float32: "fp32", torch.bfloat16: "bf16", torch.float16: "fp16"}[dtype]
     model = replace(config.model, dtype=name, quantization="none", attn_implementation="auto")
     config = replace(config, model=pinned(model, run.run_dir, run.ranks), deepspeed=DeepspeedConfig())

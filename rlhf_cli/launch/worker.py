@@ -57,7 +57,7 @@ def plan_stage(module: str, config: Any, world_size: int) -> None:
     from rlhf_cli.runtime.device import open_device
 
     if hasattr(config, "launch"):  # the other stages run on the CPU
-        open_device()
+        open_device(takes_memory=False)
     importlib.import_module(module).dry_run(config, world_size)
 
 

@@ -140,8 +140,6 @@ def own_device(local_rank: int) -> torch.device:
         keep_freed_memory()
         return device
     os.environ["LOCAL_RANK"] = str(device.index)  # DeepSpeed takes it for the device's index
-    # torch prefers cuDNN's attention on Hopper, which builds a graph, tens of milliseconds, for every new key length.
-    torch.backends.cuda.enable_cudnn_sdp(False)
     return device
 
 

@@ -30,8 +30,6 @@ from rlhf_cli.errors import EXIT_FAILED, RlhfError, RunFailed, message
 from rlhf_cli.notices import INBOX
 from rlhf_cli.stage_prefix import with_stage
 
-# Set by the agent for its ranks: GPUs of their node; absent when there are none, or none are to be used.
-NUM_GPUS_VARIABLE = "RLHF_COUNTED_GPUS"
 # File through which the ranks of a single node find each other; on several nodes they meet at MASTER_ADDR instead.
 STORE_VARIABLE = "RLHF_STORE"
 STOP_PREFIX = ".stop_"  # of the file that asks all ranks to stop; the signal's number follows
