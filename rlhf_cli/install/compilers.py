@@ -14,6 +14,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Literal
 
+from rlhf_cli.install.gpus import visible_gpus
+
 Language = Literal["c", "c++"]
 
 # The variable that names the compiler, and the programs that are tried without it. On a GPU, Triton builds its
@@ -42,6 +44,12 @@ def missing_build_tools(language: Language, python: str = sys.executable) -> str
     return " and ".join(missing)
 
 
+def why_vllm_cannot_start(python: str) -> str | None:
+    """Name the build tools that vLLM lacks. None on a node without GPUs, where it needs none or is only planned."""
+    missing = missing_build_tools("c", python) if visible_gpus() else None
+    return missing and f"vLLM compiles Triton kernels when it starts, and this node lacks {missing}"
+
+
 def _run(command: list[str], text: str = "") -> subprocess.CompletedProcess[str]:
     """Run a program. One that is absent or hangs has failed without output."""
     with suppress(OSError, subprocess.TimeoutExpired):
@@ -60,4 +68,4 @@ def _run(command: list[str], text: str = "") -> subprocess.CompletedProcess[str]
 
 if __name__ == "__main__":
     lacking = missing_build_tools("c++")
-    sys.exit(lacking and f"error: the tests need {lacking}")
+    sys.exit(lacking and f"error: this node lacks {lacking}")

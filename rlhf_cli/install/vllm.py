@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, tell, tell_error
-from rlhf_cli.install.compilers import missing_build_tools
+from rlhf_cli.install.compilers import why_vllm_cannot_start
 from rlhf_cli.install.system import TORCH_INDEX, TURING, Driver, detect_driver, require_linux, too_old
 from rlhf_cli.notices import notify
 
@@ -61,8 +61,8 @@ def main(words: list[str]) -> int:
     build = options.build or choose_build(driver)
     python = _find_python(options.python)
     on_gpu = driver is not None and build != "cpu"
-    if on_gpu and (missing := missing_build_tools("c", python)):
-        notify("installation", f"vLLM compiles Triton kernels when it starts, and this node lacks {missing}")
+    if on_gpu and (why := why_vllm_cannot_start(python)):
+        notify("installation", why)
 
     found = f"NVIDIA driver {driver.version}" if driver else "no GPU found"
     tell(f"installing vLLM {VLLM_VERSION} ({build} build; {found}) into {directory}")

@@ -8,6 +8,7 @@ from typing import Any, Literal, Protocol
 
 from torch import nn
 
+from rlhf_cli.install.compilers import why_vllm_cannot_start
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.rollout.builtin.sampler import open_slots
 from rlhf_cli.rollout.generation import Demand, Generation
@@ -86,6 +87,8 @@ def choose_engine(
         return "own", f"vLLM does not support {' and '.join(unsupported)}"
     if not python.is_file():
         return "own", f"vLLM is not installed: {python} does not exist (run `rlhf install-vllm`)"
+    if why := why_vllm_cannot_start(str(python)):
+        return "own", why
     for processor in filter(None, processors):
         if why := why_no_images(config.generation.vllm, processor, has_gpu):
             return "own", why

@@ -127,7 +127,7 @@ def test_the_raft_articles_recipe(llama: Path) -> None:
     }
 
 
-def test_which_engine_auto_is(tmp_path: Path) -> None:
+def test_which_engine_auto_is(tmp_path: Path, monkeypatch) -> None:
     python = tmp_path / "python"
 
     def chosen(has_gpu: bool = True, **settings: Any) -> str:
@@ -139,6 +139,9 @@ def test_which_engine_auto_is(tmp_path: Path) -> None:
     assert chosen().startswith("vllm, ")
     assert chosen(model={"trust_remote_code": True}) == "own, since vLLM does not support model.trust_remote_code"
     assert chosen(has_gpu=False) == "own, since there is no GPU"
+    monkeypatch.setattr("rlhf_cli.install.compilers.visible_gpus", lambda: 8)
+    assert chosen().startswith("own, "), "that Python has no headers"
+    assert "python3-dev" in chosen()
 
 
 @pytest.mark.parametrize(

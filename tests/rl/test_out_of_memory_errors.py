@@ -102,6 +102,7 @@ def test_the_memory_errors_of_other_libraries_are_recognized(error, is_out_of_me
 def test_an_error_that_vllm_reports_names_the_side_that_has_to_shrink(text, phase):
     process = VllmProcess.__new__(VllmProcess)
     process.first_rank = 0
+    process._python = "python"
     process._unread = bytearray(json.dumps({"error": text}).encode() + b"\n")
     with pytest.raises(RlhfError) as raised, distributed.memory_phase(distributed.GENERATION):
         process.receive()

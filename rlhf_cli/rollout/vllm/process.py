@@ -24,6 +24,7 @@ import psutil
 import torch
 
 from rlhf_cli.errors import EXIT_FAILED, ConfigError, Problem, RlhfError, RunFailed
+from rlhf_cli.install.compilers import why_vllm_cannot_start
 from rlhf_cli.models.memory.errors import FAILED_ALLOCATION, NO_ROOM_FOR_KV_CACHE
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR, fast_paths
 from rlhf_cli.runtime.distributed import PHASE, VLLM, Ranks, gather_objects, launch_timeout
@@ -75,6 +76,7 @@ class VllmProcess:
     def __init__(self, python: Path, ranks: Ranks, group_size: int, settings: dict[str, str]):
         group = find_group(ranks, group_size)
         self.first_rank = group[0].rank
+        self._python = python
         self._has_workers = group_size > 1
         self._unread = bytearray()
         self._process: subprocess.Popen[bytes] | None = None
@@ -183,6 +185,8 @@ class VllmProcess:
             if self._process is not None:
                 error += f" with exit code {self._process.wait()}"
         advice = f". {ADVICE}" if fast_paths.are_on and CUDA_ERROR.search(error) else ""
+        if why := why_vllm_cannot_start(str(self._python)):
+            advice = f". {why}"
         return RunFailed(
             f"vLLM failed: {error}. Its output is in logs/rank_{self.first_rank}.log. Run the same command to resume,"
             f" or add generation.engine=own{advice}"
