@@ -108,6 +108,7 @@ def _chain_cases(folder: Path, size: Size, num_ranks: int) -> list[Case]:
     raft = [*rl, batch, "raft.num_iterations=2", f"raft.batch_size={4 * num_ranks}"]
     rl_checks = (
         has_gradients,
+        checks.engine_agrees,
         chain_checks.evaluates_each_prompt,
         chain_checks.rewards_match_transformers,
         chain_checks.policy_leaves_reference,
@@ -139,9 +140,9 @@ def _timed_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> li
         "ppo.num_iterations=3",
         "ppo.keep_final_state=false",
     ]
-    cases = [Case("sft_zero3", "sft", [*sft, ZERO3]), Case("grpo_lora", "grpo", [*grpo, "lora=r16"])]
+    agrees = (has_gradients, checks.engine_agrees)
+    cases = [Case("sft_zero3", "sft", [*sft, ZERO3]), Case("grpo_lora", "grpo", [*grpo, "lora=r16"], agrees)]
     if has_vllm:
-        agrees = (has_gradients, checks.engine_agrees)
         cases.append(Case("grpo_vllm_offload", "grpo", [*grpo, VLLM, "generation.vllm.offload_trainer=true"], agrees))
         if num_ranks % 2 == 0:
             split = [VLLM, "lora=r16", ZERO3, "generation.vllm.tensor_parallel=2"]
@@ -241,7 +242,7 @@ def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
         "ppo.num_iterations=1",
     ]
     lag = ["ppo.lag=1", "ppo.num_iterations=3", "optim.lr=3e-5"]
-    lag_checks = (has_gradients, checks.tokens_lag, checks.weights_are_mild)
+    lag_checks = (has_gradients, checks.tokens_lag, checks.weights_are_mild, checks.engine_agrees)
     cases = [
         Case("unshared_prompts", "grpo", [*long, "train.share_prompts=never"]),
         Case("shared_prompts", "grpo", long, same, "unshared_prompts", needs_fast_paths=True),
@@ -250,7 +251,7 @@ def _rl_cases(folder: Path, num_ranks: int, has_vllm: bool) -> list[Case]:
         *_distill_cases(folder, num_ranks),
     ]
     if has_vllm:
-        all_checks = (*lag_checks, checks.tools_answer, checks.engine_agrees)
+        all_checks = (*lag_checks, checks.tools_answer)
         cases.append(Case("tools_lag_vllm", "grpo", [*agent, *tools, *lag, VLLM], all_checks))
     return cases
 

@@ -185,6 +185,7 @@ def test_a_comparison_that_a_run_fails_fails_its_case(code, passed, exit_code, t
 def test_the_chain_has_the_engine_of_the_guide(tmp_path):
     for case in cases.select(cases.all_cases(tmp_path, SIZES["8b"], 8, has_vllm=True), cases.QUICK):
         if case.stage in ("ppo", "raft"):
+            assert checks.engine_agrees in case.checks
             guide = compose_stage(case.stage, [f"conf={ROOT / 'examples/chain/conf/chain.yaml'}", "size=gpus8"])
             assert compose_stage(case.stage, case.overrides).config.generation.engine == guide.config.generation.engine
 

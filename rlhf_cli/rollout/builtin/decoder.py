@@ -300,18 +300,17 @@ class GraphDecoder(InPlaceDecoder):
         self._tokens[: len(tokens)] = tokens
         self._end.fill_(window.end)
         if self.device.type == "cuda":
-            uses_graph = (rows, columns, window.num_columns) in self._graphs
             try:
                 logits = self._replay(rows, columns)
             except RuntimeError as error:
-                self._drop_graphs(error, uses_graph)
+                self._drop_graphs(error)
                 return super().step(tokens)
         else:
             logits = self._compute(rows, columns)
         window.end += 1
         return logits[: len(tokens)]
 
-    def _drop_graphs(self, error: RuntimeError, is_from_graph: bool) -> None:
+    def _drop_graphs(self, error: RuntimeError) -> None:
         """Continue without graphs. A full GPU, or a model that waits for the device, is no fault of theirs."""
         self._out_of_memory = is_memory_error(error)
         if not self._out_of_memory:
@@ -320,10 +319,10 @@ class GraphDecoder(InPlaceDecoder):
         why = str(error).strip().split("\n")[0]
         name = type(self.model).__name__
         text = f"{name} generates without CUDA graphs, which is slower: {why}"
-        if is_from_graph and not self._out_of_memory:
-            notify("slow_path", text, subject=name)
-        else:
+        if self._out_of_memory or "synchronizing CUDA operation" in why:  # torch has no type for this error
             notify("slow_setup", text, subject=name)
+        else:
+            notify("slow_path", text, subject=name)
 
     def _has_varlen_kernel(self) -> bool:
         layer = self.cache.layers[0]
