@@ -43,8 +43,8 @@ def read_failures(run_dir: Path | None, requested: Any, world_size: int, gpu_byt
     """Return the stored failures; none if the hardware or the user's memory options have changed since."""
     inputs = (*PLAN_INPUTS, f"{requested.stage}.frozen")
     options = {key: value for key, value in flatten(public(to_dict(requested))) if key.startswith(inputs)}
-    if not requested.fast_paths:  # it can change the engine; the records of earlier releases lack the key
-        options["fast_paths"] = False
+    if options.get("generation.engine") == "auto" and not requested.fast_paths:
+        options["generation.engine"] = "own"
     # Drivers reserve slightly different amounts of the same GPU.
     conditions = {"world_size": world_size, "gpu_gib": gpu_bytes and round(gpu_bytes / 2**30), "options": options}
     if run_dir is not None:

@@ -75,12 +75,14 @@ def test_auto_is_the_built_in_engine(ppo, tmp_path):
     assert choose_engine(compose_stage("ppo", [*auto, OFF]).config, has_gpu=True) == ("own", OFF)
 
 
-def test_the_memory_failures_of_the_fast_paths_do_not_count(ppo, tmp_path):
+@pytest.mark.parametrize(("engine", "num_kept"), [("auto", 0), ("own", 1)])
+def test_memory_failures_count_unless_the_engine_may_change(ppo, tmp_path, engine, num_kept):
     def failures(*overrides):
-        return read_failures(tmp_path, compose_stage("ppo", ppo.words(*overrides)).config, 1, None)
+        config = compose_stage("ppo", ppo.words(f"generation.engine={engine}", *overrides)).config
+        return read_failures(tmp_path, config, 1, None)
 
     record_failure(tmp_path, failures(), torch.OutOfMemoryError(), rank=0)
-    assert (len(failures().phases), len(failures(OFF).phases)) == (1, 0)
+    assert (len(failures().phases), len(failures(OFF).phases)) == (1, num_kept)
 
 
 # --- on a simulated GPU
