@@ -1,0 +1,57 @@
+"""The environment in which a command finds null GPUs."""
+
+import os
+from pathlib import Path
+from typing import NamedTuple
+
+GIB = 2**30
+CUDA_OF_DRIVER = {"550.54.15": 12040, "580.65.06": 13000}
+EVENTS_VARIABLE = "NULL_CUDA_EVENTS"
+
+
+class Node(NamedTuple):
+    """A node with null GPUs.
+
+    Attributes:
+        folder: Where `build` has put the device.
+        architecture: 80 or 90.
+        allocatable_bytes: Allocations fail beyond this, although the GPU reports more free memory. None: `gpu_bytes`.
+        cpu_bytes: The memory limit of each process, which includes its GPU's tensors.
+        events: A file to which each process appends, once each, the names of its CUDA operations, "graph" if it replays
+            one, and "compiled" if it launches a kernel of Inductor.
+    """
+
+    folder: Path
+    num_gpus: int = 1
+    architecture: int = 90
+    driver: str = "580.65.06"
+    gpu_bytes: int = int(79.2 * GIB)
+    allocatable_bytes: int | None = None
+    cpu_bytes: int = 6 * GIB
+    events: Path = Path(os.devnull)
+
+    def environment(self):
+        """Return this process's variables, changed for the node."""
+        variables = {name: value for name, value in os.environ.items() if name != "CUDA_VISIBLE_DEVICES"}
+        searched_first = {
+            "LD_PRELOAD": self.folder / "libcuda.so.1",
+            "LD_LIBRARY_PATH": self.folder,
+            "PATH": self.folder,
+            "PYTHONPATH": Path(__file__).parent / "startup",
+        }
+        for name, path in searched_first.items():
+            variables[name] = os.pathsep.join(filter(None, [str(path), variables.get(name)]))
+        settings = {
+            "NULL_CUDA_GPUS": self.num_gpus,
+            "NULL_CUDA_ARCHITECTURE": self.architecture,
+            "NULL_CUDA_DRIVER": self.driver,
+            "NULL_CUDA_DRIVER_VERSION": CUDA_OF_DRIVER[self.driver],
+            "NULL_CUDA_BYTES": self.gpu_bytes,
+            "NULL_CUDA_ALLOCATABLE_BYTES": self.allocatable_bytes or self.gpu_bytes,
+            "NULL_CUDA_CPU_BYTES": self.cpu_bytes,
+            EVENTS_VARIABLE: self.events,
+            # A real GPU must never load kernels that were tuned here.
+            "TORCHINDUCTOR_CACHE_DIR": self.folder / "inductor",
+            "TRITON_CACHE_DIR": self.folder / "triton",
+        }
+        return variables | {name: str(value) for name, value in settings.items()}
