@@ -7,34 +7,40 @@ system_python_is_faster() {
         /usr/bin/python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))'
 }
 
+# activate_environment DIRECTORY [--isolated]   creates the environment if needed. Unless it is isolated, it uses a
+# torch that is installed already (in a GPU image, say) instead of a second one.
+activate_environment() {
+    local python options=(--clear)
+    python="$(command -v python3 || true)"
+    [[ -n "$python" ]] ||
+        { echo "error: Python 3.10 or newer is needed; on Debian or Ubuntu, install python3-venv" >&2; return 2; }
+    "$python" -c 'import sys; sys.exit(sys.version_info < (3, 10))' ||
+        { echo "error: Python 3.10 or newer is needed, $python is $("$python" -V)" >&2; return 2; }
+    # activate is what venv writes last: without it an earlier start was interrupted, and --clear starts again.
+    if [[ ! -x "$1/bin/python" || ! -f "$1/bin/activate" ]]; then
+        "$python" -c 'import ensurepip' 2>/dev/null ||
+            { echo "error: $python cannot create environments; on Debian or Ubuntu, install python3-venv" >&2; return 2; }
+        echo "creating $1"
+        if [[ "${2:-}" != --isolated ]] && "$python" -c 'import torch' 2>/dev/null; then
+            options+=(--system-site-packages)
+        elif system_python_is_faster "$python"; then
+            python=/usr/bin/python3
+            echo "using $python; to use another Python, activate an environment of your own first"
+        fi
+        "$python" -m venv "${options[@]}" "$1" || return 1
+    fi
+    # shellcheck disable=SC1091
+    source "$1/bin/activate"
+}
+
 # setup EXTRA...   installs the package from this checkout with the named extras, unless that is done already.
 setup() {
-    local root extras stamp want python options versions index packages torch
+    local root extras stamp want versions index packages torch missing
     [[ "$(uname -s)" == Linux ]] ||
         { echo "error: rlhf runs only on Linux, and this is $(uname -s); use a Linux host, a container or WSL 2" >&2; return 2; }
     root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
     extras="$(IFS=,; echo "$*")"
-    if [[ -z "${VIRTUAL_ENV:-}" ]]; then
-        python="$(command -v python3 || true)"
-        [[ -n "$python" ]] || { echo "error: python3 (3.10 or newer) is needed and not on the PATH" >&2; return 2; }
-        "$python" -c 'import sys; sys.exit(sys.version_info < (3, 10))' ||
-            { echo "error: Python 3.10 or newer is needed, $python is $("$python" -V)" >&2; return 2; }
-        # activate is what venv writes last: without it an earlier start was interrupted, and --clear starts again.
-        if [[ ! -x "$root/.venv/bin/python" || ! -f "$root/.venv/bin/activate" ]]; then
-            echo "creating $root/.venv"
-            options=(--clear)
-            # A torch that is installed already (a GPU image, say) is used instead of a second one.
-            if "$python" -c 'import torch' 2>/dev/null; then
-                options+=(--system-site-packages)
-            elif system_python_is_faster "$python"; then
-                python=/usr/bin/python3
-                echo "using $python; to use another Python, activate an environment of your own first"
-            fi
-            "$python" -m venv "${options[@]}" "$root/.venv" || return 1
-        fi
-        # shellcheck disable=SC1091
-        source "$root/.venv/bin/activate"
-    fi
+    [[ -n "${VIRTUAL_ENV:-}" ]] || activate_environment "$root/.venv" || return
     stamp="$VIRTUAL_ENV/.rlhf-installed"
     want="$(cat "$root/pyproject.toml" "$root/scripts/tested-versions.txt" <(echo "$root") | sha256sum | cut -d' ' -f1)"
     for extra in base "$@"; do
@@ -45,7 +51,7 @@ setup() {
             if python -c 'import torch' 2>/dev/null; then
                 grep -v '^torch==' "$root/scripts/tested-versions.txt" > "$versions"
                 # Another torch may need other dependencies than the locked ones, and pip would then replace it.
-                torch="$(python -c 'import torch; print(torch.__version__)')"
+                torch="$(python -c 'import torch; print(torch.__version__)' 2>/dev/null)"
                 if ! grep -qxF "torch==${torch%%+*}" "$root/scripts/tested-versions.txt"; then
                     sed -i '/^# Everything else/,$d' "$versions"
                 fi
@@ -68,8 +74,10 @@ setup() {
         fi
     done
     # `setup test` also tries this extra. A caller that requires it names it.
-    if [[ "$extras" == test ]] && ! setup test test-environments; then
-        echo "warning: Reasoning Gym and OpenEnv could not be installed, so their tests are skipped." \
-            "They need a C compiler and Python's headers (python3-dev on Debian)" >&2
+    [[ "$extras" == test ]] || return 0
+    if ! missing="$(python -m rlhf_cli.install.compilers 2>&1)"; then
+        echo "warning: the tests of Reasoning Gym, OpenEnv and built kernels are skipped: ${missing#error: }" >&2
+    elif ! setup test test-environments; then
+        echo "warning: Reasoning Gym and OpenEnv could not be installed, so their tests are skipped" >&2
     fi
 }

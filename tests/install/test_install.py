@@ -196,3 +196,14 @@ def test_the_api_and_setup_need_linux_too(node, monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     with pytest.raises(RlhfError, match="only on Linux"):
         api.sft(config)
+
+
+@pytest.mark.parametrize("has_python", [False, True])
+def test_setup_names_the_package_that_creates_environments(node, monkeypatch, has_python):
+    monkeypatch.setenv("FAIL", "ensurepip")
+    if not has_python:
+        (node.bin / "python3").unlink()
+    command = ["bash", "-euc", f"source '{ROOT}/scripts/setup.sh'; activate_environment '{node.environment}'"]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    (line,) = done.stderr.splitlines()
+    assert (done.returncode, line.split()[-1]) == (2, "python3-venv")

@@ -232,6 +232,8 @@ def test_no_shape_or_mode_compiles_again():
 
 @pytest.mark.slow
 def test_inductor_builds_one_kernel_for_all_lengths():
+    if missing := probe.missing_build_tools("c++"):
+        pytest.skip(f"needs {missing}")
     norm = family_model("llama").model.norm
     form = fused.NormForm(norm.variance_epsilon, adds_one=False, rounds_first=True)
     before = counters["stats"]["unique_graphs"]
