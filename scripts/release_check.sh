@@ -4,6 +4,7 @@
 #   scripts/release_check.sh                 all parts
 #   scripts/release_check.sh exhaustive      the further families, layouts and releases of tests that CI runs on a few
 #   scripts/release_check.sh ranks           100 random runs on several ranks, each compared with one rank
+#   scripts/release_check.sh cuda            scripts/test.sh --cuda
 #   scripts/release_check.sh vllm -k agent   the tests with real vLLM; further arguments go to pytest
 #
 # vLLM is installed into $RLHF_VLLM, or ~/.cache/rlhf/vllm, unless it is there already.
@@ -12,36 +13,40 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 parts=()
 while [[ $# -gt 0 && "$1" != -* ]]; do
-    [[ "$1" =~ ^(exhaustive|ranks|vllm)$ ]] ||
-        { echo "error: unknown part '$1'; allowed: exhaustive, ranks, vllm" >&2; exit 2; }
+    [[ "$1" =~ ^(exhaustive|ranks|cuda|vllm)$ ]] ||
+        { echo "error: unknown part '$1'; allowed: exhaustive, ranks, cuda, vllm" >&2; exit 2; }
     parts+=("$1")
     shift
 done
-[[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks vllm)
+[[ ${#parts[@]} -gt 0 ]] || parts=(exhaustive ranks cuda vllm)
 
 source scripts/setup.sh
 setup test test-environments
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
 
-# run_tests PART ARGUMENT...
+# run_tests PART COMMAND...
 run_tests() {
     local results="build/release_check/$1.xml"
-    python -m pytest --junitxml="$results" "${@:2}" || return
+    "${@:2}" --junitxml="$results" || return
     grep -q '<testsuite [^>]* skipped="0"' "$results" || { echo "error: tests were skipped; see $results" >&2; return 1; }
 }
 
 check_exhaustive() {
-    run_tests exhaustive -m exhaustive "$@"
+    run_tests exhaustive python -m pytest -m exhaustive "$@"
 }
 
 check_ranks() {
-    RLHF_TEST_DRAWS=100 run_tests ranks tests/end_to_end/test_any_ranks.py "$@"
+    RLHF_TEST_DRAWS=100 run_tests ranks python -m pytest tests/end_to_end/test_any_ranks.py "$@"
+}
+
+check_cuda() {
+    run_tests cuda bash scripts/test.sh --cuda "$@"
 }
 
 check_vllm() {
     export RLHF_VLLM="${RLHF_VLLM:-$HOME/.cache/rlhf/vllm}"
     [[ -x "$RLHF_VLLM/bin/python" ]] || rlhf install-vllm || return
-    run_tests vllm -m vllm "$@"
+    run_tests vllm python -m pytest -m vllm "$@"
 }
 
 failed=()

@@ -81,3 +81,13 @@ setup() {
         echo "warning: Reasoning Gym and OpenEnv could not be installed, so their tests are skipped" >&2
     fi
 }
+
+# setup_cuda   installs torch's CUDA build and the package into .venv-cuda, whichever environment is active.
+setup_cuda() {
+    local root
+    root="$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd)"
+    activate_environment "$root/.venv-cuda" --isolated || return
+    PYTHONPATH="$root" python -m rlhf_cli.install.compilers || return
+    python -m pip install --quiet --disable-pip-version-check --no-compile torch==2.14.1 || return 1
+    setup test-cuda
+}

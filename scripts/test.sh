@@ -3,15 +3,21 @@
 #   scripts/test.sh           format, lint, the manual, types, the tests without ranks, and tests/core_runs.txt
 #   scripts/test.sh --slow    the remaining tests
 #   scripts/test.sh --quick   format, lint and the tests in tests/quick.txt, in about a minute
+#   scripts/test.sh --cuda    tests/cuda: torch's CUDA build without a GPU, in its own environment .venv-cuda
 # Other arguments go to pytest. A selection, as in `scripts/test.sh -k resume`, also finds slow tests.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 source scripts/setup.sh
-setup test
 export OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1 TOKENIZERS_PARALLELISM=false
+pytest=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
+if [[ "${1:-}" == --cuda ]]; then
+    setup_cuda
+    python -m compileall -q -j 0 rlhf_cli tests
+    exec "${pytest[@]}" -o testpaths=tests/cuda "${@:2}"
+fi
+setup test
 # With PYTHONDONTWRITEBYTECODE, as in many containers, each of hundreds of processes would compile the package again.
 python -m compileall -q -j 0 rlhf_cli tests
-pytest=(python -m pytest -n "${RLHF_TEST_WORKERS:-2}" --dist loadfile --no-loadscope-reorder)
 exhaustive="not run: the tests marked 'exhaustive' (scripts/release_check.sh exhaustive)"
 if [[ "${1:-}" == --slow ]]; then
     echo "$exhaustive"

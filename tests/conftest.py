@@ -26,6 +26,7 @@ gc.set_threshold(GC_THRESHOLD)
 # No example fails because the machine was busy.
 hypothesis.settings.register_profile("rlhf", deadline=None)
 hypothesis.settings.load_profile("rlhf")
+collect_ignore = ["cuda"]  # unless it is named, as by scripts/test.sh --cuda
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -41,3 +41,19 @@ jobs:
           .venv/bin/pip install --index-url "$index/cpu" "$(grep '^torch==' scripts/tested-versions.txt)"
       - name: Run scripts/test.sh and scripts/test.sh --slow
         run: .ci/run
+
+  cuda:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - name: Run torch's CUDA build on the null device
+        run: scripts/test.sh --cuda
+        env:
+          PIP_NO_CACHE_DIR: "1" # the runner's disk has no room for a second copy of CUDA's libraries
+          RLHF_TEST_WORKERS: "1" # eight ranks take most of its memory

@@ -17,15 +17,17 @@ RANKS = "import os\ndef test_draws(): assert os.environ['RLHF_TEST_DRAWS'] == '1
 @pytest.mark.parametrize(
     ("parts", "vllm_test", "exit_code", "ending"),
     [
-        ([], "pass", 0, "passed: exhaustive ranks vllm"),
+        ([], "pass", 0, "passed: exhaustive ranks cuda vllm"),
         (["vllm"], "pytest.skip()", 1, "FAILED: vllm"),
         (["vllm", "ranks"], "assert False", 1, "FAILED: vllm"),
+        (["cuda"], "pytest.skip()", 1, "FAILED: cuda"),
         (["exhaustive"], "assert False", 0, "passed: exhaustive"),
-        (["gpu"], "pass", 2, "ranks, vllm"),
+        (["gpu"], "pass", 2, "ranks, cuda, vllm"),
     ],
 )
 def test_a_part_passes_only_if_all_its_tests_do(tmp_path, parts, vllm_test, exit_code, ending):
     write_text(tmp_path / "scripts/setup.sh", "setup() { :; }")
+    write_text(tmp_path / "scripts/test.sh", '[[ $1 == --cuda ]] && python -m pytest tests/test_engine.py "${@:2}"')
     script = shutil.copy(SCRIPTS / "release_check.sh", tmp_path / "scripts")
     write_text(tmp_path / "tests/end_to_end/test_any_ranks.py", RANKS)
     write_text(tmp_path / "tests/test_engine.py", f"import pytest\n@pytest.mark.vllm\ndef test_it(): {vllm_test}\n")

@@ -1,0 +1,112 @@
+"""Inductor builds each compiled function at Qwen3-8B's widths, and Triton's interpreter runs the code that it wrote."""
+
+from types import FunctionType, SimpleNamespace
+from unittest import mock
+
+import pytest
+import torch
+
+from rlhf_cli.ops import fused, fused_softmax
+from rlhf_cli.ops.compiler import run_compiled
+from tests.support.null_runs import call
+
+HIDDEN = 4096
+INTERMEDIATE = 12288
+VOCABULARY = 151936
+
+
+def rows(*shape, dtype=torch.bfloat16):
+    return torch.randn(3, *shape).to(dtype)
+
+
+def cases():
+    """Return each function with its arguments, on the CPU."""
+    torch.manual_seed(0)
+    logits = rows(VOCABULARY, dtype=torch.float32)
+    logits[:, 0] = -torch.inf
+    targets = torch.tensor([[1], [70000], [VOCABULARY - 1]])
+    weight = rows(HIDDEN)[0]
+    return {
+        fused.norm_formula: (rows(HIDDEN), weight, 1e-6, False, True),
+        fused._norm_gradients: (rows(HIDDEN), rows(HIDDEN), weight, 1e-6, False, True),
+        fused.gate_formula: (rows(INTERMEDIATE), rows(INTERMEDIATE), "silu"),
+        fused._gate_gradients: (rows(INTERMEDIATE), rows(INTERMEDIATE), rows(INTERMEDIATE), "silu"),
+        fused.halves_formula: (rows(2 * INTERMEDIATE), "silu"),
+        fused._halves_gradient: (rows(INTERMEDIATE), rows(2 * INTERMEDIATE), "silu"),
+        fused.rotation_formula: (rows(32, 128), rows(1, 128), rows(1, 128)),
+        fused._rotation_gradient: (rows(32, 128), rows(1, 128), rows(1, 128)),
+        fused_softmax._statistics: (logits, targets),
+        fused_softmax._gradient: (logits, targets.int(), rows(5, dtype=torch.float32), torch.bfloat16),
+    }
+
+
+def on_gpu(argument, num_rows=None):
+    """With `num_rows`, a tensor of rows is replaced by so many without values."""
+    if not torch.is_tensor(argument):
+        return argument
+    if num_rows is None or argument.dim() == 1:
+        return argument.cuda()
+    return torch.empty(num_rows, *argument.shape[1:], dtype=argument.dtype, device="cuda")
+
+
+def interpret(kernel, *args, **kwargs):
+    """In place of the launch of one of Inductor's kernels. The interpreter has no libdevice, and truncates to bf16."""
+    import triton.language as tl
+    from triton.runtime.interpreter import InterpretedFunction
+    from triton.runtime.jit import JITFunction
+
+    from tests.support.null_cuda.values import on_cpu
+
+    def call_interpreted(function, *args, **kwargs):
+        return InterpretedFunction(function.fn)(*args, **kwargs)
+
+    def from_language(name):
+        return lambda values: getattr(tl, name)(values)  # looked up late, since the interpreter replaces it
+
+    names = kernel.fn.arg_names
+    blocks = {name: size for name, size in kernel.launchers[0].config.kwargs.items() if name in names}
+    libdevice = SimpleNamespace(**{name: from_language(name) for name in ("exp", "log", "rsqrt")})
+    source = kernel.fn.fn
+    function = FunctionType(source.__code__, source.__globals__ | {"libdevice": libdevice})
+    function.__annotations__ = source.__annotations__
+    grid = (-(-args[names.index("xnumel")] // blocks["XBLOCK"]),)
+    with mock.patch.object(JITFunction, "__call__", call_interpreted):
+        InterpretedFunction(function)[grid](*map(on_cpu, args), **blocks)
+
+
+@torch.no_grad()
+def build_and_interpret():
+    """Return, for each function, how often it was built for several numbers of rows, and its largest relative error."""
+    from torch._inductor.runtime.triton_heuristics import CachingAutotuner
+
+    from tests.support.null_cuda import values
+
+    values.fill_or_capture = lambda made, compute: None  # only the kernels may write results
+    torch._inductor.config.fx_graph_cache = False  # a cached kernel loses its source
+    torch._functorch.config.enable_autograd_cache = False
+    counters = torch._dynamo.utils.counters["stats"]
+    builds = {}
+    errors = {}
+    with torch.utils._python_dispatch._disable_current_modes():
+        for function, args in cases().items():
+            before = counters["unique_graphs"]
+            for num_rows in 1021, 2, 16, 129, 1024, 1700 if args[0].shape[1] == VOCABULARY else 16384:
+                run_compiled(function, *(on_gpu(argument, num_rows) for argument in args))
+                torch.cuda.empty_cache()
+            builds[function.__name__] = counters["unique_graphs"] - before
+        for function, args in cases().items():  # Triton cannot compile once it has interpreted
+            with mock.patch.object(CachingAutotuner, "run", interpret):
+                found = values.leaves(run_compiled(function, *map(on_gpu, args)))
+            pairs = zip(found, values.leaves(function(*args)), strict=True)
+            relative = [(a.cpu().float() - b.float()).norm() / b.float().norm() for a, b in pairs]
+            errors[function.__name__] = torch.stack(relative).max().item()
+    return builds, errors
+
+
+@pytest.mark.parametrize("architecture", [80, 90])
+def test_kernels_are_built_once_and_equal_their_formulas(node, architecture):
+    builds, errors = call(node._replace(architecture=architecture), build_and_interpret)
+    assert builds == {function.__name__: 1 for function in cases()}
+    assert errors == pytest.approx(dict.fromkeys(builds, 0), abs=0.02), "bf16 rounds by up to 0.8%"
+    assemblies = [path.read_text() for path in node.folder.glob("triton/*/triton_*.ptx")]
+    assert sum(f".target sm_{architecture}" in text for text in assemblies) >= len(builds)
