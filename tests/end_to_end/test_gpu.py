@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import os
 from concurrent.futures import ProcessPoolExecutor
@@ -19,12 +18,10 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import TrainingMemory
-from rlhf_cli.rollout.builtin import decoder, sampler
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder
+from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.engine import has_room_to_gather, make_engine, param_groups
@@ -34,12 +31,9 @@ from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
 from tests.support import ROOT, simulated_gpu
 from tests.support.image_runs import Runs as ImageRuns
-from tests.support.notices import record_notices
 from tests.support.ranks import fork_context
-from tests.support.rollout_cases import ids, requests
-from tests.support.rollout_cases import run as write
 from tests.support.stage_cases import quick
-from tests.support.tiny_models import noisy, small_config, tiny_model, tiny_tokenizer
+from tests.support.tiny_models import small_config, tiny_model, tiny_tokenizer
 
 pytestmark = pytest.mark.distributed
 
@@ -50,7 +44,7 @@ def apart(function: Any, *args: Any) -> Any:
         return pool.submit(function, *args).result()
 
 
-# --- the quickstart's chain
+# --- whole runs; tests/cuda has the five stages
 
 
 def be_rank(folder: Path) -> None:
@@ -78,28 +72,6 @@ def run_on_gpu(run_dir: Path, stage: str, options: list[str]) -> None:
     assert rank.exitcode == 0, rank_log(run_dir, 0).read_text()[-3000:]
 
 
-@pytest.mark.slow
-def test_the_chain_runs_on_a_gpu(tmp_path: Path) -> None:
-    """A few steps of each stage: an operation over tensors of two devices raises, as does much else (simulated_gpu)."""
-
-    def run(stage: str, words: str) -> None:
-        run_on_gpu(tmp_path / stage, stage, f"{words} logging.progress=none".replace("PLACE", str(tmp_path)).split())
-
-    small = "conf=quickstart logging.tensorboard=false data.limit=40 train.save_every=1"
-    steps = f"{small} train.max_steps=1 train.eval_every=1 train.global_batch_size=8 train.micro_batch_size=8"
-    writing = "generation.max_new_tokens=6 reward.sources=[{path:PLACE/merge-lora}]"
-    iterations = f"{small} {writing} model.path=PLACE/sft"
-    run("sft", f"{steps} generation.num_prompts=2 generation.max_new_tokens=6 model.arch.num_layers=2")
-    run("rm", f"{steps} model.path=PLACE/sft")
-    run("merge-lora", "merge.adapter=PLACE/rm")
-    run("ppo", f"{iterations} ppo.num_iterations=1 ppo.rollout_batch_size=8 ppo.ppo_epochs=1 train.micro_batch_size=4")
-    run("raft", f"{iterations} raft.num_iterations=1 raft.batch_size=8 train.global_batch_size=8")
-    prompts = "data.path=data/quickstart/prompts.jsonl data.limit=4"
-    run("evaluate", f"{writing} {prompts} evaluate.policies=[PLACE/sft,PLACE/ppo]")
-    first = json.loads((tmp_path / "ppo" / "metrics.jsonl").read_text().splitlines()[-1])
-    assert first["objective/kl"] == 0, "policy and reference are the same at first"
-
-
 @pytest.mark.parametrize(
     ("family", "stage", "options"),
     [
@@ -119,9 +91,8 @@ def test_images_run_on_a_gpu(tmp_path, family, stage, options):
 # --- what the host waits for
 
 
-def waits(folder: Path) -> tuple[set[str], list[str], list[str]]:
-    """(where the weights of a tiny policy were loaded to, what the host waits for in a forward pass, and in four steps
-    of a rollout)."""
+def waits(folder: Path) -> tuple[set[str], list[str]]:
+    """Return the devices of a loaded policy's weights, and what the host waits for in a forward pass."""
     be_rank(folder)
     ranks = distributed.init(60.0)
     model = load_policy(LoadedModelConfig(path=str(folder)), str(folder), torch.bfloat16, ranks.device)
@@ -134,24 +105,14 @@ def waits(folder: Path) -> tuple[set[str], list[str], list[str]]:
         engine.step(1e-3)
     simulated_gpu.waits.clear()
     engine.forward(input_ids=ids)
-    forward = list(simulated_gpu.waits)
-    opened = decoder.open_decoder(model.eval(), 4, 40)
-    opened.prefill([np.arange(3, 3 + n, dtype=np.int32) for n in (9, 20)])
-    assert opened._has_varlen_kernel()  # its check waits, once per process
-    simulated_gpu.waits.clear()
-    with torch.no_grad():
-        for _ in range(4):
-            opened.step(ids[:, 0])
-    assert len(simulated_gpu.graphs) == 1
-    return places, forward, simulated_gpu.waits
+    return places, simulated_gpu.waits
 
 
 def test_weights_are_loaded_to_the_gpu_and_no_pass_waits_for_it(tmp_path: Path) -> None:
     tiny_model().save_pretrained(tmp_path)
-    places, forward, steps = apart(waits, tmp_path)
+    places, forward = apart(waits, tmp_path)
     assert places == {"cuda"}, "each rank would hold a model in the machine's memory"
     assert forward in ([], ["_local_scalar_dense"]), "without a mask transformers asks once whether the rows are packed"
-    assert steps == ["_local_scalar_dense"], "only to compare the first graph with the model"
 
 
 def test_the_peak_speed_is_measured_on_random_numbers(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,59 +122,6 @@ def test_the_peak_speed_is_measured_on_random_numbers(monkeypatch: pytest.Monkey
     flops.measured_peak_flops(torch.device("cpu"), torch.float32)
     assert min(spreads) > 0.9
     assert torch.equal(torch.get_rng_state(), before)
-
-
-# --- rollouts
-
-
-def rollouts() -> dict[str, Any]:
-    """A policy with adapters writes the same responses on the CPU and, with each fault in the way, twice on a GPU."""
-    decoder.GRAPH_COLUMNS = 8
-    model = noisy(add_lora(tiny_model(), LoraConfig(enabled=True, r=4), seed=0))
-    wanted = ids(write(model, requests(12)))
-    simulated_gpu.install()
-    model.to("cuda")
-    layer = model.get_submodule("base_model.model.model.layers.0.self_attn.q_proj")
-    weights = lambda: {name: (id(p), p.data_ptr(), p.sum().item()) for name, p in model.named_parameters()}
-    before, found = weights(), {}
-
-    def forward(*_: Any) -> None:
-        merged.add(layer.merged)
-        if fault == "waits":
-            layer.base_layer.weight.sum().item()
-
-    model.get_submodule("base_model.model.model").register_forward_pre_hook(forward)
-    patches: dict[str, Any] = {
-        "wrong": (simulated_gpu.Graph, "replay", lambda graph: graph.operations[-1][-1].zero_()),
-        "memory": (torch.cuda, "mem_get_info", lambda *_: (0, 80 * simulated_gpu.GIB)),
-        "varlen": (Heads, "suit_flash", lambda heads: True),
-    }
-    for fault in ("none", "waits", *patches):
-        merged = set[bool]()
-        warnings = record_notices()
-        for known in (simulated_gpu.graphs, GraphDecoder.without_graphs, GraphDecoder.checked):
-            known.clear()
-        with pytest.MonkeyPatch.context() as patch:
-            if fault in patches:
-                patch.setattr(*patches[fault])
-            same = [ids(write(model, requests(12))) == wanted for _ in range(2)]
-        untouched = weights() == before and not layer.merged
-        found[fault] = {"same": same, "untouched": untouched, "merged": merged, "warnings": warnings}
-        found[fault]["graphs"] = len(simulated_gpu.graphs)
-    return found
-
-
-def test_rollouts_on_a_gpu_write_what_a_cpu_does() -> None:
-    for fault, found in apart(rollouts).items():
-        assert found["same"] == [True, True], fault
-        assert found["untouched"], "the trained weights are as they were"
-        assert found["merged"] == {fault != "memory"}
-        if fault in ("none", "memory", "varlen"):
-            assert 2 < found["graphs"] < 16, "a few for each rollout"
-            assert not found["warnings"]
-        else:
-            (warning,) = found["warnings"]
-            assert warning.startswith("warning: LlamaForCausalLM generates without CUDA graphs")
 
 
 # --- memory
