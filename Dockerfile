@@ -1,0 +1,33 @@
+# rlhf with the tested versions. torch brings CUDA's libraries, so the host needs only the driver and NVIDIA's container
+# toolkit. The image itself is untested; see docs/start/install.md.
+#
+#   docker build -t rlhf .
+#   docker build -t rlhf --build-arg TORCH_BUILD=cu126 --build-arg VLLM_BUILD=cu129 .      drivers below 580, with vLLM
+FROM debian:bookworm-slim
+
+# Triton needs the compiler and Python's headers at run time. bubblewrap is the sandbox of the code reward.
+RUN apt-get update \
+    && apt-get install --yes --no-install-recommends bubblewrap ca-certificates g++ python3-dev python3-venv \
+    && rm -rf /var/lib/apt/lists/*
+
+ENV LANG=C.UTF-8 PATH=/opt/rlhf/bin:$PATH PIP_NO_CACHE_DIR=1 RLHF_VLLM=/opt/vllm
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility
+
+# cu126 or cu129; empty for PyPI's build, which needs driver 580. This layer survives changes to the code.
+ARG TORCH_BUILD=
+COPY scripts/tested-versions.txt /opt/tested-versions.txt
+RUN python3 -m venv /opt/rlhf \
+    && pip install ${TORCH_BUILD:+--index-url https://download.pytorch.org/whl/$TORCH_BUILD} \
+        "$(grep '^torch==' /opt/tested-versions.txt)"
+
+# Such as qlora,wandb.
+ARG EXTRAS=
+COPY . /opt/source
+RUN pip install --constraint /opt/tested-versions.txt "/opt/source${EXTRAS:+[$EXTRAS]}"
+
+# cu130 or cu129; empty for no vLLM.
+ARG VLLM_BUILD=
+RUN if [ -n "$VLLM_BUILD" ]; then rlhf install-vllm --build "$VLLM_BUILD"; fi
+
+WORKDIR /workspace
+CMD ["bash"]
