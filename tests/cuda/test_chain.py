@@ -10,6 +10,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
+from rlhf_cli.config.stored import read_stored
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.null_cuda.node import Node
@@ -67,7 +68,7 @@ class Project(NamedTuple):
         return self.folder / "runs" / name
 
     def on_cpu(self, stage, *words):
-        """Repeat a stage on the same inputs in one process, in fp32."""
+        """Repeat a stage on the same inputs in one process, by default in fp32."""
         run_dir = self.folder / "cpu" / stage
         command = ["rlhf", stage, "conf=conf/chain.yaml", "size=uneven", "launch.num_processes=1", f"run_dir={run_dir}"]
         run(None, [*command, *words], self.folder)
@@ -111,7 +112,7 @@ def test_all_stages_finish_on_their_fast_paths(project):
         assert fallbacks(project.run_dir(name)) == [], name
     for name in TRAINING_STAGES:
         assert read_manifest(project.run_dir(name))["world_size"] == 8
-        assert "ZeRO-3" in (project.run_dir(name) / "model/README.md").read_text()
+        assert read_stored(project.run_dir(name))["deepspeed"]["json"]["zero_optimization"]["stage"] == 3
     assert {"graph", "compiled", "_varlen_attn", "_varlen_attn_backward", "_fused_adamw_"} <= events(project.node)
 
 
@@ -126,9 +127,9 @@ def test_a_killed_ppo_repeats_its_lost_iteration_exactly(project):
 @pytest.mark.parametrize(("stage", "num_steps"), [("sft", 4), ("rm", 3)])
 def test_supervised_losses_are_those_of_the_cpu(project, stage, num_steps):
     found = project.run_dir(stage)
-    expected = project.on_cpu(stage)
+    expected = project.on_cpu(stage, "model.dtype=bf16")  # Adam magnifies the difference from fp32
     assert len(logged(expected, "loss")) == num_steps
-    for name, tolerance in {"loss": 0.01, "eval_loss": 0.01, "grad_norm": 0.05}.items():
+    for name, tolerance in {"loss": 0.002, "eval_loss": 0.002, "grad_norm": 0.05}.items():
         assert logged(found, name) == pytest.approx(logged(expected, name), rel=tolerance), name
 
 
