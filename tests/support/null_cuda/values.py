@@ -4,10 +4,12 @@ A graph replays on raw addresses, as a real one does. New floating-point memory 
 """
 
 import ctypes
+import fcntl
 import os
 import threading
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
+from itertools import count
 
 import torch
 from torch import Tensor
@@ -213,6 +215,14 @@ def patch_graphs():
     torch.cuda.CUDAGraph.replay = replay
 
 
+@contextmanager
+def one_rank_at_a_time():
+    """The first rank to build a kernel leaves it in the cache for the others, which may share its core."""
+    with open(f"{os.environ['TRITON_CACHE_DIR']}.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def patch_compile():
     """Inductor, Triton and ptxas build and launch each kernel. The numbers come from the uncompiled function."""
     real_compile = torch.compile
@@ -221,9 +231,10 @@ def patch_compile():
         if function is None:
             return partial(compile_and_fill, **options)
         compiled = real_compile(function, **options)
+        calls = count()
 
         def call(*args):
-            with _disable_current_modes():
+            with _disable_current_modes(), nullcontext() if next(calls) else one_rank_at_a_time():
                 made = run_host_code(compiled, *args)
                 if any(map(is_gpu, args)):
                     record("compiled")
