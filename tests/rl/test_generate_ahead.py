@@ -89,7 +89,8 @@ def test_two_ranks_get_the_results_of_separate_generations(run, options, tmp_pat
     assert len(together) == len(separate) - 3
     assert responses(tmp_path / "together") == responses(tmp_path / "separate")
     for line, expected in zip(read_metrics(tmp_path / "together"), read_metrics(tmp_path / "separate"), strict=True):
-        assert line.keys() == expected.keys()
+        # With a lag, the slots decide whether a batch has any token of the current weights.
+        assert line.keys() ^ expected.keys() <= ({"rollout/logprob_gap"} if line.get("rollout/max_lag") else set())
         for name in line.keys() & {"tokens", "episode", "train_reward", "objective/scores", "eval_reward", "eval_kl"}:
             assert line[name] == pytest.approx(expected[name], abs=1e-3), name
         assert line.get("rollout/max_lag", 0) <= 2
