@@ -34,7 +34,7 @@ deepspeed: # by default, ZeRO-3 would keep all tensors of so small a model gathe
 stages:
   sft:
     model: {path: model}
-    data: {limit: 203, template: hh}
+    data: {limit: 203, template: hh, validation_split_percentage: 10}
     generation: {num_prompts: 3, max_new_tokens: 6}
     train: {max_steps: 4, global_batch_size: 21}
   rm:
@@ -103,6 +103,7 @@ def project(device_folder, tmp_path_factory):
     (folder / "conf/size/uneven.yaml").write_text(SIZE)
     kill_in_ppo(node, folder)
     killed = read_metrics(folder / "runs/ppo")
+    node.events.unlink()  # from here on, they are those of PPO and RAFT
     return Project(node, folder, killed, run(node, ["./run.sh", "size=uneven"], folder))
 
 
@@ -130,6 +131,7 @@ def test_supervised_losses_are_those_of_the_cpu(project, stage, num_steps):
     expected = project.on_cpu(stage, "model.dtype=bf16")  # Adam magnifies the difference from fp32
     assert len(logged(expected, "loss")) == num_steps
     for name, tolerance in {"loss": 0.002, "eval_loss": 0.002, "grad_norm": 0.05}.items():
+        assert logged(expected, name), name
         assert logged(found, name) == pytest.approx(logged(expected, name), rel=tolerance), name
 
 

@@ -13,6 +13,7 @@ from tests.support.null_runs import call
 HIDDEN = 4096
 INTERMEDIATE = 12288
 VOCABULARY = 151936
+ASSEMBLIES = "triton/*/triton_*.ptx"
 
 
 def rows(*shape, dtype=torch.bfloat16):
@@ -105,8 +106,9 @@ def build_and_interpret():
 
 @pytest.mark.parametrize("architecture", [80, 90])
 def test_kernels_are_built_once_and_equal_their_formulas(node, architecture):
+    earlier = set(node.folder.glob(ASSEMBLIES))
     builds, errors = call(node._replace(architecture=architecture), build_and_interpret)
     assert builds == {function.__name__: 1 for function in cases()}
     assert errors == pytest.approx(dict.fromkeys(builds, 0), abs=0.02), "bf16 rounds by up to 0.8%"
-    assemblies = [path.read_text() for path in node.folder.glob("triton/*/triton_*.ptx")]
+    assemblies = [path.read_text() for path in set(node.folder.glob(ASSEMBLIES)) - earlier]
     assert sum(f".target sm_{architecture}" in text for text in assemblies) >= len(builds)

@@ -43,5 +43,5 @@ def test_an_old_driver_gets_the_pip_command(node, command, tmp_path):
         assert 'File "' not in output
 
 
-def test_a_dry_run_works_beside_a_run_that_fills_the_gpu(node, command):
+def test_a_dry_run_allocates_no_tensor_on_the_gpu(node, command):
     assert "79.2" in run(node._replace(allocatable_bytes=1), [*command, "--dry-run"])

@@ -87,7 +87,7 @@ def test_offloading_trains_as_the_cpu_does(node, rlhf):
     assert "_fused_adamw_" not in events(node), "the optimizer runs on the CPU"
 
 
-def test_ppo_keeps_frozen_models_in_pinned_memory(node, rlhf, tmp_path):
+def test_an_offloaded_reference_stays_the_initial_policy(node, rlhf, tmp_path):
     words = [reward(tmp_path, REWARD), "ppo.frozen=offload", "ppo.num_iterations=2", "generation.max_new_tokens=6"]
     run_dir = rlhf(node, "run", GRPO.replace("grpo", "ppo"), *words, "optim.lr=0.01")
     first, second = logged(run_dir, "objective/kl")

@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.support import ROOT
 
 TESTS = ROOT / "tests"
-FOLDERS_WITHOUT_PACKAGE = {"support", "releases", "end_to_end", "project"}
+FOLDERS_WITHOUT_PACKAGE = {"support", "releases", "cuda", "end_to_end", "project"}
 TEST_MODULE = re.compile(r"\btests(?:\.\w+)*?\.test_\w+")
 
 
