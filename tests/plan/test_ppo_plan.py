@@ -128,6 +128,7 @@ def test_the_raft_articles_recipe(llama: Path) -> None:
 
 
 def test_which_engine_auto_is(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # or the stand-in for Python would need build tools
     python = tmp_path / "python"
 
     def chosen(has_gpu: bool = True, **settings: Any) -> str:

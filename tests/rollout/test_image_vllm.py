@@ -262,7 +262,8 @@ def test_install_vllm_keeps_a_torchvision_that_imports(imports, is_emptied, is_r
     assert any("torchvision" in line for line in removed) == is_removed
 
 
-def test_auto_chooses_the_built_in_engine_where_vllm_cannot_read_the_images(tmp_path):
+def test_auto_chooses_the_built_in_engine_where_vllm_cannot_read_the_images(tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # or the stand-in for Python would need build tools
     processor = our_processor(write_image_model(tmp_path, "qwen3_vl"))
     python = python_that_exits(tmp_path / "python", 1)
     words = [f"model.path={tmp_path}", "data.path=prompts.jsonl", "generation.engine=auto"]

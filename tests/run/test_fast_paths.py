@@ -68,7 +68,8 @@ def test_it_can_be_added_to_a_command_that_asks_for_fast_paths():
     assert compose_stage("sft", ["lora=r16", *asked, OFF]).problems == []
 
 
-def test_auto_is_the_built_in_engine(ppo, tmp_path):
+def test_auto_is_the_built_in_engine(ppo, tmp_path, monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")  # or the stand-in for Python would need build tools
     (tmp_path / "python").touch()
     auto = ppo.words("generation.engine=auto", f"generation.vllm.python={tmp_path / 'python'}")
     assert choose_engine(compose_stage("ppo", auto).config, has_gpu=True)[0] == "vllm"
