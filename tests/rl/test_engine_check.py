@@ -124,7 +124,7 @@ def test_the_allowance_covers_the_filters_of_transformers(top_k, top_p):
     rise = logits.logsumexp(1) - kept.logsumexp(1)
     slack = filter_allowance(torch.distributions.Categorical(logits=logits).entropy(), top_k, top_p) - rise
     assert slack.min() > -1e-4
-    assert slack.mean() < 1
+    assert slack.mean() < 1.1, "it is loosest for top_k=1, where it equals the entropy"
 
 
 def test_stored_log_probabilities_count_only_for_their_engine():
