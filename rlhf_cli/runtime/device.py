@@ -38,7 +38,7 @@ def open_device(local_rank: int | None = None, takes_memory: bool = True) -> tor
             return CPU
         # Under Slurm's binding (--gpus-per-task=1) each process sees its own GPU alone, as device 0.
         index = None if local_rank is None else local_rank % max(1, torch.cuda.device_count())
-        device = torch.device("cuda", index)
+        device = torch.device("cuda") if index is None else torch.device("cuda", index)
         if not takes_memory:
             torch.cuda.get_device_properties(device)
             return device
