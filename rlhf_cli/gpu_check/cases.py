@@ -196,7 +196,8 @@ def _supervised_cases(folder: Path, num_ranks: int, has_nf4: bool) -> list[Case]
     rebuilt = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.gain_of("experts_zero2"))
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
     if has_nf4:
-        qlora = [*dpo, "deepspeed=zero2", "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
+        qlora = [word for word in dpo if word != ZERO3]
+        qlora += ["deepspeed=zero2", "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
         cases.append(Case("qlora", "dpo", qlora, (has_gradients, checks.dpo_learns)))
     return [
         *cases,
