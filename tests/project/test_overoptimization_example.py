@@ -85,6 +85,7 @@ def write_models(ranks, paths, config):
 
 
 @pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("quick_rank")
 def test_the_steps_of_the_script_give_its_tables(tmp_path, monkeypatch, run_on_ranks):
     def convert(paths, config):
