@@ -254,7 +254,7 @@ def cut_with_a_wrong_engine(ranks, **case):
 @pytest.mark.parametrize("phase", ["score", "tune"])
 def test_raft_judges_stored_responses_by_the_engine_that_generated_them(runs, run_on_ranks, tmp_path, phase):
     run_dir = tmp_path / "run"
-    options = ["raft.num_iterations=2", "data.validation_split_percentage=0"]
+    options = ["raft.num_iterations=2", "raft.min_reward=null", "data.validation_split_percentage=0"]
     case = {"run_dir": str(run_dir), "words": runs.words(*options), "phase": phase, "how": "kill"}
     run_on_ranks(1, f"{__name__}:cut_with_a_wrong_engine", **case)
     assert (run_dir / "samples/iteration_01" / ENGINE_GAP).is_file() == (phase == "tune")
