@@ -196,15 +196,14 @@ def _supervised_cases(folder: Path, num_ranks: int, has_nf4: bool) -> list[Case]
     rebuilt = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.gain_of("experts_zero2"))
     same_experts = (checks.same_as("experts_zero2", "loss", "grad_norm"), checks.experts_are_trained)
     if has_nf4:
-        qlora = [word for word in dpo if word != ZERO3]
-        qlora += ["deepspeed=zero2", "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
+        qlora = [*_with_layout(dpo, "zero2"), "lora=r16", "model.quantization=nf4", "optim.lr=1e-3"]
         cases.append(Case("qlora", "dpo", qlora, (has_gradients, checks.dpo_learns)))
     return [
         *cases,
         Case("windows", "sft", windows),
         Case("windows_dense_mask", "sft", [*windows, DENSE_MASK], same_windows, "windows"),
-        Case("zero2_offload", "sft", [*windows, "deepspeed=zero2_offload"], same_windows, "windows"),
-        Case("zero3_offload", "sft", [*windows, "deepspeed=zero3_offload"], same_windows, "windows"),
+        Case("zero2_offload", "sft", _with_layout(windows, "zero2_offload"), same_windows, "windows"),
+        Case("zero3_offload", "sft", _with_layout(windows, "zero3_offload"), same_windows, "windows"),
         Case("experts_zero2", "sft", moe),
         Case("experts_zero3", "sft", [*moe, ZERO3], same_experts, "experts_zero2"),
         Case("without_factored_experts", "sft", [*moe, "lora.factored_experts=false"], rebuilt, "experts_zero2"),
@@ -273,6 +272,10 @@ def _distill_cases(folder: Path, num_ranks: int) -> list[Case]:
 def _inputs(folder: Path, model: str, data: str) -> list[str]:
     paths = [f"model.path={quoted(folder / 'models' / model)}", f"data.path={quoted(folder / f'{data}.jsonl')}"]
     return [*COMMON, *FIXED_MEMORY, *paths]
+
+
+def _with_layout(overrides: list[str], layout: str) -> list[str]:
+    return [f"deepspeed={layout}" if word == ZERO3 else word for word in overrides]
 
 
 def _supervised(folder: Path, model: str, data: str, length: int) -> list[str]:
