@@ -44,4 +44,4 @@ def test_an_old_driver_gets_the_pip_command(node, command, tmp_path):
 
 
 def test_a_dry_run_allocates_no_tensor_on_the_gpu(node, command):
-    assert "79.2" in run(node._replace(allocatable_bytes=1), [*command, "--dry-run"])
+    assert "GPUs of 79 GiB" in run(node._replace(allocatable_bytes=1), [*command, "--dry-run"])
