@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-import re
 import shlex
 import sys
 from importlib.util import find_spec
@@ -12,7 +10,7 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.models import architecture
+from rlhf_cli.models.layout.recurrent import kernel_functions
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.notices import notify
 
@@ -22,17 +20,11 @@ REQUIREMENTS = {
     "mamba_ssm": "mamba-ssm>=2.3",
     "causal_conv1d": "causal-conv1d>=1.7",
 }
-# transformers has no list of these packages: the decorator of each PyTorch implementation names its replacement.
-FALLBACK = re.compile(r'@use_kernel_func_from_hub_with_fallback\(\s*"\w+",\s*"(\w+)"')
 
 
 def kernel_packages(model: nn.Module) -> list[str]:
     """The import names of the packages that speed up a model's recurrent and convolutional layers."""
-    named: set[str] = set()
-    layers = architecture.text_modules(model).values()
-    mixers = {type(layer) for layer in layers if any(isinstance(child, nn.Conv1d) for child in layer.children())}
-    for mixer in mixers:
-        named.update(FALLBACK.findall(inspect.getsource(sys.modules[mixer.__module__])))
+    named = kernel_functions(model).values()
     return [package for package in REQUIREMENTS if package in named]
 
 

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture, router
 from rlhf_cli.models.layout.documents import Documents
+from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
@@ -152,7 +153,7 @@ class _Probe:
 
     def verdict(self, layout: RowLayout, found: Tensor, how: str) -> str | None:
         """What is wrong after a call with `layout`, which gave the hidden states `found` (N, H)."""
-        if layout.num_calls < architecture.num_layers(self.model):
+        if layout.num_calls < num_attention_layers(self.model):
             return "has layers that bypass transformers' attention interface"
         if layout.ignored:
             return f"passes {', '.join(sorted(layout.ignored))} to its attention"

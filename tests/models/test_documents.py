@@ -9,11 +9,11 @@ from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.models import architecture
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout import long_rows, varlen
 from rlhf_cli.models.layout.documents import Documents, documents_min_length, takes_joined_rows, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import Heads
+from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout, _Select
 from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.run.model.attention import prepare_attention
@@ -25,8 +25,7 @@ from tests.support.notices import record_notices
 
 CPU = torch.device("cpu")
 ROWS = [(9, 1, 14), (17, 7)]  # the lengths of their documents; the windows of the families have 6 tokens
-HYBRIDS = {name for name, family in FAMILIES.items() if family.kind == "hybrid"} | {"qwen3_5", "qwen3_5_moe"}
-KEEP_THE_MASK = HYBRIDS | {"gemma2", "gpt_oss", "llama4"}  # a softcap, attention sinks, chunked attention
+KEEP_THE_MASK = {"gemma2", "gpt_oss", "llama4"}  # a softcap, attention sinks, chunked attention
 needs_varlen = pytest.mark.skipif(varlen._torch_function() is None, reason="this torch has no complete varlen_attn")
 
 
@@ -93,7 +92,7 @@ def test_every_family_keeps_its_results_or_its_mask(name):
         calls.clear()
         assert_equal(together(model, ROWS), expected)
         has_two_widths = name == "deepseek_v3"
-        assert calls == ([] if has_two_widths else [48] * architecture.num_layers(model))
+        assert calls == ([] if has_two_widths else [48] * num_attention_layers(model))
     assert_equal(together(model, ROWS), expected)  # one call for each document
 
 
@@ -111,7 +110,7 @@ def test_unpacked_rows_use_the_kernel_from_the_length_of_the_window():
 
 
 def test_flash_attention_keeps_its_own_call_for_packed_rows(monkeypatch):
-    monkeypatch.setattr("rlhf_cli.models.layout.documents.why_no_layout", lambda model: None)
+    monkeypatch.setattr("rlhf_cli.models.layout.documents.why_no_layout", lambda model, with_borders: None)
     model = family_model("llama")
     assert why_no_documents(model) is None
     assert not takes_joined_rows(model)

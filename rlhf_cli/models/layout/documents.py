@@ -13,7 +13,9 @@ from torch import Tensor, nn
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout import long_rows
+from rlhf_cli.models.layout.recurrent import enable_borders
 from rlhf_cli.models.layout.row_layout import LAYOUT, Kernels, RowLayout, why_no_layout
+from rlhf_cli.models.layout.scans import BORDERS, Borders
 from rlhf_cli.models.layout.varlen import Spans
 
 MIN_LENGTH = "documents_min_length"  # the attribute of a model
@@ -32,10 +34,7 @@ class Documents(RowLayout):
 
     def __init__(self, position_ids: Tensor):
         super().__init__()
-        starts: list[list[int]] = [[0] for _ in range(len(position_ids))]
-        for row, column in (position_ids.diff(dim=1) != 1).nonzero().tolist():
-            starts[row].append(column + 1)
-        self.lengths = [[end - start for start, end in pairwise([*row, position_ids.shape[1]])] for row in starts]
+        self.lengths = _document_lengths(position_ids)
         self._has_long = max(chain.from_iterable(self.lengths)) >= long_rows.MIN_TOKENS
         self._segments: dict[bool, list[Segment]] = {}
 
@@ -80,11 +79,18 @@ class Documents(RowLayout):
         return self._segments[separates_long]
 
 
+def _document_lengths(position_ids: Tensor) -> list[list[int]]:
+    starts: list[list[int]] = [[0] for _ in range(len(position_ids))]
+    for row, column in (position_ids.diff(dim=1) != 1).nonzero().tolist():
+        starts[row].append(column + 1)
+    return [[end - start for start, end in pairwise([*row, position_ids.shape[1]])] for row in starts]
+
+
 def why_no_documents(model: nn.Module) -> str | None:
     """Why a model, which may be on the meta device, does not get this layout. If None, it is still to be probed."""
     if _uses_flash(model):
         return "uses flash attention, which needs no mask"
-    return why_no_layout(model)
+    return why_no_layout(model, with_borders=True)
 
 
 def _uses_flash(model: nn.Module) -> bool:
@@ -106,7 +112,11 @@ def takes_joined_rows(model: nn.Module) -> bool:
 
 
 def with_documents(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
-    """The inputs of a forward pass, with this layout if the model uses it and they have no other layout or mask."""
+    """The inputs of a forward pass, with this layout if the model uses it and they have no other layout or mask.
+
+    Recurrent layers get the borders of packed documents with any kind of attention.
+    """
+    inputs = inputs | _borders(model, inputs)
     min_length = documents_min_length(model)
     position_ids = inputs.get("position_ids")
     if min_length is None or position_ids is None or LAYOUT in inputs or inputs.get("attention_mask") is not None:
@@ -114,3 +124,13 @@ def with_documents(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Any]:
     if position_ids.shape[1] < min_length:
         return inputs
     return inputs | Documents(position_ids).model_inputs(position_ids.device)
+
+
+def _borders(model: nn.Module, inputs: dict[str, Any]) -> dict[str, Borders]:
+    position_ids = inputs.get("position_ids")
+    has_mask = inputs.get("attention_mask") is not None and LAYOUT not in inputs
+    if position_ids is None or has_mask or not enable_borders(model):
+        return {}
+    rows = _document_lengths(position_ids[0] if position_ids.dim() == 3 else position_ids)  # 3D: with images
+    lengths = list(chain.from_iterable(rows))
+    return {BORDERS: Borders(lengths, position_ids.device)} if len(lengths) > len(rows) else {}

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 from transformers import AttentionInterface, PreTrainedModel
-from transformers.cache_utils import DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
+from transformers.cache_utils import DynamicCache
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
@@ -27,6 +27,7 @@ from rlhf_cli.models.layout.causal_attention import causal_attention
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 from rlhf_cli.models.layout.long_rows import long_row_kernel
+from rlhf_cli.models.layout.recurrent import ATTENTION_LAYERS, cache_layers, why_no_borders
 from rlhf_cli.models.layout.varlen import AttendVarlen, varlen_kernel
 
 LAYOUT = "row_layout"
@@ -76,16 +77,20 @@ class RowLayout(ABC):
         return {"attention_mask": torch.ones(NO_MASK, dtype=torch.bool, device=device), LAYOUT: self}
 
 
-def why_no_layout(model: nn.Module) -> str | None:
-    """Why a model's architecture rules out layouts. None is necessary but not sufficient: probe it as well."""
+def why_no_layout(model: nn.Module, with_borders: bool = False) -> str | None:
+    """Why a model's architecture rules out layouts. None is necessary but not sufficient: probe it as well.
+
+    Args:
+        with_borders: The layout keeps each document in one piece, so recurrent layers only have to restart at it.
+    """
     config = architecture.text_config(model)
     kernel = config._attn_implementation
     if any(type(module).__module__.startswith(TRANSFORMERS_DYNAMIC_MODULE_NAME) for module in model.modules()):
         return "uses remote code"  # which may fail on arguments that it does not know
-    # Layers that reuse the keys and values of another have a dummy.
-    layers = [layer for layer in DynamicCache(config=config).layers if type(layer).__name__ != "DummyLayer"]
-    if any(type(layer) not in (DynamicLayer, DynamicSlidingWindowLayer) for layer in layers):
+    if not with_borders and not ATTENTION_LAYERS.issuperset(cache_layers(config)):
         return "has recurrent, convolutional or sparse attention layers"
+    if (reason := why_no_borders(model)) is not None:
+        return reason
     # These two start too far into the row for a probe to see them.
     if getattr(config, "attn_temperature_tuning", False):
         return "scales queries by their index in the row"

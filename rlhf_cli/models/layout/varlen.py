@@ -5,7 +5,7 @@ and grouped heads, as in 2.13. On Hopper and later, sequences of 16,384 tokens o
 
 Otherwise, there is one SDPA call per document, whose memory is still linear. That is the case on a CPU, in fp32, with
 attention dropout or `fast_paths=false`, and if keys and values differ in width, as in DeepSeek. Runs with images,
-hybrid models, Gemma 2, gpt-oss and Llama 4 keep transformers' masks. With `model.attn_implementation=flash_attention_2`
+Gemma 2, gpt-oss and Llama 4 keep transformers' masks. With `model.attn_implementation=flash_attention_2`
 or `3`, transformers' own calls are used.
 
 Shapes: N queries and M keys of all sequences, one sequence after the other; H query heads, K key/value heads, D head
