@@ -22,8 +22,9 @@ The backward pass briefly needs gradients besides:
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -90,16 +91,31 @@ def active_parameters(shell: Any) -> int:
     return total
 
 
-def cache_per_token(config: PretrainedConfig) -> int:
-    """Numbers of keys and values per token, over all blocks. Sliding windows are counted in full."""
+class CachedLayer(NamedTuple):
+    """A layer's KV cache. `head_width` counts a key and a value; `window` is the most tokens that the layer reads."""
+
+    kv_heads: int
+    head_width: int
+    window: int
+
+
+def cached_layers(config: PretrainedConfig) -> list[CachedLayer]:
+    """Describe the layers that store keys and values of their own."""
+    text = architecture.text_config(config)
     layers = list(zip(_layer_configs(config), _layer_types(config), strict=True))
-    num_shared = getattr(architecture.text_config(config), "num_kv_shared_layers", 0) or 0
-    total = 0
+    num_shared = getattr(text, "num_kv_shared_layers", 0) or 0
+    cached = []
     for layer, kind in layers[: len(layers) - num_shared]:
         if "attention" in kind and kind not in RECURRENT:
             _, kv_heads, key_size, value_size = _attention_shape(layer)
-            total += kv_heads * (key_size + value_size)
-    return total
+            window = _first(text, "sliding_window") if _has_window(config, kind, sys.maxsize) else None
+            cached.append(CachedLayer(kv_heads, key_size + value_size, window or sys.maxsize))
+    return cached
+
+
+def cache_per_token(config: PretrainedConfig) -> int:
+    """Numbers of keys and values per token, over all blocks. Sliding windows are counted in full."""
+    return sum(layer.kv_heads * layer.head_width for layer in cached_layers(config))
 
 
 def attention_flops(config: PretrainedConfig, lengths: np.ndarray) -> float:
