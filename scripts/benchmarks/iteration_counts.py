@@ -68,7 +68,7 @@ from rlhf_cli.rl.forward import response_batches
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.passes import num_kl_samples
 from rlhf_cli.rollout.sample import Sample
-from rlhf_cli.rollout.vllm.client import GPU_ROWS
+from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.run.saving.schedule import has_fixed_interval, wait_seconds
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.update import mini_batches

@@ -10,7 +10,7 @@ from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.rollout.builtin.sampler import MAX_SHORT_ROWS
 from rlhf_cli.rollout.engine import choose_engine
-from rlhf_cli.rollout.vllm.client import GPU_ROWS
+from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RlConfig
 

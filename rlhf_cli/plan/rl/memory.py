@@ -41,9 +41,8 @@ from rlhf_cli.plan.search import VllmFractions
 from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, planned_dtype
 from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
-from rlhf_cli.rollout.vllm.client import GPU_ROWS
 from rlhf_cli.rollout.vllm.images import check_images
-from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
+from rlhf_cli.rollout.vllm.memory import GPU_ROWS, RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, SCORING, TRAINING
 from rlhf_cli.runtime.frozen import Placement

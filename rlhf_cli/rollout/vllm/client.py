@@ -31,7 +31,7 @@ from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops
 from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
 from rlhf_cli.rollout.vllm.images import adapt_config, check_images, image_arguments
-from rlhf_cli.rollout.vllm.memory import gpu_arguments
+from rlhf_cli.rollout.vllm.memory import GPU_ROWS, gpu_arguments
 from rlhf_cli.rollout.vllm.process import VllmProcess
 from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
 from rlhf_cli.runtime.distributed import GENERATION, Ranks, barrier, broadcast_object, long_work, memory_phase
@@ -39,7 +39,6 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import RolloutConfig, WritingConfig
 
-GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
 CPU_BLOCK_TOKENS = 32  # the prefix cache holds only full blocks, which by default have 128 tokens on a CPU
 CPU_CACHE_BYTES = 4 * 2**30  # the most for a KV cache on a CPU, where vLLM allocates all of it at once
 

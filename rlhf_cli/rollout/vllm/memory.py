@@ -20,6 +20,7 @@ from rlhf_cli.models.memory.tower_sizes import block_widths, patches_per_token
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema.generation import VllmConfig
 
+GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
 RESIDENT = 2 * 2**30  # vLLM's CUDA context, graphs and NCCL buffers, which it keeps while it sleeps
 WORKSPACE = 3 * 2**29  # activations and logits of one step
 STEP_TOKENS = 8192  # in a run with images, of one step; vLLM reserves the tower's activations for as many image tokens
