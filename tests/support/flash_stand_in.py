@@ -6,12 +6,12 @@ from unittest import SkipTest, mock
 
 import torch
 
-from rlhf_cli.models.layout import long_rows, varlen
+from rlhf_cli.models.layout import long_rows, varlen, varlen_sinks
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 
 
-def probabilities(query, key, query_starts, key_starts, scale, window_size_left, window_size_right):
-    """(H, N, M), zero between different sequences. The last query of a sequence is aligned with its last key."""
+def masked_scores(query, key, query_starts, key_starts, scale, window_size_left, window_size_right):
+    """(H, N, M), -inf between different sequences. The last query of a sequence is aligned with its last key."""
     assert query_starts.dtype == key_starts.dtype == torch.int32
     assert window_size_right == 0
     is_seen = torch.zeros(len(query), len(key), dtype=torch.bool)
@@ -20,7 +20,7 @@ def probabilities(query, key, query_starts, key_starts, scale, window_size_left,
         block = torch.ones(b - a, d - c, dtype=torch.bool).tril(offset)
         is_seen[a:b, c:d] = block if window_size_left < 0 else block.triu(offset - window_size_left)
     scores = by_head(query, query) @ by_head(key, query).mT * scale
-    return scores.masked_fill(~is_seen.to(query.device), -torch.inf).softmax(-1)
+    return scores.masked_fill(~is_seen.to(query.device), -torch.inf)
 
 
 def by_head(states, query):
@@ -50,16 +50,18 @@ def forward(query, key, value, query_starts, key_starts, max_queries, max_keys, 
         output = over_used_keys(query, key, value, query_starts, key_starts, max_queries, max_keys, options)
         return output, output.sum(-1).T.float(), torch.zeros(2, dtype=torch.uint64), torch.zeros(()), torch.zeros(0)
     assert (max_queries, max_keys) == (query_starts.diff().max(), key_starts.diff().max())
-    weights = probabilities(query, key, query_starts, key_starts, *settings(query, options))
-    output = (weights @ by_head(value, query)).transpose(0, 1).contiguous().to(query.dtype)
-    return output, weights.sum(-1), torch.zeros(2, dtype=torch.uint64), torch.zeros(()), torch.zeros(0)
+    scores = masked_scores(query, key, query_starts, key_starts, *settings(query, options))
+    output = (scores.softmax(-1) @ by_head(value, query)).transpose(0, 1).contiguous().to(query.dtype)
+    return output, scores.logsumexp(-1), torch.zeros(2, dtype=torch.uint64), torch.zeros(()), torch.zeros(0)
 
 
 def backward(gradient, query, key, value, output, log_sums, query_starts, key_starts, *_, **options):
     scale, *window = settings(query, options)
-    weights = probabilities(query, key, query_starts, key_starts, scale, *window)
+    weights = (masked_scores(query, key, query_starts, key_starts, scale, *window) - log_sums[..., None]).exp()
     of_weights = by_head(gradient, query) @ by_head(value, query).mT
-    of_scores = scale * weights * (of_weights - (of_weights * weights).sum(-1, keepdim=True))
+    of_scores = (
+        scale * weights * (of_weights - (by_head(gradient, query) * by_head(output, query)).sum(-1, keepdim=True))
+    )
 
     def like(states, found):
         return found.unflatten(0, (states.shape[1], -1)).sum(1).transpose(0, 1).contiguous().to(states.dtype)
@@ -82,6 +84,7 @@ def register(forward=forward, backward=backward):
 def forget_checks():
     varlen._is_correct.cache_clear()
     varlen._reads_correctly.cache_clear()
+    varlen_sinks._is_correct.cache_clear()
     long_rows._is_correct.cache_clear()
     fast_kernels.are_allowed = True
 

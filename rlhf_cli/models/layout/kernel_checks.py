@@ -71,11 +71,13 @@ def passes(
     num_keys: Sequence[int],
     window: int | None = None,
     has_backward: bool = True,
+    has_sinks: bool = False,
 ) -> bool:
     """Whether a kernel's output and gradients follow the formula for sequences of these lengths.
 
     Args:
         kernel: Takes queries (N, H, D), keys and values (M, K, D) and `scale=`, and returns (N, H, D).
+        has_sinks: It takes attention sinks (1, H, 1) after the values.
     """
     scale = 0.7 * heads.key_width**-0.5  # not the default, which a kernel that ignores it would use
     formula = partial(_by_formula, num_queries=num_queries, num_keys=num_keys, window=window, scale=scale)
@@ -83,6 +85,8 @@ def passes(
     own_hooks = torch.autograd.graph.saved_tensors_hooks(Tensor.detach, Tensor.detach)
     with torch.inference_mode(False), torch.enable_grad(), own_hooks:
         *states, weights = _random_states(heads, sum(num_queries), sum(num_keys))
+        if has_sinks:
+            states.append(torch.linspace(-1, 3, heads.num_queries).view(1, -1, 1).to(heads.device, heads.dtype))
         try:
             expected = _with_gradients(formula, [part.float() for part in states], weights.float(), has_backward)
             found = _with_gradients(partial(kernel, scale=scale), states, weights, has_backward)
@@ -125,6 +129,8 @@ def _by_formula(
     query: Tensor,
     key: Tensor,
     value: Tensor,
+    sinks: Tensor | None = None,
+    *,
     num_queries: Sequence[int],
     num_keys: Sequence[int],
     window: int | None,
@@ -139,7 +145,10 @@ def _by_formula(
         distance = positions[-len(own_query) :, None] - positions
         is_hidden = (distance < 0) | (distance >= (window or len(own_key)))
         scores = scale * torch.einsum("nhd,mhd->hnm", own_query, own_key)
-        outputs.append(torch.einsum("hnm,mhd->nhd", scores.masked_fill(is_hidden, -torch.inf).softmax(-1), own_value))
+        scores = scores.masked_fill(is_hidden, -torch.inf)
+        if sinks is not None:
+            scores = torch.cat([scores, sinks.transpose(0, 1).expand(-1, len(own_query), 1)], dim=-1)
+        outputs.append(torch.einsum("hnm,mhd->nhd", scores.softmax(-1)[..., : len(own_key)], own_value))
     return torch.cat(outputs)
 
 

@@ -4,9 +4,8 @@ Attention takes one call per layer on an Ampere or later GPU in bf16 or fp16, if
 and grouped heads, as in 2.13. On Hopper and later, sequences of 16,384 tokens or more use cuDNN.
 
 Otherwise, there is one SDPA call per document, whose memory is still linear. That is the case on a CPU, in fp32, with
-attention dropout or `fast_paths=false`, and if keys and values differ in width, as in DeepSeek. Runs with images,
-Gemma 2, gpt-oss and Llama 4 keep transformers' masks. With `model.attn_implementation=flash_attention_2`
-or `3`, transformers' own calls are used.
+attention dropout or `fast_paths=false`, and if keys and values differ in width, as in DeepSeek. With
+`model.attn_implementation=flash_attention_2` or `3`, transformers' own calls are used.
 
 Shapes: N queries and M keys of all sequences, one sequence after the other; H query heads, K key/value heads, D head
 width. The queries of a sequence belong to its last keys.
@@ -57,11 +56,19 @@ AttendVarlen = Callable[[Tensor, Tensor, Tensor, Spans], Tensor]
 
 def varlen_kernel(heads: Heads, window: int | None, scale: float | None) -> AttendVarlen | None:
     """The kernel, if this torch and device have one that has passed its check."""
-    if not (_is_allowed() and heads.suit_flash() and _torch_function() is not None):
-        return None
-    if not _is_correct(heads, window is not None):
+    if not (applies_to(heads) and _is_correct(heads, window is not None)):
         return None
     return partial(_attend, window=window, scale=scale)
+
+
+def applies_to(heads: Heads) -> bool:
+    """Whether this run may use the kernel for these heads, if it passes its check."""
+    return _is_allowed() and heads.suit_flash() and _torch_function() is not None
+
+
+def window_size(window: int | None, spans: Spans) -> tuple[int, int]:
+    """torch counts the keys before and after the query's own; -1 stands for all."""
+    return -1 if window is None or window >= spans.max_keys else window - 1, 0
 
 
 def _is_allowed() -> bool:
@@ -81,22 +88,27 @@ def _torch_function() -> Callable[..., Any] | None:
 def _attend(query: Tensor, key: Tensor, value: Tensor, spans: Spans, window: int | None, scale: float | None) -> Tensor:
     function = _torch_function()
     assert function is not None
-    # torch counts the keys before the query's own; -1 stands for all.
-    num_earlier = -1 if window is None or window >= spans.max_keys else window - 1
     is_grouped = query.shape[1] != key.shape[1]
     output: Tensor = function(
-        query, key, value, *spans, scale=scale, window_size=(num_earlier, 0), enable_gqa=is_grouped
+        query, key, value, *spans, scale=scale, window_size=window_size(window, spans), enable_gqa=is_grouped
     )
     return output
 
 
 @cache
 def _is_correct(heads: Heads, has_window: bool) -> bool:
+    return passes_check("torch's varlen attention", _attend, heads, has_window)
+
+
+def passes_check(
+    name: str, attend: Callable[..., Tensor], heads: Heads, has_window: bool, has_sinks: bool = False
+) -> bool:
+    """`kernel_checks.passes` for a kernel that also takes `spans=` and `window=`."""
     spans = Spans.of(PROBE_QUERIES, PROBE_KEYS, heads.device)
     windows = (None, PROBE_WINDOW) if has_window else (None,)  # short sequences use no window
     for window in windows:
-        kernel = partial(_attend, spans=spans, window=window)
-        if not kernel_checks.passes("torch's varlen attention", kernel, heads, PROBE_QUERIES, PROBE_KEYS, window):
+        kernel = partial(attend, spans=spans, window=window)
+        if not kernel_checks.passes(name, kernel, heads, PROBE_QUERIES, PROBE_KEYS, window, has_sinks=has_sinks):
             return False
     return True
 
