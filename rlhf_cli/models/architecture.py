@@ -18,6 +18,7 @@ from typing import Any
 from peft import PeftModel
 from torch import nn
 from transformers import PretrainedConfig
+from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
 # The modules that map a vision tower's output into the language model. Qwen has them inside its tower.
 CONNECTORS = {"connector", "multi_modal_projector", "embed_vision", "merger", "deepstack_merger_list"}
@@ -38,6 +39,15 @@ def text_config(source: nn.Module | PretrainedConfig) -> PretrainedConfig:
 def caps_attention(source: nn.Module | PretrainedConfig) -> bool:
     """Whether attention scores are soft-capped. SDPA omits that, and transformers 5.20 still chooses it."""
     return bool(getattr(text_config(source), "attn_logit_softcapping", None))
+
+
+def has_sinks(model: nn.Module) -> bool:
+    """Whether attention heads have a trained score that only enlarges the softmax's denominator."""
+    return any(name.endswith(".sinks") for name, _ in model.named_parameters())
+
+
+def has_remote_code(model: nn.Module) -> bool:
+    return any(type(module).__module__.startswith(TRANSFORMERS_DYNAMIC_MODULE_NAME) for module in model.modules())
 
 
 def is_wrapper(source: nn.Module | PretrainedConfig) -> bool:

@@ -36,6 +36,7 @@ from rlhf_cli.artifacts import at_key, check_weights, is_hub_id
 from rlhf_cli.errors import ModelError, UnknownStructure, install_hint
 from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
+from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
@@ -135,14 +136,18 @@ def num_positions(config: PretrainedConfig) -> int:
 
 def model_from_config(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
     """The model that a config describes, with random weights. Raises ModelError where transformers cannot make it."""
-    if caps_attention(config) and not options.get("attn_implementation"):
+    is_automatic = not options.get("attn_implementation")
+    if caps_attention(config) and is_automatic:
         options["attn_implementation"] = "eager"
     if type(config).__module__.startswith("transformers_modules."):  # the model's own code is trusted already
         options["trust_remote_code"] = True
     try:
-        return auto_class(config).from_config(config, **options)
+        model = auto_class(config).from_config(config, **options)
     except Exception as error:
         raise explain_load_error(error, config.name_or_path, "model") from error
+    if is_automatic:
+        replace_eager_attention(model)
+    return model
 
 
 def meta_model(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
@@ -264,6 +269,8 @@ def load_weights(
     # padding has no gradient anyway.
     loaded.get_input_embeddings().padding_idx = None
     suspend_router_outputs(loaded.config)
+    if model.attn_implementation == "auto":
+        replace_eager_attention(loaded)
     return loaded, report
 
 

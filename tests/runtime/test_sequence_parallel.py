@@ -18,7 +18,7 @@ from rlhf_cli.runtime.layout_probes import require_splitting
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from tests.support import ROOT
-from tests.support.families import FAMILIES, family_model
+from tests.support.families import FAMILIES, automatic_model, family_model
 from tests.support.family_runs import ZERO3, FamilyRuns
 from tests.support.saved_bytes import saved_bytes
 
@@ -26,7 +26,6 @@ pytestmark = pytest.mark.distributed
 
 DOCS = ROOT / "docs/reference/models.md"
 REJECTED = {
-    "gemma2": "(eager|softcap)",
     "gpt_oss": "sink",
     "llama4": "index in the row",
     **dict.fromkeys(("qwen3_5", "qwen3_5_moe", "qwen3_next", "granitemoehybrid"), "recurrent"),
@@ -38,7 +37,7 @@ FIRST_TRAINED = [0, 13]  # so the first rank has no target in the second row
 
 
 def split_model(ranks, name, **changes):
-    model = family_model(name, **changes).train()
+    model = automatic_model(name, **changes).train()
     enable_loss(model)
     require_splitting(model, model, ranks)
     return model

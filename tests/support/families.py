@@ -10,6 +10,8 @@ import torch
 import transformers
 from transformers import CONFIG_MAPPING, PretrainedConfig
 
+from rlhf_cli.models import architecture
+from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from tests.support.tiny_models import SIZES, noisy, tiny_tokenizer
 
 TEMPLATE = (
@@ -145,6 +147,7 @@ FAMILIES = {
         {"layer_types": ["conv", "full_attention"], "block_auto_adjust_ff_dim": False},
     ),
 }
+HYBRIDS = ["qwen3_5", "qwen3_5_moe", *(name for name, family in FAMILIES.items() if family.kind == "hybrid")]
 
 
 def family_config(name: str, **changes: Any) -> PretrainedConfig:
@@ -167,6 +170,26 @@ def family_model(name: str, **changes: Any) -> Any:
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(0)
         return noisy(getattr(transformers, FAMILIES[name].architecture)(family_config(name, **changes)), scale=0.1)
+
+
+@torch.no_grad()
+def with_long_memory(model: Any) -> Any:
+    """Make recurrent states decay slowly. Random ones forget within a token, which would hide a wrong state."""
+    for name, parameter in model.named_parameters():
+        if name.endswith("A_log"):
+            parameter.fill_(-3.0)
+        elif name.endswith("dt_bias"):
+            parameter.fill_(1.0)
+    return model
+
+
+def automatic_model(name: str, **changes: Any) -> Any:
+    """`family_model` with the attention of model.attn_implementation=auto."""
+    model = family_model(name, **changes)
+    if architecture.caps_attention(model):
+        model.set_attn_implementation("eager")
+    replace_eager_attention(model)
+    return model
 
 
 def write_family(folder: Path, name: str, **changes: Any) -> Path:

@@ -20,7 +20,6 @@ from torch import Tensor, nn
 from transformers import AttentionInterface, PreTrainedModel
 from transformers.cache_utils import DynamicCache
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
-from transformers.utils import TRANSFORMERS_DYNAMIC_MODULE_NAME
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.causal_attention import causal_attention
@@ -28,6 +27,7 @@ from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 from rlhf_cli.models.layout.long_rows import long_row_kernel
 from rlhf_cli.models.layout.recurrent import ATTENTION_LAYERS, cache_layers, why_no_borders
+from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE, fused_kernel, layer_formula
 from rlhf_cli.models.layout.varlen import AttendVarlen, varlen_kernel
 
 LAYOUT = "row_layout"
@@ -85,7 +85,7 @@ def why_no_layout(model: nn.Module, with_borders: bool = False) -> str | None:
     """
     config = architecture.text_config(model)
     kernel = config._attn_implementation
-    if any(type(module).__module__.startswith(TRANSFORMERS_DYNAMIC_MODULE_NAME) for module in model.modules()):
+    if architecture.has_remote_code(model):
         return "uses remote code"  # which may fail on arguments that it does not know
     if not with_borders and not ATTENTION_LAYERS.issuperset(cache_layers(config)):
         return "has recurrent, convolutional or sparse attention layers"
@@ -100,7 +100,7 @@ def why_no_layout(model: nn.Module, with_borders: bool = False) -> str | None:
         return "does not use transformers' attention interface"
     if not isinstance(architecture.decoder(model), PreTrainedModel):
         return "has no decoder whose hidden states can be probed"
-    if kernel != "sdpa" and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
+    if kernel not in ("sdpa", BLOCKWISE) and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
         return f"uses {kernel} attention"
     if kernel == "sdpa" and architecture.caps_attention(model):
         return "passes softcap to its attention"
@@ -118,7 +118,7 @@ def enable_layouts(model: nn.Module) -> None:
     kernel = architecture.text_config(model)._attn_implementation
     attention = ALL_ATTENTION_FUNCTIONS[kernel]
     if getattr(attention, "func", None) is not _attention:
-        AttentionInterface.register(kernel, partial(_attention, attention, _is_flash(kernel)))
+        AttentionInterface.register(kernel, partial(_attention, attention, kernel))
 
 
 def _is_flash(kernel: str | None) -> bool:
@@ -127,7 +127,7 @@ def _is_flash(kernel: str | None) -> bool:
 
 def _attention(
     attention: Callable[..., tuple[Tensor, Any]],
-    is_flash: bool,
+    kernel: str,
     module: nn.Module,
     query: Tensor,
     key: Tensor,
@@ -139,7 +139,7 @@ def _attention(
     """Has the signature of transformers' attention functions after its first two arguments."""
     if fast_kernels.are_allowed and prefers_fp32(query, (attention_mask, *args, *kwargs.values())):
         widened = (query.float(), key.float(), value.float())
-        output, weights = _attention(attention, is_flash, module, *widened, attention_mask, *args, **kwargs)
+        output, weights = _attention(attention, kernel, module, *widened, attention_mask, *args, **kwargs)
         return output.to(query.dtype), weights
     layout: RowLayout | None = kwargs.pop(LAYOUT, None)
     if layout is None:
@@ -152,7 +152,9 @@ def _attention(
         layout.windows.add(window)
     if attention_mask is not None and attention_mask.shape != NO_MASK:
         layout.ignored.add("attention_mask")
-    if not is_flash:
+    if kernel == BLOCKWISE:
+        return layout.attend(_blockwise_kernels(Heads.of(query, key, value), kwargs), query, key, value), None
+    if not _is_flash(kernel):
         layout.ignored |= {name for name in ("softcap", "s_aux") if kwargs.get(name) is not None}
         kernels = _torch_kernels(Heads.of(query, key, value), window, kwargs.get("scaling"), kwargs.get("dropout", 0.0))
         return layout.attend(kernels, query, key, value), None
@@ -172,3 +174,8 @@ def _torch_kernels(heads: Heads, window: int | None, scale: float | None, dropou
     if dropout:
         return Kernels(rows)
     return Kernels(rows, varlen_kernel(heads, window, scale), None if window else long_row_kernel(heads, scale))
+
+
+def _blockwise_kernels(heads: Heads, arguments: dict[str, Any]) -> Kernels:
+    formula = layer_formula(arguments)
+    return Kernels(formula.rows, fused_kernel(formula, heads) or formula.varlen)

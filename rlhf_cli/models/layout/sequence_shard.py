@@ -150,7 +150,7 @@ def why_not_split(model: nn.Module) -> str | None:
     """Why a model's architecture rules out sequence parallelism. None is not sufficient: probe it as well."""
     if architecture.has_varying_rope(model):
         return "changes its RoPE frequencies with the sequence length"
-    if any(name.endswith(".sinks") for name, _ in model.named_parameters()):
+    if architecture.has_sinks(model):
         return "has an attention sink for each head"
     return why_no_layout(model)
 

@@ -18,6 +18,7 @@ The backward pass briefly needs gradients besides:
 
     experts             3h for each expert that a token is routed to
     tiled MLP           1.5 times the activations of one tile, or the 8h of the norm before it
+    sinks, soft cap     four fp32 copies of the scores of one block of queries (models/layout/blockwise.py)
 """
 
 from __future__ import annotations
@@ -33,11 +34,14 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.dense_mlps import NUM_TILES
+from rlhf_cli.models.layout.blockwise import block_size
 from rlhf_cli.models.layout.sequence_shard import exchanged_heads
+from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.trainable import count_parameters, find_blocks
 
 GATED_OUTPUTS = ("down_proj", "w2", "output_linear")  # names of the last matrix of a gated MLP
 RECURRENT = ("linear_attention", "mamba", "conv")  # layer types whose state does not grow with the sequence
+SCORE_BYTES = 16  # in the backward pass of blockwise attention
 RECURRENT_ACTIVATIONS = 42  # times the value width, in transformers' torch implementation of gated DeltaNet
 
 
@@ -79,6 +83,14 @@ def gradients_per_position(shell: Any, tiled: Collection[nn.Module] = ()) -> int
         if any(_stacked_experts(module) is not None for module in block.modules()):
             sizes.append(3 * _top_k(config) * config.hidden_size)
     return max(sizes)
+
+
+def scores_per_position(shell: Any, dtype: torch.dtype, length: int) -> int:
+    """The numbers per position that blockwise attention needs briefly. A fused kernel may fall back to it."""
+    if architecture.text_config(shell)._attn_implementation != BLOCKWISE:
+        return 0
+    heads = max(_attention_shape(layer)[0] for layer in _layer_configs(shell.config))
+    return SCORE_BYTES * heads * min(length, block_size(heads)) // dtype.itemsize
 
 
 def active_parameters(shell: Any) -> int:
@@ -216,6 +228,8 @@ def _mixing(
         total = 2 * heads * (key_size + value_size)
         if not by_document:
             total += length if needs_mask else 2 * heads * length
+    elif config._attn_implementation == BLOCKWISE and needs_mask and not by_document:
+        total += length // 2  # a boolean mask
     if any(name.endswith("q_norm") for name, _ in block.named_modules()):
         total += 3 * (heads + kv) * key_size
     if config._attn_implementation == "eager":

@@ -115,7 +115,8 @@ class TrainingMemory:
         holds_logits = not is_classifier(config) and logit_transform(shell) is None
         # All logits, those with a target, and the gradients of both.
         self._logit_bytes = 4 * dtype.itemsize * architecture.vocab_size(shell) if holds_logits else 0
-        self._gradients = block_sizes.gradients_per_position(shell, tiled)
+        scores = block_sizes.scores_per_position(shell, dtype, length)
+        self._gradients = max(scores, block_sizes.gradients_per_position(shell, tiled))
         self._experts = _expert_sizes(shell, lora)
         self._hidden_size = architecture.hidden_size(shell)
         self.num_blocks = len(per_position)
@@ -276,6 +277,7 @@ def logit_bytes(config: PretrainedConfig, sequences: int, top_p: float = 1.0) ->
 def block_bytes(model: PreTrainedModel, dtype: torch.dtype, sequences: int, length: int) -> int:
     """One block's activations in a forward pass that nothing is kept of."""
     per_position = max(block_sizes.activations_per_position(model, dtype, length)) + 2 * architecture.hidden_size(model)
+    per_position = max(per_position, block_sizes.scores_per_position(model, dtype, length))
     return sequences * length * dtype.itemsize * per_position
 
 
