@@ -40,7 +40,8 @@ def widened(args):
 
 def dense_attention(named):
     tensors = named["query"], named["key"], named["value"], named.get("grad_out")
-    return attention(*tensors, named.get("scale"), named.get("is_causal"), bias=named.get("attn_bias"))
+    results = attention(*tensors, named.get("scale"), named.get("is_causal"), bias=named.get("attn_bias"))
+    return results if "grad_out" in named else results[:1]
 
 
 def varlen_attention(named):
@@ -60,16 +61,22 @@ def varlen_attention(named):
         key = named["key"][key_start:key_end].transpose(0, 1)
         value = named["value"][key_start:key_end].transpose(0, 1)
         upstream = named["grad_out"][query_start:query_end].transpose(0, 1) if "grad_out" in named else None
-        results.append(attention(query, key, value, upstream, named.get("scale"), num_later == 0, num_earlier))
-    return [torch.cat(parts, 1).transpose(0, 1) for parts in zip(*results, strict=True)]
+        saved = None
+        if upstream is not None:
+            saved = named["out"][query_start:query_end].transpose(0, 1), named["lse"][:, query_start:query_end]
+        settings = named.get("scale"), num_later == 0, num_earlier
+        results.append(attention(query, key, value, upstream, *settings, saved=saved))
+    joined = [torch.cat(parts, 1) for parts in zip(*results, strict=True)]
+    return [part.transpose(0, 1) if part.dim() == 3 else part for part in joined]
 
 
-def attention(query, key, value, upstream, scale, is_causal, num_earlier=-1, bias=None):
-    """Return [the output], or with an upstream gradient those of query, key and value. All are (..., heads, T, D).
+def attention(query, key, value, upstream, scale, is_causal, num_earlier=-1, bias=None, saved=None):
+    """Return the output and log-sum-exp, or with an upstream gradient those of the states (..., heads, T, D).
 
     Args:
         is_causal: The queries belong to the last keys, as in flash attention.
         num_earlier: The window, not counting a query's own key; -1 for none.
+        saved: The output and log-sum-exp that the backward pass is given, and that flash attention relies on.
     """
     group_size = query.shape[-3] // key.shape[-3]
     scale = scale or query.shape[-1] ** -0.5
@@ -87,9 +94,13 @@ def attention(query, key, value, upstream, scale, is_causal, num_earlier=-1, bia
             scores.masked_fill_(distances > num_earlier, -torch.inf)
     weights = torch.ops.aten._safe_softmax(scores, -1)
     if upstream is None:
-        return [weights @ value]
+        return [weights @ value, scores.logsumexp(-1)]
+    output = weights @ value
+    if saved is not None:
+        output, log_sums = saved
+        weights = (scores - log_sums[..., None]).exp()
     upstream = upstream.float()
     of_weights = upstream @ value.mT
-    of_scores = scale * weights * (of_weights - (of_weights * weights).sum(-1, keepdim=True))
+    of_scores = scale * weights * (of_weights - (upstream * output).sum(-1, keepdim=True))
     of_copies = of_scores.mT @ query, weights.mT @ upstream
     return [of_scores @ key, *(gradient.unflatten(-3, (-1, group_size)).sum(-3) for gradient in of_copies)]
