@@ -147,6 +147,7 @@ FAMILIES = {
         {"layer_types": ["conv", "full_attention"], "block_auto_adjust_ff_dim": False},
     ),
 }
+NOT_PACKED = {"llama4"}
 HYBRIDS = ["qwen3_5", "qwen3_5_moe", *(name for name, family in FAMILIES.items() if family.kind == "hybrid")]
 
 
