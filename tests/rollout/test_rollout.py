@@ -16,7 +16,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.builtin import decoder, ragged, sampler
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, PaddedDecoder, fits_graphs, open_decoder
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, fits_graphs, open_decoder
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.sampler import BatchLimit, OutOfGpuMemory
@@ -62,7 +62,7 @@ def test_responses_are_the_same_in_any_batch_and_token_by_token(kind: str, monke
         model.transformer.wpe.weight.data = model.transformer.wpe.weight.data[:22]
     monkeypatch.setattr(ragged, "BAND_PADDING", 3)
     opened = open_decoder(model, 2, 8)
-    assert isinstance(opened, PaddedDecoder if kind == "lfm2" else InPlaceDecoder), "convolutions remember padding"
+    assert isinstance(opened, InPlaceDecoder)
     alone = run(model, asked, batch_size=1)
     assert ids(alone) == [one_by_one(model, request) for request in asked]
     assert {response.ending for response in alone} == {"eos", "length"}

@@ -40,11 +40,23 @@ def cache_layers(config: PretrainedConfig) -> list[str]:
     return [type(layer).__name__ for layer in DynamicCache(config=config).layers]
 
 
+def has_states(config: PretrainedConfig) -> bool:
+    return not STATE_LAYERS.isdisjoint(cache_layers(config))
+
+
 def num_attention_layers(model: nn.Module) -> int:
-    layers = cache_layers(architecture.text_config(model))
-    if STATE_LAYERS.isdisjoint(layers):
+    config = architecture.text_config(model)
+    if not has_states(config):
         return architecture.num_layers(model)
-    return sum(layer not in ("LinearAttentionLayer", "DummyLayer") for layer in layers)  # here, a dummy is an MLP
+    return sum(layer not in ("LinearAttentionLayer", "DummyLayer") for layer in cache_layers(config))  # dummy: an MLP
+
+
+def uses_attention_interface(model: nn.Module) -> bool:
+    """Whether attention goes through transformers' interface. Most hybrids use it without declaring that."""
+    plain = architecture.plain_model(model)
+    if getattr(plain, "_supports_attention_backend", False):
+        return True
+    return has_states(plain.config) and bool(plain._can_set_attn_implementation())
 
 
 def why_no_borders(model: nn.Module) -> str | None:

@@ -34,9 +34,15 @@ class Window:
     new_rows: while the model reads prompts, the rows to be filled; else None.
     fixed: during a step of GraphDecoder, how many rows and columns it reads instead, and the new column (1,) int64.
     capacity: the tokens that are allocated, at least max_rows * num_columns.
+    has_states: some layers are recurrent (states.py), so prompts are padded on the left.
+    state_rows: the rows that are allocated for their states, at least max_rows.
+    is_trial: a step leaves those states as they are.
     """
 
-    def __init__(self, num_rows: int, num_columns: int):
+    def __init__(self, num_rows: int, num_columns: int, has_states: bool = False):
+        self.has_states = has_states
+        self.state_rows = num_rows
+        self.is_trial = False
         self.max_rows, self.num_columns = num_rows, num_columns
         self.capacity = num_rows * num_columns
         self.num_rows = self.first = self.end = 0
@@ -70,7 +76,7 @@ class InPlaceLayer(DynamicLayer):
             self.values = self._rearrange(self.values, used)
 
     def update(self, key_states: Tensor, value_states: Tensor, *args: Any, **kwargs: Any) -> tuple[Tensor, Tensor]:
-        """Take in (prompts, K, P, D), padded behind, or a new column (n, K, 1, D); returns what attention may see."""
+        """Take in (prompts, K, P, D) with padding, or a new column (n, K, 1, D); returns what attention may see."""
         if not self.is_initialized:
             self.lazy_initialization(key_states, value_states)
         window = self.window
@@ -117,7 +123,8 @@ class InPlaceLayer(DynamicLayer):
         past = states.new_zeros(len(states), states.shape[1], width, states.shape[3])
         for row, line, length, num_cached in self.window.new_rows or ():
             first_new = end - length + num_cached
-            buffer[row, :, first_new:end] = states[line, :, : length - num_cached]
+            own = slice(-length, None) if self.window.has_states else slice(length - num_cached)
+            buffer[row, :, first_new:end] = states[line, :, own]
             if num_cached:
                 past[line, :, width - num_cached :] = buffer[row, :, end - length : first_new]
         return torch.cat([past, states], 2) if width else states

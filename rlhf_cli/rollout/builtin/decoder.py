@@ -12,13 +12,16 @@ from typing import Any, Literal, NamedTuple, Protocol
 
 import numpy as np
 import torch
-from torch import Tensor
-from transformers.cache_utils import Cache, DynamicCache, DynamicLayer, DynamicSlidingWindowLayer
+from torch import Tensor, nn
+from transformers import PretrainedConfig
+from transformers.cache_utils import Cache, DynamicCache
 
 from rlhf_cli.data.images import Images
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
+from rlhf_cli.models.layout import recurrent
 from rlhf_cli.models.layout.kernel_checks import Heads
+from rlhf_cli.models.layout.row_layout import sliding_windows
 from rlhf_cli.models.layout.varlen import CachedRows, reads_cache
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.notices import notify
@@ -29,6 +32,8 @@ from rlhf_cli.rollout.builtin.chunks import prefill_chunks
 from rlhf_cli.rollout.builtin.images import PromptImages
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY
 from rlhf_cli.rollout.builtin.shapes import MASK_ALIGNMENT, Shape
+from rlhf_cli.rollout.builtin.state_check import keeps_states
+from rlhf_cli.rollout.builtin.states import StateLayer, in_place_layers
 
 # Tokens of prompts, padding included, that are read in one forward pass, by device. A GPU wants much at a time (at
 # hidden 4096 in bf16 the widest activation of a Llama MLP then takes 0.4 GB). A CPU is busy with little, and reading
@@ -47,9 +52,15 @@ class Prefill(NamedTuple):
 
 
 class Decoder(Protocol):
-    """What the sampler asks of a model. can_refill: prompts may join while other rows are running."""
+    """What the sampler asks of a model.
+
+    Attributes:
+        can_refill: Prompts may join while other rows are running.
+        takes_prefixes: A prompt may continue from a `Prefix`.
+    """
 
     can_refill: bool
+    takes_prefixes: bool
     device: torch.device
 
     def prefill(
@@ -82,12 +93,17 @@ def open_decoder(model: Any, num_rows: int, num_columns: int) -> Decoder:
     cache.
     """
     cache_argument(model)  # refuses a model without one
-    kinds = {type(layer) for layer in DynamicCache(config=model.config).layers}
-    if kinds <= {DynamicLayer, DynamicSlidingWindowLayer}:
-        if fast_paths.are_on and next(model.parameters()).device.type == "cuda" and fits_graphs(model, num_columns):
-            return GraphDecoder(model, num_rows, num_columns)
-        return InPlaceDecoder(model, num_rows, num_columns)
-    return PaddedDecoder(model)
+    if not can_refill(model.config) or (recurrent.has_states(model.config) and not keeps_states(model, InPlaceDecoder)):
+        return PaddedDecoder(model)
+    if fast_paths.are_on and next(model.parameters()).device.type == "cuda" and fits_graphs(model, num_columns):
+        return GraphDecoder(model, num_rows, num_columns)
+    return InPlaceDecoder(model, num_rows, num_columns)
+
+
+def can_refill(config: PretrainedConfig) -> bool:
+    """Whether a model's cache is of a kind that rows can join while others are running."""
+    kinds = set(recurrent.cache_layers(config)) - recurrent.ATTENTION_LAYERS
+    return not kinds or (fast_paths.are_on and kinds <= recurrent.STATE_LAYERS)
 
 
 def cache_argument(model: Any) -> str:
@@ -113,9 +129,11 @@ class InPlaceDecoder:
 
     def __init__(self, model: Any, num_rows: int, num_columns: int):
         self.model, self.device = model, next(model.parameters()).device
-        self.window = Window(num_rows, num_columns)
-        num_layers = architecture.num_layers(model)
-        self.cache = Cache(layers=[InPlaceLayer(self.window) for _ in range(num_layers)])
+        self.window = Window(num_rows, num_columns, recurrent.has_states(model.config))
+        self.takes_prefixes = not self.window.has_states
+        self.cache = Cache(layers=in_place_layers(model.config, self.window))
+        self._key_layers = [layer for layer in self.cache.layers if isinstance(layer, InPlaceLayer)]
+        self._may_pad = not (self.window.has_states and _remembers_padding(model))
         self._with_cache = {cache_argument(model): self.cache, "use_cache": True}
         self.starts = np.zeros(0, np.int64)  # (n,) first column of each row
         self.shifts = np.zeros(0, np.int64)  # (n,) see `Vision.position_shift`
@@ -147,10 +165,9 @@ class InPlaceDecoder:
             if cached[i] or cached[original] or not is_same:
                 original = i
             copies.setdefault(original, []).append(i)
-        originals = np.array(list(copies))
-        budget = PREFILL_TOKENS.get(self.device.type, PREFILL_TOKENS["cuda"])
-        parts = prefill_chunks(lengths[originals], cached[originals], budget, architecture.hidden_size(self.model))
-        chunks = [originals[part].tolist() for part in parts]
+        for state in self._states():  # no pass fills the row of a prompt with a single token
+            state[window.num_rows : window.num_rows + len(prompts)].zero_()
+        chunks = self._chunks(np.array(list(copies)), lengths, cached)
         for chunk in chunks:
             window.new_rows = [
                 NewRow(window.num_rows + copy, line, int(lengths[i]), int(cached[i]))
@@ -167,8 +184,17 @@ class InPlaceDecoder:
         self._set_starts(np.concatenate([self.starts, window.end - lengths]))
         return Prefill(len(chunks), [int(cached[i] if i in copies else lengths[i]) for i in range(len(prompts))])
 
+    def _chunks(self, originals: np.ndarray, lengths: np.ndarray, cached: np.ndarray) -> list[list[int]]:
+        """Divide the prompts `originals` into forward passes."""
+        budget = PREFILL_TOKENS.get(self.device.type, PREFILL_TOKENS["cuda"]) if self._may_pad else 1
+        parts = prefill_chunks(lengths[originals], cached[originals], budget, architecture.hidden_size(self.model))
+        return [originals[part].tolist() for part in parts]
+
     def _read(self, lines: Sequence[np.ndarray], cached: np.ndarray, seen: PromptImages, chunk: list[int]) -> None:
         """One forward pass over these tokens of the prompts `chunk`, each line behind so many cached ones."""
+        if self.window.has_states:
+            self._read_left_padded(lines, seen, chunk)
+            return
         longest = max(map(len, lines))
         # Padded behind, where causal attention does not look, with any token.
         mode: Literal["edge", "constant"] = "edge" if seen.vision is None else "constant"  # never an image token
@@ -184,7 +210,15 @@ class InPlaceDecoder:
             inputs |= seen.inputs(chunk, inputs["input_ids"], positions)
         architecture.backbone(self.model)(**inputs, **self._with_cache)
 
+    def _read_left_padded(self, lines: Sequence[np.ndarray], seen: PromptImages, chunk: list[int]) -> None:
+        input_ids, mask = _left_padded(lines, self.device)
+        positions = (mask.cumsum(1) - 1).clamp(min=0)
+        inputs = {"position_ids": positions} | seen.inputs(chunk, input_ids, positions)
+        architecture.backbone(self.model)(input_ids=input_ids, attention_mask=mask, **inputs, **self._with_cache)
+
     def copy_prefix(self, row: int, length: int) -> Prefix | None:
+        if not self.takes_prefixes:
+            return None
         start = int(self.starts[row])
         return Prefix(length, [buffer[row, :, start : start + length].clone() for buffer in self._buffers()])
 
@@ -207,8 +241,8 @@ class InPlaceDecoder:
     def keep(self, order: np.ndarray) -> None:
         # Row by row: they are few, and indexing with tensors takes five times as long.
         moves = [(to, source) for to, source in enumerate(order.tolist()) if to != source]
-        for buffer in self._buffers():
-            used = buffer[:, :, self.window.first : self.window.end]
+        columns = slice(self.window.first, self.window.end)
+        for used in (*(buffer[:, :, columns] for buffer in self._buffers()), *self._states()):
             for to, source in moves:
                 used[to].copy_(used[source])
         self.window.num_rows = len(order)
@@ -225,7 +259,7 @@ class InPlaceDecoder:
         window = self.window
         used = slice(window.first, window.end)
         window.max_rows, window.num_columns = shape
-        for layer in self.cache.layers:
+        for layer in self._key_layers:
             layer.reshape(used)
         window.end -= used.start
         self._set_starts(self.starts - used.start)
@@ -241,9 +275,13 @@ class InPlaceDecoder:
 
     def _buffers(self) -> Iterator[Tensor]:
         """Keys and values (R, K, C, D) of each layer."""
-        for layer in self.cache.layers:
+        for layer in self._key_layers:
             if layer.is_initialized:
                 yield from (layer.keys, layer.values)
+
+    def _states(self) -> list[Tensor]:
+        """The states (R, ...) of all recurrent and convolutional layers."""
+        return [state for layer in self.cache.layers if isinstance(layer, StateLayer) for state in layer.states]
 
     def _set_starts(self, starts: np.ndarray) -> None:
         self.starts, self._device_starts = starts, torch.from_numpy(starts).to(self.device)
@@ -299,13 +337,14 @@ class GraphDecoder(InPlaceDecoder):
             columns = window.num_columns
         self._tokens[: len(tokens)] = tokens
         self._end.fill_(window.end)
+        logits = None
         if self.device.type == "cuda":
             try:
                 logits = self._replay(rows, columns)
             except RuntimeError as error:
                 self._drop_graphs(error)
                 return super().step(tokens)
-        else:
+        if logits is None:
             logits = self._compute(rows, columns)
         window.end += 1
         return logits[: len(tokens)]
@@ -325,7 +364,7 @@ class GraphDecoder(InPlaceDecoder):
             notify("slow_path", text, subject=name)
 
     def _has_varlen_kernel(self) -> bool:
-        layer = self.cache.layers[0]
+        layer = self._key_layers[0]
         if not layer.is_initialized:  # all prompts have a single token
             return False
         heads = Heads.of(layer.keys, layer.keys, layer.values)
@@ -339,20 +378,24 @@ class GraphDecoder(InPlaceDecoder):
         self._all_shifts.fill_(0)
         self._all_shifts[: len(starts)] = self._device_shifts
 
-    def _replay(self, rows: int, columns: int) -> Tensor:
-        """As _compute, by a graph from the second step of a shape on. Raises RuntimeError where there can be none."""
+    def _replay(self, rows: int, columns: int) -> Tensor | None:
+        """As _compute, by a graph from the second step of a shape on. None if the step is still to be computed.
+
+        Raises:
+            RuntimeError: There can be no graph. Recurrent states are then as before the step.
+        """
         shape = rows, columns, self.window.num_columns  # the last decides the strides; the addresses never change
         if shape not in self._graphs:
             # In the first step libraries choose their kernels, and a model that waits for the device shows itself.
             self._graphs[shape] = None
             torch.cuda.set_sync_debug_mode("error")
             try:
-                logits = self._compute(rows, columns)
+                logits = self._compute(rows, columns, is_trial=True)
             finally:
                 torch.cuda.set_sync_debug_mode("default")
             if self._logits is None:
                 self._logits = logits.new_empty(len(self._tokens), logits.shape[1])
-            return logits
+            return None if self.window.has_states else logits
         assert self._logits is not None
         if (graph := self._graphs[shape]) is None:
             graph = torch.cuda.CUDAGraph()
@@ -365,16 +408,24 @@ class GraphDecoder(InPlaceDecoder):
                 self._logits[:rows].copy_(self._compute(rows, columns))
             self._pool = graph.pool()
             self._graphs[shape] = graph
-        graph.replay()
-        if type(self.model) not in self.checked:
-            count = self.window.num_rows
-            found, expected = self._logits[:count], self._compute(rows, columns)[:count]
-            if not (found - expected).abs().max() <= GRAPH_ROUNDING * expected.abs().max():
+        if type(self.model) in self.checked:
+            graph.replay()
+            return self._logits
+        count = self.window.num_rows
+        expected = self._compute(rows, columns, is_trial=True)[:count]
+        before = [state[:count].cpu() for state in self._states()]  # the GPU has no room for a copy
+        try:
+            graph.replay()
+            if not (self._logits[:count] - expected).abs().max() <= GRAPH_ROUNDING * expected.abs().max():
                 raise RuntimeError("the first graph's logits differ from the model's")
-            self.checked.add(type(self.model))
+        except RuntimeError:
+            for state, saved in zip(self._states(), before, strict=True):
+                state[:count].copy_(saved)
+            raise
+        self.checked.add(type(self.model))
         return self._logits
 
-    def _compute(self, rows: int, columns: int) -> Tensor:
+    def _compute(self, rows: int, columns: int, is_trial: bool = False) -> Tensor:
         """One step of the first rows and columns -> logits (rows, V) fp32. Tokens, starts and end are in tensors."""
         starts, places = self._all_starts[:rows, None], self._columns[:columns]
         # Added to the scores: of a boolean mask each layer would make such a one.
@@ -383,8 +434,9 @@ class GraphDecoder(InPlaceDecoder):
         calls: list[bool] = []
         if self._skips_padding:
             lengths = self._end + 1 - starts[:, 0]
-            mask = ragged.by_varlen(mask, CachedRows(self.cache.layers[0].keys, starts[:, 0], lengths), calls)
+            mask = ragged.by_varlen(mask, CachedRows(self._key_layers[0].keys, starts[:, 0], lengths), calls)
         self.window.fixed = rows, columns, self._end
+        self.window.is_trial = is_trial
         try:
             logits = self.model(
                 input_ids=self._tokens[:rows, None],
@@ -394,7 +446,8 @@ class GraphDecoder(InPlaceDecoder):
             ).logits[:, -1]
         finally:
             self.window.fixed = None
-        self._ignores_columns = len(calls) >= len(self.cache.layers) and all(calls)
+            self.window.is_trial = False
+        self._ignores_columns = len(calls) >= len(self._key_layers) and all(calls)
         return logits.float()
 
 
@@ -413,21 +466,16 @@ def takes_final_mask(model: Any, num_columns: int) -> bool:
 
     Otherwise transformers makes the masks, in each step anew, from one of (n, C).
     """
-    narrowest = min(
-        (layer.sliding_window for layer in DynamicCache(config=model.config).layers if layer.is_sliding),
-        default=num_columns,
-    )
+    narrowest = min(sliding_windows(model), default=num_columns)
     is_boolean = model.config._attn_implementation in ("sdpa", SINGLE_QUERY)
-    return bool(model._supports_attention_backend and is_boolean and narrowest >= num_columns)
+    return recurrent.uses_attention_interface(model) and is_boolean and narrowest >= num_columns
 
 
 class PaddedDecoder:
-    """Rows in the cache that transformers makes for the model, padded on the left; for layers that keep other states.
-
-    A state that has read padding would be another one, so all rows of a batch begin together.
-    """
+    """Rows in the cache that transformers makes for the model, padded on the left. All of a batch begin together."""
 
     can_refill = False
+    takes_prefixes = False
 
     def __init__(self, model: Any):
         self.model, self.device = model, next(model.parameters()).device
@@ -441,11 +489,7 @@ class PaddedDecoder:
         self, prompts: Sequence[np.ndarray], prefixes: Sequence[Prefix | None] = (), images: Sequence[Images] = ()
     ) -> Prefill:
         """Begin a batch; the one before is over. The first step reads the prompts."""
-        longest = max(len(prompt) for prompt in prompts)
-        ids, mask = np.zeros((2, len(prompts), longest), np.int64)
-        for i, prompt in enumerate(prompts):
-            ids[i, longest - len(prompt) :], mask[i, longest - len(prompt) :] = prompt, 1
-        self._prompts, self._mask = (torch.from_numpy(x).to(self.device) for x in (ids, mask))
+        self._prompts, self._mask = _left_padded(prompts, self.device)
         self._cache = None
         self._seen = PromptImages(self.model, prompts, images)
         return Prefill(0, [0] * len(prompts))
@@ -481,6 +525,22 @@ class PaddedDecoder:
         self._mask = self._mask[rows]
         self._shifts = self._shifts[rows]
         self._cache.reorder_cache(rows)
+
+
+def _left_padded(lines: Sequence[np.ndarray], device: torch.device) -> tuple[Tensor, Tensor]:
+    """Token ids and their mask, (n, P) each."""
+    longest = max(map(len, lines))
+    ids, mask = np.zeros((2, len(lines), longest), np.int64)
+    for i, line in enumerate(lines):
+        ids[i, longest - len(line) :] = line
+        mask[i, longest - len(line) :] = 1
+    return torch.from_numpy(ids).to(device), torch.from_numpy(mask).to(device)
+
+
+def _remembers_padding(model: Any) -> bool:
+    """transformers zeroes the padding before a recurrent layer's projections, so their bias would enter its state."""
+    layers = (layer for mixer in recurrent.mixers(model) for layer in mixer.modules())
+    return any(isinstance(layer, nn.Linear) and layer.bias is not None for layer in layers)
 
 
 def _round_up(count: int, multiple: int) -> int:

@@ -14,6 +14,7 @@ from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.masking_utils import sdpa_mask
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.layout.recurrent import uses_attention_interface
 from rlhf_cli.models.lora import merged_copies, merged_copy_bytes
 from rlhf_cli.models.memory.estimate import cache_bytes, logit_bytes
 from rlhf_cli.models.vision.inputs import vision_of
@@ -70,7 +71,7 @@ def fast_decoding_attention(model: Any) -> Iterator[None]:
     """
     config, weight = model.config, next(model.parameters())
     before = chosen = config._attn_implementation
-    if model._supports_attention_backend:
+    if uses_attention_interface(model):
         if "flash" in before:  # also kernels from the Hub, such as kernels-community/flash-attn3
             supports_sdpa = model._supports_sdpa and architecture.decoder(model)._supports_sdpa
             chosen = "sdpa" if supports_sdpa and not architecture.caps_attention(model) else "eager"

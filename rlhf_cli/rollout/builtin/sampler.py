@@ -20,9 +20,10 @@ import torch.distributed as dist
 from torch import nn
 
 from rlhf_cli.errors import EXIT_FAILED, RlhfError
-from rlhf_cli.models.architecture import num_layers, plain_model
+from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.models.memory.block_sizes import cached_layers
 from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
@@ -44,7 +45,7 @@ from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 CPU_ROWS = 64
 # Beyond about so many rows a GPU's step is bound by arithmetic, so more would not repay their preemption.
 MAX_SHORT_ROWS = 512
-# At most this fraction of the KV cache's memory goes to the logits of additional short rows.
+# At most this fraction of the KV cache's memory goes to the logits and recurrent states of additional short rows.
 LOGITS_FRACTION = 0.1
 # Free GPU memory counts in this fraction of the total, so that a few bytes rarely change the batches of a resumed run.
 MEMORY_UNIT = 1 / 128
@@ -195,18 +196,19 @@ def cache_shapes(
 ) -> list[Shape]:
     """Return the shapes of a cache for up to `wanted_rows`, in the memory that is planned for `full_rows` with refill.
 
-    That memory also pays for the further rows' logits, for prefilling preempted rows, and for rearranging the cache.
-    The list is empty if fewer than `full_rows` rows of `max_length` tokens would then fit.
+    That memory also pays for the further rows' logits and states, for prefilling preempted rows, and for rearranging
+    the cache. The list is empty if fewer than `full_rows` rows of `max_length` tokens would then fit.
     """
-    token_bytes = memory.cache_bytes(model.config, dtype, 1, 1)
+    state_bytes = memory.cache_bytes(model.config, dtype, 1, 0)
+    token_bytes = memory.cache_bytes(model.config, dtype, 1, 1) - state_bytes
     budget = token_bytes * full_rows * memory.refilled_columns(max_length)
-    row_bytes = 2 * memory.logit_bytes(model.config, 1, top_p)  # graphs hold logits of their own
+    row_bytes = state_bytes + 2 * memory.logit_bytes(model.config, 1, top_p)  # graphs hold logits of their own
     max_rows = min(wanted_rows, MAX_SHORT_ROWS, full_rows + int(LOGITS_FRACTION * budget) // row_bytes)
     budget -= (max_rows - full_rows) * row_bytes
     per_context, _ = prefill_bytes(model, dtype, max_length)
     budget -= per_context * max(max_length, PREFILL_TOKENS["cuda"]) // max_length
     budget -= token_bytes * MAX_SHARED_TOKENS
-    num_tokens = budget // (token_bytes + token_bytes // num_layers(model))
+    num_tokens = budget // (token_bytes + token_bytes // len(cached_layers(model.config)))
     shapes = shapes_within(num_tokens, max_rows, max_length)
     return shapes if shapes and shapes[-1].rows >= full_rows else []
 

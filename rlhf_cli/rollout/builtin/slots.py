@@ -187,7 +187,7 @@ class Slots:
         groups = [rows for rows in by_prompt.values() if len(rows) > 1]
         while sum(len(rows[0].request.prompt) for rows in groups) > MAX_SHARED_TOKENS:
             groups.pop()
-        if not (groups and self.decoder.can_refill):
+        if not (groups and self.decoder.takes_prefixes):
             return {}
         prompts = [rows[0].request.prompt for rows in groups]
         images = [rows[0].request.images for rows in groups]

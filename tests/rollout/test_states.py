@@ -1,0 +1,110 @@
+"""Continuous batching of hybrid models gives what transformers gives for each row alone, without a cache."""
+
+from functools import cache
+
+import numpy as np
+import pytest
+import torch
+from transformers import Qwen3_5TextConfig
+
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
+from rlhf_cli.rollout.builtin import sampler
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, PaddedDecoder, fits_graphs, open_decoder
+from rlhf_cli.rollout.builtin.states import StateLayer
+from rlhf_cli.rollout.generation import Demand
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.schema import RolloutConfig
+from tests.support.families import HYBRIDS, family_model, with_long_memory
+from tests.support.notices import record_notices
+from tests.support.rollout_cases import PLAIN, SEED, TOKENIZER, use_small_cache
+
+# The lengths of a prompt and its response. Two prompts are equal, and one has no token to prefill.
+LENGTHS = [(11, 12), (7, 3), (7, 5), (3, 9), (2, 2), (1, 4)]
+VARIANTS = {
+    "lfm2 with biases": ("lfm2", {"conv_bias": True}),
+    "gemma4 with shared keys": (
+        "gemma4",
+        {
+            "num_hidden_layers": 4,
+            "num_kv_shared_layers": 2,
+            "layer_types": ["sliding_attention", "full_attention"] * 2,
+        },
+    ),
+}
+
+
+@cache
+def model_of(name):
+    family, changes = VARIANTS.get(name, (name, {}))
+    return with_long_memory(family_model(family, **changes)).eval()
+
+
+@torch.no_grad()
+def check_generation(model, lengths=LENGTHS, batch_size=3):
+    """Returns the counts, and whether a row started while another was running."""
+    asked = [Request(np.arange(3 * n, 4 * n, dtype=np.int32), key, new) for key, (n, new) in enumerate(lengths)]
+    responses = {}
+    has_refilled = False
+    settings = RolloutConfig(batch_size=batch_size)
+    with sampler.open_slots(model, TOKENIZER, settings, (), SEED, Demand(asked, version=0)) as slots:
+        slots.submit(dict(enumerate(asked)))
+        while slots.is_busy:
+            responses.update(slots.collect())
+            has_refilled |= len(set(slots.rows.lengths)) > 1
+    for key, request in enumerate(asked):
+        tokens = responses[key].token_ids
+        row = torch.tensor([[*request.prompt, *tokens[:-1]]])
+        logits = model(input_ids=row, use_cache=False).logits[0, -len(tokens) :]
+        places = np.arange(len(tokens))
+        np.testing.assert_allclose(responses[key].logprobs, logits.log_softmax(-1).numpy()[places, tokens], atol=2e-5)
+        keys = torch.from_numpy(row_keys(SEED, np.full(len(tokens), key, np.uint64), places))
+        assert draw_tokens(logits, keys, token_hashes(logits.shape[1], row.device), PLAIN).tolist() == tokens.tolist()
+    return slots.counts, has_refilled
+
+
+@pytest.mark.parametrize("name", [*HYBRIDS, *VARIANTS])
+def test_single_slots_are_refilled(name):
+    _, has_refilled = check_generation(model_of(name))
+    assert has_refilled
+
+
+@pytest.mark.parametrize("name", HYBRIDS)
+@pytest.mark.exhaustive_cases("qwen3_5_moe", "qwen3_next", "granitemoehybrid", "nemotron_h", "lfm2")
+def test_steps_of_fixed_shapes_in_a_cache_that_preempts_rows(name, monkeypatch):
+    assert fits_graphs(model_of(name), 40)
+    monkeypatch.setattr(sampler, "open_decoder", GraphDecoder)
+    use_small_cache(monkeypatch, 80)
+    counts, _ = check_generation(model_of(name), [(7, 8), (6, 6), (3, 6), (2, 6), (1, 6), (1, 3)], "auto")
+    assert counts.prefilled_again
+
+
+@pytest.mark.parametrize("name", ["qwen3_5", "falcon_h1"])
+def test_the_first_step_creates_the_states_if_no_prompt_has(name):
+    check_generation(model_of(name), [(1, 3), (1, 5)])
+
+
+@pytest.mark.parametrize("fault", ["wrong", "fails", "fast_paths=false"])
+def test_transformers_cache_is_the_fallback(fault, monkeypatch):
+    def store_zeros(layer, states, index, real=StateLayer.update_recurrent_state):
+        assert fault != "fails"
+        return real(layer, 0 * states, index)
+
+    monkeypatch.setattr(StateLayer, "update_recurrent_state", store_zeros)
+    monkeypatch.setattr(fast_paths, "are_on", fault != "fast_paths=false")
+    model = with_long_memory(family_model("qwen3_5")).eval()
+    warnings = record_notices()
+    assert isinstance(open_decoder(model, 2, 8), PaddedDecoder)
+    check_generation(model, LENGTHS[1:])
+    assert len(warnings) == fast_paths.are_on
+
+
+def test_additional_short_rows_pay_for_their_states():
+    """Qwen3.5-9B has 24 states of 32 x 128 x 128 in fp32, and 8 layers with 4 keys and values of 256 in bf16."""
+    state_bytes = 24 * 32 * 128 * 128 * 4
+    token_bytes = 8 * 4 * 2 * 256 * 2
+    shapes = sampler.cache_shapes(meta_model(Qwen3_5TextConfig()), torch.bfloat16, 150, 512, 8000, 1.0)
+    allocated = shapes[0].rows * state_bytes + max(rows * columns for rows, columns in shapes) * token_bytes
+    assert shapes[0].rows > 150
+    assert allocated < 150 * (state_bytes + 12_000 * token_bytes)
