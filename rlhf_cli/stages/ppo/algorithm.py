@@ -21,12 +21,12 @@ import torch
 
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
-from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.engine_check import EngineCheck
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
+from rlhf_cli.rollout.builtin.decoder import can_refill
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.run.session import Run, as_rank
@@ -89,10 +89,10 @@ def train(config: PpoConfig, run: Run[PpoConfig]) -> dict[str, float]:
             run.say(f"ppo.continue_from: {line}")
     elif state.iteration < config.ppo.num_iterations and run.ranks.is_main:
         run.say(describe_resumed_rate(config, state, run))
-    if config.ppo.lag and models.engine_name == "own" and recurrent_state(plain_model(models.policy.module).config):
+    if config.ppo.lag and models.engine_name == "own" and not can_refill(plain_model(models.policy.module).config):
         notify(
             "slow_setup",
-            "a model with recurrent layers starts responses only when all slots are free, so ppo.lag needs"
+            "this model starts responses only when all slots are free, so ppo.lag needs"
             " more slots than a batch has responses; raise generation.batch_size, or use generation.engine=vllm",
         )
     updater = Updater(

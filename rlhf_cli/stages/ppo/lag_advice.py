@@ -6,8 +6,8 @@ from collections.abc import Mapping
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.notices import notify
+from rlhf_cli.rollout.builtin.decoder import can_refill
 from rlhf_cli.schema import PpoConfig
 
 MEASURED_ITERATION = 2  # the first one's times include the warm-up
@@ -20,8 +20,8 @@ def suggest_lag(config: PpoConfig, policy: PretrainedConfig, line: Mapping[str, 
     slot_use = line.get("rollout/slot_use")  # vLLM does not report it
     if line["step"] != MEASURED_ITERATION or slot_use is None or config.ppo.lag:
         return
-    # A CPU's step takes longer with every row, and recurrent layers admit no row while others run.
-    if not on_gpu or not config.generation.refill or recurrent_state(policy):
+    # A CPU's step takes longer with every row.
+    if not on_gpu or not config.generation.refill or not can_refill(policy):
         return
     generating = line["perf/generate_s"]
     total = generating + line["perf/score_s"] + line["perf/train_s"]

@@ -1,7 +1,7 @@
 """The note that suggests ppo.lag."""
 
 import pytest
-from transformers import LlamaConfig, Qwen3NextConfig
+from transformers import DeepseekV32Config, LlamaConfig, Qwen3NextConfig
 
 from rlhf_cli import api
 from rlhf_cli.stages.ppo.lag_advice import suggest_lag
@@ -9,8 +9,9 @@ from rlhf_cli.stages.ppo.lag_advice import suggest_lag
 WAITING = {"step": 2, "rollout/slot_use": 0.3, "perf/generate_s": 16, "perf/score_s": 1, "perf/train_s": 3}
 
 
-def test_the_note_gives_the_measurements(notice_handler):
-    suggest_lag(api.compose("grpo", []), LlamaConfig(), WAITING, on_gpu=True)
+@pytest.mark.parametrize("policy", [LlamaConfig, Qwen3NextConfig])
+def test_the_note_gives_the_measurements(notice_handler, policy):
+    suggest_lag(api.compose("grpo", []), policy(), WAITING, on_gpu=True)
     (notice,) = notice_handler.notices
     assert "80% of iteration 2, with 70% of its slots idle" in notice.message
 
@@ -20,7 +21,7 @@ def test_the_note_gives_the_measurements(notice_handler):
     [
         (["ppo.lag=1"], LlamaConfig, {}),
         (["generation.refill=false"], LlamaConfig, {}),
-        ([], Qwen3NextConfig, {}),
+        ([], DeepseekV32Config, {}),  # sparse attention
         ([], LlamaConfig, {"step": 3}),
         ([], LlamaConfig, {"rollout/slot_use": 0.6}),
         ([], LlamaConfig, {"rollout/slot_use": None}),
