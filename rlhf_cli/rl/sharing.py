@@ -19,7 +19,8 @@ def prepare_models(models: Models) -> None:
     """`prepare_attention` for each model. All ranks call it."""
 
     def prepare(model: nn.Module, call: Call, name: str) -> None:
-        prepare_attention(model, call, models.run, name, is_packed=name == "policy" and models.config.packs_rows)
+        is_packed = name == "policy" and models.config.packs_rows
+        prepare_attention(model, call, models.run, name, is_packed, "ppo.ptx.data.packing")
 
     _probe_each(models, prepare)
     if models.config.models.reference is None:  # a copy of the policy, with which it has to round alike

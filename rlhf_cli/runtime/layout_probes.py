@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture, router
 from rlhf_cli.models.layout.documents import Documents
+from rlhf_cli.models.layout.packing import why_not_packed
 from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
@@ -31,6 +32,7 @@ SHARED_GROUPS = ((1, (4, 3)), (4, (2, 3, 2)))
 # Two packed documents of an odd total length. The longer one spans the border between any two ranks.
 SPLIT_GROUPS = ((2, (2,)), (6, (11,)))
 SPLIT_LENGTH = 17  # of the longer one
+PACKED_SHAPE = (4, 3)  # documents and their length: so short that a neighbor would change each of their tokens
 # The largest accepted error, relative to the effect that other prefixes have on the same suffixes.
 TOLERANCE = 1e-3
 LOW_PRECISION_TOLERANCE = 0.1
@@ -85,6 +87,31 @@ def why_not_by_document(model: nn.Module, call: Call, device: torch.device) -> s
     return probe.verdict(layout, hidden[row.is_probed], "when each document attends to itself")
 
 
+def packing_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
+    """Why the documents of a packed row would affect each other, with the model's present layout. All ranks call it."""
+    return why_not_packed(model) or _first(_probe_packing(model, call, ranks.device))
+
+
+def _probe_packing(model: nn.Module, call: Call, device: torch.device) -> str | None:
+    """Reverse the order of the documents. Both passes have the same shapes and tokens, so they also round alike."""
+    documents = torch.from_numpy(np.random.default_rng(0).integers(*_ordinary_ids(model), PACKED_SHAPE)).to(device)
+    position_ids = torch.arange(documents.numel(), device=device)[None] % documents.shape[1]
+
+    def hidden_states(input_ids: Tensor) -> Tensor:
+        inputs = {"input_ids": input_ids.view(1, -1), "position_ids": position_ids}
+        return decoder_output(model, call, inputs)[0].unflatten(0, PACKED_SHAPE)
+
+    expected = hidden_states(documents)
+    found = hidden_states(documents.flip(0)).flip(0)
+    contrast = hidden_states(torch.cat([documents[:, :1].roll(1, 0), documents[:, 1:]], 1))
+    # The median token, since rounding can send a few to other experts.
+    error = (found.float() - expected).abs().mean(-1).median()
+    effect = (contrast.float() - expected)[:, 1:].abs().mean()
+    if error > _tolerance(found) * effect:
+        return "computes other hidden states for a row when its neighbors change"
+    return None
+
+
 def require_splitting(model: nn.Module, call: Call, ranks: Ranks, name: str = "model") -> None:
     """With sequence parallelism, make a model ready for it. All ranks call it.
 
@@ -105,6 +132,16 @@ def _probe_splitting(model: nn.Module, call: Call, device: torch.device, group: 
     inputs = dict(shard.inputs)
     hidden = probe.hidden_states(inputs.pop("input_ids"), inputs.pop("position_ids"), inputs)
     return probe.verdict(shard, shard.join(hidden)[row.is_probed], "when its rows are split")
+
+
+def _tolerance(hidden: Tensor) -> float:
+    return TOLERANCE if hidden.dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE
+
+
+def _ordinary_ids(model: nn.Module) -> tuple[int, int]:
+    """A range of ids. Special tokens, such as image placeholders, are usually at the ends of the vocabulary."""
+    low = architecture.vocab_size(model) // 4
+    return low, architecture.vocab_size(model) - low
 
 
 def _first(reason: str | None) -> str | None:
@@ -163,10 +200,9 @@ class _Probe:
             return "does not pass its sliding window to its attention"
         expected = self._of_padded_rows(prefix_seed=0)
         contrast = self._of_padded_rows(prefix_seed=1)
-        tolerance = TOLERANCE if found.dtype.itemsize >= 4 else LOW_PRECISION_TOLERANCE
         error = (found.float() - expected.float()).abs().mean().item()
         effect = (contrast.float() - expected.float()).abs().mean().item()
-        self.differs = not error < tolerance * effect
+        self.differs = not error < _tolerance(found) * effect
         return f"computes other hidden states {how}" if self.differs else None
 
     def hidden_states(self, input_ids: Tensor, position_ids: Tensor, more: dict[str, Any]) -> Tensor:
@@ -190,9 +226,7 @@ class _Probe:
         """The prefix and the suffixes of each group. The seed changes only the prefixes."""
         prefixes = np.random.default_rng([prefix_seed, 1])
         suffixes = np.random.default_rng(0)
-        # Special tokens, such as image placeholders, are usually at the ends of the vocabulary.
-        low = architecture.vocab_size(self.model) // 4
-        high = architecture.vocab_size(self.model) - low
+        low, high = _ordinary_ids(self.model)
         return [
             (prefixes.integers(low, high, prefix), [suffixes.integers(low, high, length) for length in lengths])
             for prefix, lengths in self.groups

@@ -20,13 +20,12 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
 from rlhf_cli.models.classes import classifier_name
-from rlhf_cli.models.heads.lm_head import PACKING_MODELS
 from rlhf_cli.models.load import meta_model, read_config
 from rlhf_cli.models.lora.adapter import adapter_size
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.schema import LoraConfig
 from tests.support import simulated_gpu
-from tests.support.families import FAMILIES, family_config
+from tests.support.families import FAMILIES, NOT_PACKED, family_config
 from tests.support.family_runs import (
     DOCS,
     ROWS,
@@ -214,7 +213,7 @@ def test_the_table_in_the_docs_is_the_matrix() -> None:
             family.title,
             f"`{name}`",
             family.kind,
-            "yes" if name in PACKING_MODELS else "no",
+            "no" if name in NOT_PACKED else "yes",
             "yes" if hasattr(config.get_text_config(), "router_aux_loss_coef") else "no",
             "transformers" if is_native else "generic" if classifier_name(config) else "none",
         ]

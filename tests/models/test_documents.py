@@ -19,13 +19,12 @@ from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
 from tests.support import flash_stand_in
-from tests.support.families import FAMILIES, family_model
+from tests.support.families import FAMILIES, NOT_PACKED, automatic_model, family_model
 from tests.support.flash_stand_in import forget_checks, varlen_on_cpu
 from tests.support.notices import record_notices
 
 CPU = torch.device("cpu")
 ROWS = [(9, 1, 14), (17, 7)]  # the lengths of their documents; the windows of the families have 6 tokens
-KEEP_THE_MASK = {"gemma2", "gpt_oss", "llama4"}  # a softcap, attention sinks, chunked attention
 needs_varlen = pytest.mark.skipif(varlen._torch_function() is None, reason="this torch has no complete varlen_attn")
 
 
@@ -39,13 +38,19 @@ def one_rank_without_earlier_checks(monkeypatch):
 
 def prepared(name, is_packed=True, is_allowed=True):
     """A model after the start of a run, and the run's warnings."""
-    model = family_model(name).train()
+    model = automatic_model(name).train()
     enable_loss(model)
     said = record_notices()
     config = SimpleNamespace(model=SimpleNamespace(varlen_attention=is_allowed))
     run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, CPU))
     prepare_attention(model, model, run, is_packed=is_packed)
     return model, said
+
+
+def eager_model(name):
+    model = family_model(name).train()
+    model.set_attn_implementation("eager")
+    return model
 
 
 def documents_of(rows):
@@ -80,19 +85,17 @@ def assert_equal(found, expected):
 
 
 @needs_varlen
-@pytest.mark.parametrize("name", FAMILIES)
-def test_every_family_keeps_its_results_or_its_mask(name):
+@pytest.mark.parametrize("name", [name for name in FAMILIES if name not in NOT_PACKED])
+def test_packed_rows_have_the_loss_and_gradients_of_separate_ones(name):
     with varlen_on_cpu() as calls:
         model, said = prepared(name)
         assert not said
-        assert (documents_min_length(model) is None) == (name in KEEP_THE_MASK)
-        if name in KEEP_THE_MASK:
-            return
-        expected = one_by_one(model, ROWS)
+        assert documents_min_length(model) == 0
+        expected = one_by_one(eager_model(name), ROWS)
         calls.clear()
         assert_equal(together(model, ROWS), expected)
-        has_two_widths = name == "deepseek_v3"
-        assert calls == ([] if has_two_widths else [48] * num_attention_layers(model))
+        lacks_kernel = name in ("deepseek_v3", "gemma2")  # two widths, a soft cap
+        assert calls == ([] if lacks_kernel else [48] * num_attention_layers(model))
     assert_equal(together(model, ROWS), expected)  # one call for each document
 
 

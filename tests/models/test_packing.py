@@ -1,4 +1,4 @@
-"""Packed documents do not see each other, in every model that packing is allowed for; the others are refused."""
+"""Packed documents do not see each other, in every model that packing is allowed for; the others are rejected."""
 
 from __future__ import annotations
 
@@ -8,29 +8,56 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from peft import PeftModel
 from torch.nn.functional import cross_entropy
 
 from rlhf_cli.data.batches import collate
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.heads.lm_head import PACKING_MODELS, check_packing, enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.models.load import new_model
+from rlhf_cli.run.model.attention import prepare_attention
+from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import SftConfig, build
 from rlhf_cli.stages.sft import dry_run
+from tests.support.families import FAMILIES, NOT_PACKED, automatic_model
+from tests.support.family_runs import ZERO3, FamilyRuns, gradient_norm, logged
 from tests.support.tiny_models import noisy, small_config, tiny_tokenizer
 
+PACKED_BY_0_7 = (
+    "llama mistral mixtral ministral qwen2 qwen2_moe qwen3 qwen3_moe gpt2 gpt_neox gpt_neo gptj gpt_bigcode codegen phi"
+    " phi3 phimoe gemma gemma2 gemma3_text olmo olmo2 olmo3 olmoe stablelm starcoder2 granite granitemoe cohere cohere2"
+    " smollm3 nemotron glm glm4 exaone4 seed_oss arcee apertus"
+)
+PACKED = [name for name in FAMILIES if name not in NOT_PACKED]
 
-@pytest.mark.parametrize("kind", PACKING_MODELS)
-def test_documents_of_known_models_do_not_see_each_other(kind: str) -> None:
+
+@pytest.fixture
+def start(monkeypatch):
+    """Starts a run with packing on one rank."""
+    monkeypatch.setattr("rlhf_cli.runtime.layout_probes.gather_objects", lambda value: [value])
+    monkeypatch.setattr(fast_kernels, "are_allowed", True)
+
+    def prepare(model, varlen_attention=True):
+        enable_loss(model)
+        config = SimpleNamespace(model=SimpleNamespace(varlen_attention=varlen_attention))
+        run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, torch.device("cpu")))
+        prepare_attention(model, model, run, is_packed=True)
+
+    return prepare
+
+
+@pytest.mark.parametrize("kind", PACKED_BY_0_7.split())
+def test_documents_of_known_models_do_not_see_each_other(kind: str, start) -> None:
     """The loss of document 2 is that of its logits, also when documents 0 and 1, or 3 and 1, stand before it."""
     config, draw = small_config(kind), np.random.default_rng(0)
-    check_packing(config, "data.packing", "sdpa")
     documents = [draw.integers(5, 60, n).astype(np.int32) for n in (9, 12, 7, 9)]
     trained = [np.arange(len(ids)) * (number == 2) > 0 for number, ids in enumerate(documents)]
     rows = SimpleNamespace(row=lambda number: (documents[number], trained[number]), images_of=lambda number: ())
     model = noisy(new_model(config, torch.float32, 0), scale=0.3)
     alone, losses = collate(rows, [[2]], 0), []
     expected = cross_entropy(model(alone.input_ids).logits[0], alone.targets[0], reduction="sum").item()
-    enable_loss(model)
+    start(model, varlen_attention=False)
     for numbers in ([2], [0, 1, 2], [3, 1, 2]):
         batch = collate(rows, [numbers], 0, packed=len(numbers) > 1)
         with torch.no_grad():
@@ -39,28 +66,78 @@ def test_documents_of_known_models_do_not_see_each_other(kind: str) -> None:
     assert losses == pytest.approx([expected] * 3, rel=1e-4)
 
 
-def test_other_models_are_refused() -> None:
-    own_code = small_config("llama", auto_map={"AutoModelForCausalLM": "modeling.Mine"})
-    for config, kernel, message in (
-        (small_config("bloom"), "auto", r"bloom models .*set data\.packing=false$"),
-        (own_code, "auto", "models with remote code"),
-        (
-            small_config("gpt_neo"),
-            "flash_attention_2",
-            r"gpt_neo models with model\.attn_implementation=flash_attention_2",
-        ),
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("name", ["opt", "gpt_oss"])
+def test_a_model_whose_own_mask_leaks_packs_only_with_the_layout(name, dtype, start):
+    model = automatic_model(name).to(dtype)
+    with pytest.raises(ModelError, match=r"^data\.packing: .*model\.varlen_attention=false"):
+        start(model, varlen_attention=False)
+    start(model)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_the_probe_finds_what_no_mask_prevents(dtype, start):
+    def mix_neighbors(module, inputs, output):
+        return output + torch.nn.functional.pad(output, (0, 0, 1, -1))
+
+    def ignore_positions(module, inputs):
+        return torch.arange(inputs[0].shape[1])[None]
+
+    model = automatic_model("gpt2").to(dtype)
+    for install in (
+        lambda: model.transformer.h[0].mlp.register_forward_hook(mix_neighbors),
+        lambda: model.transformer.wpe.register_forward_pre_hook(ignore_positions),
     ):
-        with pytest.raises(ModelError, match=rf"^data\.packing: {message}"):
-            check_packing(config, "data.packing", kernel)
+        with install(), pytest.raises(ModelError, match=r"^data\.packing: "):
+            start(model)
 
 
-def test_a_dry_run_with_packing_is_refused_for_such_a_model(tmp_path: Path) -> None:
-    small_config("opt", architectures=["OPTForCausalLM"]).save_pretrained(tmp_path)
+@pytest.mark.parametrize("name", NOT_PACKED)
+def test_faults_that_begin_beyond_the_probe_are_rejected(name, start):
+    with pytest.raises(ModelError, match=r"^data\.packing: "):
+        start(automatic_model(name))
+
+
+def test_remote_code_is_rejected(start):
+    model = automatic_model("llama")
+    model.model.norm = type("Norm", (torch.nn.Identity,), {"__module__": "transformers_modules.mine"})()
+    with pytest.raises(ModelError, match=r"^data\.packing: .*remote code"):
+        start(model)
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("name", PACKED)
+@pytest.mark.exhaustive_cases(*(name for name in PACKED if name != "gpt_oss"))
+def test_two_zero3_ranks_match_transformers_and_peft(name, tmp_path, run_on_ranks):
+    runs = FamilyRuns(name, tmp_path, run_on_ranks)
+    words = ["data.packing=true", "data.max_length=128", "train.max_steps=1", *ZERO3]
+    full = runs.run("full", "sft", *words, ranks=2)
+    for metric, expected in runs.first_step.items():
+        assert logged(full, metric)[0] == pytest.approx(expected, rel=2e-4)
+
+    # So small a step saves the adapter that the gradient was computed for.
+    words += ["lora=r16", "lora.dropout=0", "optim.lr=1e-12", "model.gradient_checkpointing=true"]
+    adapted = runs.run("adapted", "sft", *words, ranks=2)
+    model = PeftModel.from_pretrained(runs.load(), adapted / "model", is_trainable=True)
+    loss = runs.loss(model)
+    assert logged(adapted, "loss")[0] == pytest.approx(loss.item(), rel=2e-4)
+    assert logged(adapted, "grad_norm")[0] == pytest.approx(gradient_norm(loss, model), rel=2e-4)
+
+
+@pytest.mark.distributed
+def test_two_zero3_ranks_find_a_leak_in_bf16(tmp_path, run_on_ranks):
+    words = ["data.packing=true", "model.dtype=bf16", "model.attn_implementation=eager", *ZERO3]
+    error = FamilyRuns("opt", tmp_path, run_on_ranks).start("sft", "sft", *words, ranks=2, refused=True)
+    assert "data.packing=false" in error
+
+
+def test_a_dry_run_rejects_what_shows_without_weights(tmp_path: Path) -> None:
+    small_config("bloom", architectures=["BloomForCausalLM"]).save_pretrained(tmp_path)
     tiny_tokenizer().save_pretrained(tmp_path)
     (tmp_path / "x.jsonl").write_text('{"text": "a floor"}\n' * 4)
     data = {"path": str(tmp_path / "x.jsonl"), "packing": True, "max_length": 16, "cache_dir": str(tmp_path / "cache")}
     config = build(SftConfig, {"model": {"path": str(tmp_path)}, "data": data})
-    with pytest.raises(ModelError, match=r"^data\.packing: opt"):
+    with pytest.raises(ModelError, match=r"^data\.packing: .*positions"):
         dry_run(config, 1)
     config.data.packing = False
     dry_run(config, 1)

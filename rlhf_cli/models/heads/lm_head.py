@@ -29,11 +29,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
-from transformers import PretrainedConfig
 from transformers.modeling_outputs import BaseModelOutputWithPast
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
 from rlhf_cli.models.heads.divergence_head import module_divergence
 from rlhf_cli.models.layout.documents import with_documents
@@ -56,17 +54,6 @@ from rlhf_cli.ops.logprobs import (
     linear_logprobs,
 )
 
-# Each is tried in tests/models/test_packing.py: a document's loss does not change with what stands before it.
-PACKING_MODELS = (
-    "llama", "mistral", "mixtral", "ministral", "qwen2", "qwen2_moe", "qwen3", "qwen3_moe", "gpt2", "gpt_neox",
-    "gpt_neo", "gptj", "gpt_bigcode", "codegen", "phi", "phi3", "phimoe", "gemma", "gemma2", "gemma3_text", "olmo",
-    "olmo2", "olmo3", "olmoe", "stablelm", "starcoder2", "granite", "granitemoe", "cohere", "cohere2", "smollm3",
-    "nemotron", "glm", "glm4", "exaone4", "seed_oss", "arcee", "apertus",
-)  # fmt: skip
-
-
-# They do not hand their positions to the flash kernel, by which it tells documents apart.
-WITHOUT_POSITIONS = ("gpt_neo", "gptj", "gpt_bigcode")
 # Rows of the head's weight in one product. MKL on an AMD EPYC took a fifth less time than with all 49,152 at once.
 CPU_HEAD_BLOCK = 2048
 KERNELS = "loss_kernels"  # the attribute of a head that has its HeadKernels
@@ -129,28 +116,6 @@ def fused_heads(model: nn.Module) -> list[Any]:
 def use_head_kernels(model: nn.Module, kernels: HeadKernels) -> None:
     for linear in fused_heads(model):
         setattr(linear, KERNELS, kernels)
-
-
-def check_packing(config: PretrainedConfig, key: str, attention: str) -> None:
-    """Raise ModelError unless the model is known to keep packed documents apart. key: the option that asks for it;
-    attention: model.attn_implementation.
-
-    Their positions start again at 0. Without a mask and a cache transformers reads the documents off position_ids, but
-    only where the model hands them to its mask. In the others documents see each other without any warning: OPT, BLOOM,
-    Falcon, MPT, XGLM, GPT-OSS, and all that carry a state along the sequence (Mamba).
-    """
-    if config.model_type not in PACKING_MODELS:
-        what = f"{config.model_type} models are"
-    elif attention.startswith("flash") and config.model_type in WITHOUT_POSITIONS:
-        what = f"{config.model_type} models with model.attn_implementation={attention} are"
-    elif getattr(config, "auto_map", None):
-        what = "models with remote code are"
-    else:
-        return
-    raise ModelError(
-        f"{key}: {what} not known to keep the rows of a packed sequence apart, so rows could attend to each other;"
-        f" set {key}=false"
-    )
 
 
 def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callable[..., Any]:

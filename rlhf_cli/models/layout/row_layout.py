@@ -26,7 +26,7 @@ from rlhf_cli.models.layout.causal_attention import causal_attention
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
 from rlhf_cli.models.layout.long_rows import long_row_kernel
-from rlhf_cli.models.layout.recurrent import ATTENTION_LAYERS, cache_layers, why_no_borders
+from rlhf_cli.models.layout.recurrent import ATTENTION_LAYERS, cache_layers, uses_attention_interface, why_no_borders
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE, fused_kernel, layer_formula
 from rlhf_cli.models.layout.varlen import AttendVarlen, varlen_kernel
 
@@ -83,12 +83,25 @@ def why_no_layout(model: nn.Module, with_borders: bool = False) -> str | None:
     Args:
         with_borders: The layout keeps each document in one piece, so recurrent layers only have to restart at it.
     """
+    kernel = architecture.text_config(model)._attn_implementation
+    if (reason := why_not_probed(model)) is not None:
+        return reason
+    if not with_borders and not ATTENTION_LAYERS.issuperset(cache_layers(architecture.text_config(model))):
+        return "has recurrent, convolutional or sparse attention layers"
+    if not uses_attention_interface(model):
+        return "does not use transformers' attention interface"
+    if kernel not in ("sdpa", BLOCKWISE) and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
+        return f"uses {kernel} attention"
+    if kernel == "sdpa" and architecture.caps_attention(model):
+        return "passes softcap to its attention"
+    return None
+
+
+def why_not_probed(model: nn.Module) -> str | None:
+    """Why a probe on a short row could not show that a model keeps the sequences of a row apart."""
     config = architecture.text_config(model)
-    kernel = config._attn_implementation
     if architecture.has_remote_code(model):
         return "uses remote code"  # which may fail on arguments that it does not know
-    if not with_borders and not ATTENTION_LAYERS.issuperset(cache_layers(config)):
-        return "has recurrent, convolutional or sparse attention layers"
     if (reason := why_no_borders(model)) is not None:
         return reason
     # These two start too far into the row for a probe to see them.
@@ -96,14 +109,8 @@ def why_no_layout(model: nn.Module, with_borders: bool = False) -> str | None:
         return "scales queries by their index in the row"
     if getattr(config, "attention_chunk_size", None):
         return "uses chunked attention"
-    if not getattr(architecture.plain_model(model), "_supports_attention_backend", False):
-        return "does not use transformers' attention interface"
     if not isinstance(architecture.decoder(model), PreTrainedModel):
         return "has no decoder whose hidden states can be probed"
-    if kernel not in ("sdpa", BLOCKWISE) and not (_is_flash(kernel) and kernel in ALL_ATTENTION_FUNCTIONS):
-        return f"uses {kernel} attention"
-    if kernel == "sdpa" and architecture.caps_attention(model):
-        return "passes softcap to its attention"
     return None
 
 

@@ -13,22 +13,31 @@ from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.documents import use_documents, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
+from rlhf_cli.models.layout.packing import packing_error
 from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, require_splitting
+from rlhf_cli.runtime.layout_probes import SPLIT_LENGTH, Call, documents_obstacle, packing_obstacle, require_splitting
 
 log = logging.getLogger(__name__)
 
 
 def prepare_attention(
-    model: nn.Module, call: Call, run: Run[Any], name: str = "model", is_packed: bool = False
+    model: nn.Module,
+    call: Call,
+    run: Run[Any],
+    name: str = "model",
+    is_packed: bool = False,
+    packing_key: str = "data.packing",
 ) -> None:
     """Probe a model, and let its packed, windowed and long rows do without a dense mask. All ranks call it.
 
+    Args:
+        packing_key: The option that `is_packed` comes from.
+
     Raises:
-        ModelError: If train.sequence_parallel would change the model's results.
+        ModelError: If packing or train.sequence_parallel would change the model's results.
     """
     fast_kernels.are_allowed = run.config.model.varlen_attention
     if run.ranks.sequence is not None:
@@ -37,6 +46,10 @@ def prepare_attention(
         if prefers_fp32(next(model.parameters())) and why_no_layout(model) is None:
             enable_layouts(model)  # its attention function does the widening
         _use_documents_if_equal(model, call, run, name, is_packed)
+    if is_packed and (reason := packing_obstacle(model, call, run.ranks)) is not None:
+        if not fast_kernels.are_allowed and why_no_documents(model) is None:
+            reason += " (with model.varlen_attention=false)"
+        raise packing_error(packing_key, reason)
 
 
 def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, is_packed: bool) -> None:

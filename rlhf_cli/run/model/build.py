@@ -13,7 +13,7 @@ from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length, grow_vocab_size
 from rlhf_cli.models.heads import reward_head
-from rlhf_cli.models.heads.lm_head import check_packing, enable_loss
+from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, make_config, new_model, resolve_dtype
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
@@ -25,7 +25,7 @@ from rlhf_cli.run.model.untrained_tokens import train_untrained_tokens
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import SupervisedConfig
-from rlhf_cli.schema.data import TextDataConfig, TokenSourceConfig
+from rlhf_cli.schema.data import TokenSourceConfig
 
 WEIGHTS = "weights"  # a checkpoint's directory of whole weights (LISA)
 
@@ -157,5 +157,3 @@ def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, attentio
     positions, longest = context_length(architecture), data.max_length
     if longest > positions:
         raise ModelError(f"{key}.max_length: {longest} exceeds the model's context length of {positions}; lower it")
-    if isinstance(data, TextDataConfig) and data.packing:
-        check_packing(architecture, f"{key}.packing", attention)
