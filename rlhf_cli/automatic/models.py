@@ -15,6 +15,8 @@ MEMORY_OPTIONS = (
     "model.tiled_mlp",
     "generation.engine",
     "generation.batch_size",
+    "generation.vllm.tensor_parallel",
+    "generation.vllm.offload_trainer",
     "reward.batch_size",
     "ppo.frozen",
     "raft.frozen",

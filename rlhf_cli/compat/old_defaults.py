@@ -28,6 +28,8 @@ class OldDefaults(NamedTuple):
 OPTIONS_0_6: Rows = [
     ("ppo", "ppo.kl_coef", 0.05),
     ("ppo distill", "optim.lr", 0.0),
+    (EVERY_STAGE, "generation.vllm.tensor_parallel", 1),
+    (EVERY_STAGE, "generation.vllm.offload_trainer", False),
 ]
 NORMALIZED_RECIPES = "ppo/hh_pairs ppo/hh_rlhf_llama_7b ppo/instructgpt_ptx ppo/quickstart"
 PPO_RECIPES = f"{NORMALIZED_RECIPES} ppo/imdb_sentiment ppo/shakespeare_happy"

@@ -11,10 +11,19 @@ from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.plan import overrides
 from rlhf_cli.plan.fit import NOTHING_FITS
-from rlhf_cli.plan.overrides import DEEPSPEED, GENERATION_BATCH, ROWS, TILED_MLP, TOKENS, Overrides
+from rlhf_cli.plan.overrides import (
+    DEEPSPEED,
+    GENERATION_BATCH,
+    OFFLOAD_TRAINER,
+    ROWS,
+    TENSOR_PARALLEL,
+    TILED_MLP,
+    TOKENS,
+    Overrides,
+)
 from rlhf_cli.plan.search import Search
 from rlhf_cli.run.session import TrainingConfig
-from rlhf_cli.schema.options import AUTO, Unset
+from rlhf_cli.schema.options import AUTO, Unset, UnsetInt
 
 LORA = "r16"  # the group that is tried
 
@@ -84,8 +93,10 @@ def _unsetting(search: Search, requested: TrainingConfig) -> Iterator[Change]:
                 del shown[key]
             if not any("offload" in name for name in own):  # which would keep the stage fixed
                 yield Change(shown, (key,))
+        elif key == TENSOR_PARALLEL:
+            yield Change({key: AUTO}, (key,), {key: UnsetInt(1)})
         else:
-            values = {key: None if key == TILED_MLP else AUTO}
+            values = {key: None if key in (TILED_MLP, OFFLOAD_TRAINER) else AUTO}
             yield Change(values, (key,), values if key == GENERATION_BATCH else {})
 
 

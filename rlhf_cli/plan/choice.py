@@ -15,13 +15,14 @@ import torch
 from rlhf_cli.automatic import rule
 from rlhf_cli.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
 from rlhf_cli.automatic.resolver import Resolver
+from rlhf_cli.compat.offloading import FORMER_PENALTY, has_former_penalty
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
-from rlhf_cli.plan.overrides import TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
+from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
 from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.run import out_of_memory
 from rlhf_cli.run.automatic import show_block
@@ -67,7 +68,8 @@ class Choice(NamedTuple):
     @property
     def shown(self) -> Overrides:
         """The options, without those that change nothing."""
-        return {key: value for key, value in self.options.items() if value != AUTO and (value or key != TILED_MLP)}
+        switches = (TILED_MLP, OFFLOAD_TRAINER)
+        return {key: value for key, value in self.options.items() if value != AUTO and (value or key not in switches)}
 
     @property
     def arguments(self) -> str:
@@ -97,6 +99,8 @@ def choose(
     """
     on_cpu = hardware.gpu_bytes is None
     search = Search(workload, config, overrides.unset_options(requested, on_cpu), hardware)
+    if has_former_penalty(requested.defaults_of, run_dir):
+        search = replace(search, offload_penalty=FORMER_PENALTY)
     engine = {}
     if isinstance(requested, RlConfig) and requested.generation.engine == AUTO and not (on_cpu or search.can_fit()):
         builtin = replace(search, config=with_overrides(config, {ENGINE: "own"}))

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
+from rlhf_cli.models.architecture import hidden_size, vocab_size
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory.block_sizes import active_parameters
 from rlhf_cli.models.trainable import count_parameters, find_blocks
@@ -26,6 +27,9 @@ VLLM_DECODE = 0.77 * DECODE
 
 BLOCK = 1.5e-3  # seconds to launch the operations of a block, forward and backward
 VLLM_START = 120.0  # seconds to compile and to capture its graphs
+CACHE_BYTE = 1 / 2.7e12  # seconds to read a byte of GPU memory
+LATENCY = 1e-5  # seconds of a collective on a few bytes, over NVLink
+SCHEDULING = 1e-5  # seconds per row of a step in vLLM's scheduler, of which the GPUs of an engine share one
 FORWARD = 1 / 3  # of a forward and a backward pass
 TILING = 1 / 4  # model.tiled_mlp repeats the forward pass of the MLPs
 # On a CPU, REDUCE and BLOCK in units of TOKEN.
@@ -40,12 +44,21 @@ class ModelSize(NamedTuple):
     active: int
     num_blocks: int
     can_recompute: bool
+    hidden_size: int
+    vocab_size: int
 
 
 def model_size(architecture: PretrainedConfig) -> ModelSize:
     shell = meta_model(architecture)
     total = count_parameters(shell).total
-    return ModelSize(total, active_parameters(shell), len(find_blocks(shell)), shell.supports_gradient_checkpointing)
+    return ModelSize(
+        total,
+        active_parameters(shell),
+        len(find_blocks(shell)),
+        shell.supports_gradient_checkpointing,
+        hidden_size(architecture),
+        vocab_size(architecture),
+    )
 
 
 def pass_tokens(size: ModelSize, on_cpu: bool) -> int:
@@ -65,12 +78,21 @@ def step_seconds(
     per_pass = BLOCK * size.num_blocks + REDUCE * num_trained
     if deepspeed.zero_stage == 3:  # its hooks take about as long as launching the operations
         per_pass += BLOCK * size.num_blocks + 2 * GATHER * size.total
-    if deepspeed.offloads("optimizer"):
-        per_pass += 2 * COPY * num_trained / world_size
-        seconds += CPU_ADAM * num_trained / world_size
-    if deepspeed.offloads("param"):
-        per_pass += 2 * COPY * size.total / world_size
-    return seconds + max(1.0, num_passes) * per_pass
+    num_passes = max(1.0, num_passes)
+    return seconds + num_passes * per_pass + step_offload_seconds(size, num_trained, config, world_size, num_passes)
+
+
+def step_offload_seconds(
+    size: ModelSize, num_trained: int, config: TrainingStageConfig, world_size: int, num_passes: float
+) -> float:
+    """Return the part of `step_seconds` that is due to offloading."""
+    round_trips = 2 * COPY * max(1.0, num_passes)
+    seconds = 0.0
+    if config.deepspeed.offloads("optimizer"):
+        seconds += (round_trips + CPU_ADAM) * num_trained
+    if config.deepspeed.offloads("param"):
+        seconds += round_trips * size.total
+    return seconds / world_size
 
 
 def reading_seconds(size: ModelSize, placement: Placement, world_size: int, tokens: float, num_passes: float) -> float:
@@ -79,8 +101,13 @@ def reading_seconds(size: ModelSize, placement: Placement, world_size: int, toke
     seconds = FORWARD * (TOKEN * size.active * tokens + BLOCK * size.num_blocks * num_passes)
     if placement != "keep":
         seconds += GATHER * size.total * num_passes
-    num_copies = {"offload": 1, "stream": num_passes}.get(placement, 0)
-    return seconds + num_copies * COPY * size.total / world_size
+    return seconds + reading_offload_seconds(size, placement, world_size, num_passes)
+
+
+def reading_offload_seconds(size: ModelSize, placement: Placement, world_size: int, num_passes: float) -> float:
+    """Return the part of `reading_seconds` that is due to offloading."""
+    num_copies = {"offload": 1, "stream": max(1.0, num_passes)}.get(placement, 0)
+    return num_copies * COPY * size.total / world_size
 
 
 def generation_seconds(size: ModelSize, num_tokens: int, num_batches: float) -> float:
@@ -88,6 +115,27 @@ def generation_seconds(size: ModelSize, num_tokens: int, num_batches: float) -> 
     return DECODE * size.total * num_tokens * max(1.0, num_batches)
 
 
-def vllm_seconds(size: ModelSize, num_steps: int) -> float:
-    """Estimate so many decoding steps of vLLM, after new weights have been copied to CPU memory and back."""
-    return (VLLM_DECODE * num_steps + 2 * COPY) * size.total
+def vllm_seconds(size: ModelSize, num_steps: int, num_gpus: int = 1) -> float:
+    """Estimate so many decoding steps of a small batch, after new weights have been copied to CPU memory and back.
+
+    Args:
+        num_gpus: Those of one engine, each of which reads only its shard.
+    """
+    step = VLLM_DECODE * size.total / num_gpus + exchange_seconds(size, num_gpus, 0)
+    return num_steps * step + COPY * size.total * (1 + 1 / num_gpus)
+
+
+def vllm_step_seconds(size: ModelSize, num_gpus: int, rows: int, cache_bytes: int) -> float:
+    """Estimate one decoding step of an engine, each of whose GPUs reads `cache_bytes` of the KV cache."""
+    read = size.total * (1 - (1 - size.active / size.total) ** rows)  # without the experts that no row is routed to
+    products = max(VLLM_DECODE * read, FORWARD * TOKEN * size.active * rows) / num_gpus
+    return products + CACHE_BYTE * cache_bytes + SCHEDULING * rows + exchange_seconds(size, num_gpus, rows)
+
+
+def exchange_seconds(size: ModelSize, num_gpus: int, rows: int) -> float:
+    """Estimate the communication of a decoding step: two all-reduces per block, and an all-gather of the logits."""
+    if num_gpus == 1:
+        return 0.0
+    num_sums = 2 * size.num_blocks
+    per_row = REDUCE * num_sums * size.hidden_size + GATHER * size.vocab_size
+    return LATENCY * (num_sums + 1) + per_row * rows * (num_gpus - 1) / num_gpus

@@ -38,10 +38,11 @@ class Memo:
         self, function: Callable[Arguments, ResultT], *args: Arguments.args, **kwargs: Arguments.kwargs
     ) -> ResultT:
         """Call a pure function unless it was called with arguments of the same `repr`, and the same architectures."""
-        named = [id(argument) if isinstance(argument, PretrainedConfig) else argument for argument in args]
-        key = (function, repr((named, kwargs)))
+        values = (*args, *kwargs.values())
+        named = [id(value) if isinstance(value, PretrainedConfig | torch.nn.Module) else value for value in values]
+        key = (function, repr((named, *kwargs)))
         if key not in self._results:
-            self._results[key] = (function(*args, **kwargs), args)  # the arguments keep their ids while they are held
+            self._results[key] = (function(*args, **kwargs), values)  # they keep their ids while they are held
         result: ResultT = self._results[key][0]
         return result
 

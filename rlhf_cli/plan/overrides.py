@@ -22,7 +22,9 @@ ROWS = "train.micro_batch_size"
 REWARD_BATCH = "reward.batch_size"
 GENERATION_BATCH = "generation.batch_size"
 VLLM_MEMORY = "generation.vllm.memory"
-MAX_GROUP = 8  # ranks that split a row or a vLLM; more would span nodes
+TENSOR_PARALLEL = "generation.vllm.tensor_parallel"
+OFFLOAD_TRAINER = "generation.vllm.offload_trainer"
+MAX_GROUP = 8  # ranks that split a row; more would span nodes
 
 ConfigT = TypeVar("ConfigT", bound=TrainingConfig)
 Overrides = dict[str, Any]
@@ -47,6 +49,9 @@ def memory_options(requested: TrainingConfig, on_cpu: bool = False) -> dict[str,
         # It is also the size of an http source's requests, on which the server's scores may depend.
         if any(source.is_model for source in sources) and all(source.type != "http" for source in sources):
             options[REWARD_BATCH] = isinstance(requested.reward.batch_size, Unset)
+        if requested.generation.engine != "own" and not on_cpu:
+            options[TENSOR_PARALLEL] = isinstance(requested.generation.vllm.tensor_parallel, Unset)
+            options[OFFLOAD_TRAINER] = requested.generation.vllm.offload_trainer is None
     elif generation := getattr(requested, "generation", None):
         options[GENERATION_BATCH] = generation.batch_size == AUTO
     options[ROWS] = isinstance(train.micro_batch_size, Unset)

@@ -112,7 +112,7 @@ def _training_speed(config: SftConfig | PpoConfig, world_size: int, device: Devi
 def _generation_speed(config: PpoConfig, plan: Estimate, prompt_length: int, device: Device) -> float:
     """Each decoding step reads the weights once, and the KV cache of every running response."""
     architecture = load_config(str(config.model.path))
-    group_size = config.generation.vllm.tensor_parallel
+    group_size = 1 if plan.vllm is None else plan.vllm.settings.tensor_parallel
     rows = plan.concurrent_responses
     multiplied = multiplied_parameters(meta_model(architecture)).total
     mean_length = prompt_length + config.generation.max_new_tokens // 2

@@ -21,6 +21,7 @@ from rlhf_cli.plan.overrides import (
     CHECKPOINTING,
     DEEPSPEED,
     GENERATION_BATCH,
+    OFFLOAD_TRAINER,
     REWARD_BATCH,
     ROWS,
     TILED_MLP,
@@ -32,10 +33,10 @@ from rlhf_cli.plan.overrides import (
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.vllm.memory import MemoryLimit
 from rlhf_cli.run.session import TrainingConfig
-from rlhf_cli.runtime.distributed import LOADING, REFERENCE, TRAINING, VLLM
+from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING, VLLM
 
 TOKEN_STEP = 64  # between the token budgets that are tried
-OFFLOAD_PENALTY = 2  # offloading is the last resort: it must be this many times as fast as any other plan that fits
+OFFLOAD_PENALTY = 1.08  # a plan that offloads must be this many times as fast as any other plan that fits
 SHRINK = 0.08  # the fraction of the GPU that the next smaller plan frees at least; see `Search.smaller`
 
 
@@ -68,6 +69,8 @@ class Needs(NamedTuple):
         batches: For generation and scoring: the option that sets its batch size, and the size in effect.
         problem: Why vLLM does not fit, if it does not.
         vllm: None unless the plan decides how much memory vLLM gets.
+        options: Those that the estimate has chosen itself, because they follow from the memory at rest.
+        offload_seconds: The part of `seconds` that is due to offloading.
     """
 
     phases: dict[str, dict[str, int]]
@@ -76,6 +79,8 @@ class Needs(NamedTuple):
     batches: Mapping[str, tuple[str, int]] = {}
     problem: Problem | None = None
     vllm: VllmFractions | None = None
+    options: Overrides = {}
+    offload_seconds: float = 0.0
 
 
 class Workload(Protocol):
@@ -84,13 +89,14 @@ class Workload(Protocol):
     Attributes:
         num_blocks: The blocks that can be recomputed; 0 if a model does not support that.
         row_tokens: The most tokens of a row, which is the smallest budget.
-        placements: The stage's option for the placement of frozen models with its values, if it has such models.
     """
 
     world_size: int
     num_blocks: int
     row_tokens: int
-    placements: Mapping[str, Sequence[str]]
+
+    def placements(self, config: Any) -> Mapping[str, Sequence[Any]]:
+        """Return the stage's own options that shard or offload a model, each with its values, the usual one first."""
 
     def needs(self, config: Any, gpu_bytes: int | None) -> Needs:
         """Estimate a config. Raises ConfigError or ModelError if the run would reject it."""
@@ -133,6 +139,7 @@ class Search:
     max_bytes: Mapping[str, float] = field(default_factory=dict)
     max_sizes: Mapping[str, int] = field(default_factory=dict)
     vllm_limit: Overrides = field(default_factory=dict)
+    offload_penalty: float = OFFLOAD_PENALTY
 
     def fastest(self) -> Plan:
         """Return the fastest plan within the limits, or else among those that exceed them least."""
@@ -165,7 +172,7 @@ class Search:
         if phase in (TRAINING, REFERENCE) and (key := self._pass_option):
             size = plan.options[key]
         if phase not in plan.needs.phases:
-            phase = LOADING
+            phase = GENERATION if phase == VLLM else LOADING
         before = fit.with_margin(plan.needs.phases[phase])
         limit = before - SHRINK * (self.hardware.gpu_bytes or 0)
         least = self.workload.row_tokens if key == TOKENS else 1
@@ -185,8 +192,8 @@ class Search:
         lowered = round(vllm.planned - SHRINK, 3)
         if lowered < vllm.least:
             limited = replace(self, vllm_limit={VLLM_MEMORY: MemoryLimit(vllm.planned)})
-            return limited.smaller(plan, LOADING, is_last)
-        max_bytes = {**self.max_bytes, LOADING: fit.with_margin(plan.needs.phases[LOADING])}
+            return limited.smaller(plan, GENERATION, is_last)
+        max_bytes = {**self.max_bytes, GENERATION: fit.with_margin(plan.needs.phases[GENERATION])}
         search = replace(self, max_bytes=max_bytes, vllm_limit={VLLM_MEMORY: MemoryLimit(lowered)})
         return search, search.fastest()
 
@@ -199,12 +206,17 @@ class Search:
 
     def _plan(self, options: Overrides) -> Plan:
         config = with_overrides(self.config, self.completed(options))
-        return Plan(options, self.workload.needs(config, self.hardware.gpu_bytes))
+        needs = self.workload.needs(config, self.hardware.gpu_bytes)
+        return Plan(options | needs.options, needs)
+
+    def _cost(self, plan: Plan) -> float:
+        return plan.needs.seconds * (self.offload_penalty if offloads(plan.options) else 1)
 
     def _smallest_plans(self) -> Iterator[Plan]:
         """Yield each valid layout with the smallest batches and the most recomputation."""
         groups = ("zero2", "zero3", "zero2_offload", "zero3_offload")
-        values: dict[str, Sequence[Any]] = {DEEPSPEED: groups, **self.workload.placements, TILED_MLP: (False, True)}
+        placements = self.workload.placements(self.config)
+        values: dict[str, Sequence[Any]] = {DEEPSPEED: groups, **placements, TILED_MLP: (False, True)}
         values = {key: choices for key, choices in values.items() if key in self.unset}
         usual, *layouts = (dict(zip(values, layout, strict=True)) for layout in product(*values.values()))
         least = {key: sizes[0] for key, sizes in self._batch_sizes().items()} | self._recomputation()[-1]
@@ -228,14 +240,14 @@ class Search:
         largest = {key: sizes[-1] for key, sizes in batch_sizes.items()}
         for recomputation in self._recomputation():
             options = smallest.options | recomputation
-            if _cost(self._plan(options | largest)) > _cost(best):
+            if self._cost(self._plan(options | largest)) > self._cost(best):
                 break  # more recomputation is slower still
             if self._excess(self._plan(options)) > excess:
                 continue
             for key, sizes in batch_sizes.items():
                 options[key] = self._largest_fitting(options, key, sizes, excess)
             plan = self._plan(options)
-            if best is smallest or _cost(plan) < _cost(best):
+            if best is smallest or self._cost(plan) < self._cost(best):
                 best = plan
         return best
 
@@ -293,8 +305,4 @@ class Search:
 
 
 def offloads(options: Overrides) -> bool:
-    return any(str(value).endswith("offload") for value in options.values())
-
-
-def _cost(plan: Plan) -> float:
-    return plan.needs.seconds * (OFFLOAD_PENALTY if offloads(plan.options) else 1)
+    return bool(options.get(OFFLOAD_TRAINER)) or any(str(value).endswith("offload") for value in options.values())

@@ -163,12 +163,15 @@ class SupervisedWorkload:
         self.size = cost.model_size(architecture)
         self.num_blocks = self.size.num_blocks if self.size.can_recompute else 0
         self.row_tokens = self.rows.largest
-        self.placements: Mapping[str, Sequence[str]] = {}
         self._image_tokens = most_image_tokens(data, architecture.image_token_id) if has_images(data) else 0
         self._changes_base = config.model.init != "scratch" and changes_base(model_start(config), config.lora)
         self._memo = fit.Memo()
+        self._shell = attention_shell(architecture, config.model)
         if for_gpu:
             warn_of_slow_kernels(architecture)
+
+    def placements(self, config: SupervisedConfig) -> Mapping[str, Sequence[Any]]:
+        return {}
 
     def with_config(self, config: SupervisedConfig) -> SupervisedWorkload:
         return SupervisedWorkload(config, self.data, self.architecture, self.world_size, self.for_gpu)
@@ -189,6 +192,7 @@ class SupervisedWorkload:
             sequence_parallel=config.train.sequence_parallel,
             is_packed=_is_packed(config),
             image_tokens=self._image_tokens,
+            shell=self._shell,
         )
         image_rows = None
         if config.train.micro_batch_tokens is not None and self._image_tokens:  # all tokens may be those of images
@@ -229,7 +233,10 @@ class SupervisedWorkload:
         host = training.host
         if self._changes_base and config.deepspeed.zero_stage == 3:
             host += self.dtype.itemsize * self.size.total
-        return Needs(phases, host, seconds, batches)
+        offloading = cost.step_offload_seconds(
+            self.size, training.trainable_params, config, self.world_size, num_passes
+        )
+        return Needs(phases, host, seconds, batches, offload_seconds=offloading)
 
     def disk_needs(self, config: SupervisedConfig) -> DiskNeeds:
         train = config.train
@@ -368,8 +375,7 @@ def planned_dtype(model: ModelLoadingConfig, for_gpu: bool) -> torch.dtype:
 
 def attention_shell(architecture: PretrainedConfig, model: ModelLoadingConfig) -> PreTrainedModel:
     """The model without weights, with the attention implementation that the run would use."""
-    kernel = None if model.attn_implementation == "auto" else model.attn_implementation
-    return meta_model(architecture, attn_implementation=kernel)
+    return memory.training_shell(architecture, model.attn_implementation)
 
 
 def why_unsplittable(architecture: PretrainedConfig, model: ModelLoadingConfig) -> str | None:

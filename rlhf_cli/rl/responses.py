@@ -29,8 +29,7 @@ from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
 from rlhf_cli.notices import notify
-from rlhf_cli.plan import fit
-from rlhf_cli.plan.inference import PolicyPlan, WritingStageConfig
+from rlhf_cli.plan.inference import WritingStageConfig, plan_generation
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, response_format
@@ -146,21 +145,18 @@ def generate_responses(
     missing = [row for row in range(len(prompts)) if not known.issuperset(range(row * count, (row + 1) * count))]
     if not missing:
         return
-    rollout = schema.RolloutConfig(**vars(sampling))
     length = longest_prompt(prompts) + sampling.max_new_tokens
     length += run.config.environment.num_extra_tokens
-
-    def check_fit(gpu_bytes: int) -> None:
-        plan = PolicyPlan(policy.settings, sampling, length, ranks.world_size, True, questions.has_images)
-        plan.check_fit(gpu_bytes)
-
-    fit.check_on_all_ranks(check_fit, ranks)
+    num_responses = len(missing) * count
+    planned = plan_generation(policy.settings, sampling, length, ranks, questions.has_images, num_responses)
+    rollout = schema.RolloutConfig(**vars(planned))
     terms = Terms.of(run.config)
     episodes = open_episodes(run.config.environment, policy.tokenizer, questions.format.template, settings.seed, terms)
     engine: RolloutEngine
     with ExitStack() as stack:
         if sampling.engine == "vllm":
-            run.say("starting vLLM")
+            size = rollout.vllm.tensor_parallel
+            run.say("starting vLLM" + (f" with generation.vllm.tensor_parallel={size}" if size > 1 else ""))
             seed = [settings.seed, len(known)]  # a resumed run must not replay the same noise
             engine = stack.enter_context(
                 open_vllm(

@@ -10,14 +10,18 @@ from typing import Any
 import torch
 from torch import nn
 
+from rlhf_cli.artifacts import find_readable
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
 from rlhf_cli.models.sampled_ids import accept_sampled_ids
+from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.schema import ReadModelConfig, WritingConfig
 from rlhf_cli.schema.data import TemplateName
+from rlhf_cli.schema.options import Unset
 
 
 class PolicyLoader:
@@ -39,10 +43,21 @@ class PolicyLoader:
         self.settings = with_resolved_dtype(settings, ranks.device)
         self.template_name = template
         self.ranks = ranks
-        self.is_sharded = generation.engine == "vllm" and generation.vllm.tensor_parallel > 1
+        self._vllm_size = generation.vllm.tensor_parallel if generation.engine == "vllm" else 1
         self.processor = open_processor(settings) if has_images else None
         self._model: nn.Module | None = None
         self._reader: FrozenModel | None = None
+
+    @cached_property
+    def is_sharded(self) -> bool:
+        """Whether `reader` shards the model: if the user has split vLLM, or else if it takes over half of a GPU."""
+        if not isinstance(self._vllm_size, Unset) or self.ranks.device.type != "cuda" or self.ranks.world_size == 1:
+            return self._vllm_size > 1
+        settings = self.settings
+        found = find_readable(str(settings.path), "policy", weights=False)
+        shell = meta_model(load_config(*found.weights(settings.revision), settings.trust_remote_code))
+        num_bytes = resolve_dtype(settings.dtype, self.ranks.device).itemsize * count_parameters(shell).total
+        return 2 * num_bytes > min(gather_objects(torch.cuda.mem_get_info(self.ranks.device)[1]))
 
     @cached_property
     def _tokenizer_and_template(self) -> tuple[Any, Any]:

@@ -8,7 +8,17 @@ from pathlib import Path
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema.options import MeasuredLength, Options, ResponseLength, known_length, opt, section, unread
+from rlhf_cli.schema.options import (
+    IntOrAuto,
+    MeasuredLength,
+    Options,
+    ResponseLength,
+    UnsetInt,
+    known_length,
+    opt,
+    section,
+    unread,
+)
 
 # Arguments of vllm.LLM that generation.vllm.arguments must not set.
 OWNED_BY_OPTION = {
@@ -73,8 +83,12 @@ class VllmConfig(Options):
         gt=0,
         lt=1,
     )
-    tensor_parallel: int = opt(1, "GPUs that share one vLLM; must divide the ranks per node", ge=1)
-
+    tensor_parallel: IntOrAuto = opt(
+        UnsetInt(1),
+        "GPUs that share one vLLM; must divide the ranks per node; auto = the number that is estimated to be fastest",
+        before=1,
+        ge=1,
+    )
     arguments: dict[str, Any] = opt({}, "further arguments of vllm.LLM, e.g. {kv_cache_dtype: fp8}")
 
     # The default of `memory` in earlier releases, which stored it in every run's config.
@@ -99,8 +113,11 @@ class VllmConfig(Options):
 class RolloutVllmConfig(VllmConfig):
     """vLLM on the same GPUs as the models under training."""
 
-    offload_trainer: bool = opt(
-        False, "move optimizer state (with ZeRO-2 also the trained weights) to CPU memory while vLLM generates"
+    offload_trainer: bool | None = opt(
+        None,
+        "move optimizer state (with ZeRO-2 also the trained weights) to CPU memory while vLLM generates; null = the"
+        " memory plan decides",
+        before=False,
     )
 
     FORMER_MEMORY = 0.4
@@ -121,9 +138,8 @@ class WritingConfig(SamplingConfig):
     def check(self) -> Iterator[Problem]:
         yield from super().check()
         if self.engine == "own":
-            names = [
-                name for name in vars(self.vllm) if name != "memory" or self.vllm.memory != self.vllm.FORMER_MEMORY
-            ]
+            former_defaults = [("memory", self.vllm.FORMER_MEMORY), ("offload_trainer", False)]
+            names = [name for name, value in vars(self.vllm).items() if (name, value) not in former_defaults]
             yield from unread(self.vllm, tuple(names), "generation.engine=vllm", "vllm.")
 
 

@@ -6,7 +6,8 @@
 
 Lengths are invented, independent and log-normal. Prompts average 150 tokens, and responses 450 before the limit, which
 is the recipe's or 2,048. The memory plan, the scheduler, the built-in engine and the division into passes are the
-program's own. generation.engine=auto counts as the built-in engine. The first iterations stand for the whole run.
+program's own. generation.engine=auto counts as the built-in engine, and each GPU has its own vLLM. The first
+iterations stand for the whole run.
 
 Tokens, steps, passes and graphs are counts. Seconds are estimates from the rates in harness/counted_engines.py, which
 no GPU has confirmed; a pass or a generation takes as long as its slowest rank. They include scheduled evaluations and
@@ -159,6 +160,7 @@ def plan(run: str, overrides: Sequence[str]) -> tuple[Any, Any, str]:
         policy = write_model(Path(folder, "policy"), copy.deepcopy(LLAMA3_1_8B))
         reward = write_model(Path(folder, "reward"), reward_config(LLAMA3_1_8B, None), "ForSequenceClassification")
         words = [f"model.path={policy}", "data.path=prompts.jsonl", "data.max_prompt_length=1024"]
+        words.append("generation.vllm.tensor_parallel=1")
         words.append(f"conf={recipe}" if recipe else f"generation.max_new_tokens={LONGEST_RESPONSE}")
         if not compose_stage(stage, words).config.reward.sources:
             words.append(f"reward.sources=[{{path: {reward}}}]")

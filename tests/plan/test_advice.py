@@ -27,6 +27,7 @@ WIDE = {"num_hidden_layers": 4, "hidden_size": 8192, "intermediate_size": 28672,
 WIDE |= {"num_key_value_heads": 8, "max_position_embeddings": 2**17, "vocab_size": 1024}
 RL = "data.path=prompts.jsonl data.max_prompt_length=64 reward.sources=[{type:rouge}] generation.max_new_tokens=8000"
 VLLM = f"grpo {RL} generation.engine=vllm"
+UNSPLIT = "generation.vllm.tensor_parallel=1"
 SFT = "sft data.path=text.jsonl data.max_length=20000"
 LEAST = "train.micro_batch_size=1 model.gradient_checkpointing=true model.tiled_mlp=true"
 FIXED = "deepspeed=zero2 model.gradient_checkpointing=false model.tiled_mlp=false"
@@ -106,8 +107,8 @@ def suggested(line):
         (f"rm {PAIRS} {FIXED} lora=qlora", 22, "model.gradient_checkpointing=auto"),
         (f"grpo {RL} {FIXED} train.micro_batch_size=4", 60, "train.micro_batch_size=auto"),
         (f"{VLLM} lora=r16 generation.vllm.memory=0.999", 80, "generation.vllm.memory=auto"),
-        (f"{VLLM} lora=r16 generation.max_new_tokens=100", 8, "generation.vllm.tensor_parallel="),
-        (f"{VLLM} generation.vllm.offload_trainer=true", 10, "generation.vllm.offload_trainer=false"),
+        (f"{VLLM} lora=r16 generation.max_new_tokens=100 {UNSPLIT}", 8, "generation.vllm.tensor_parallel=auto"),
+        (f"{VLLM} generation.vllm.offload_trainer=true", 10, "generation.vllm.offload_trainer=null"),
         (f"grpo {RL} reward.sources=[{{path:reward}}] ppo.frozen=keep", 16, "ppo.frozen=auto"),
         (f"raft {RL} lora=r16 generation.batch_size=256", 30, "generation.batch_size=auto"),
     ],
@@ -143,7 +144,7 @@ def test_an_option_that_the_model_rejects_is_not_chosen(planned, inputs, monkeyp
 
 
 def test_auto_takes_the_builtin_engine_only_where_no_plan_has_room_for_vllm(planned):
-    command = f"grpo {RL} lora=r16 generation.engine=auto generation.vllm.python={sys.executable}"
+    command = f"grpo {RL} lora=r16 {UNSPLIT} generation.engine=auto generation.vllm.python={sys.executable}"
     assert "generation.engine=own" in chosen(planned(f"{command} deepspeed=zero2", 15))
     assert "by vLLM" in planned(command, 15)
 

@@ -49,7 +49,14 @@ def check(folder, model, recipe, gpu, *words):
 @pytest.mark.parametrize(
     ("model", "recipe", "gpu", "words", "key", "advice"),
     [
-        (QWEN3_8B, "qwen3_8b_lora", 40, ["generation.vllm.memory=0.4"], "generation.vllm.memory", "auto"),
+        (
+            QWEN3_8B,
+            "qwen3_8b_lora",
+            40,
+            ["generation.vllm.memory=0.4", "generation.vllm.tensor_parallel=1"],
+            "generation.vllm.memory",
+            "auto",
+        ),
         (
             QWEN3_8B,
             "qwen3_8b",

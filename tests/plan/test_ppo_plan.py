@@ -219,7 +219,7 @@ def test_vllm_is_suggested_if_it_fits_and_repays_the_transfer(
     values = {
         "model": {"path": str(policy), "gradient_checkpointing": True},
         "data": {"path": "p.jsonl", "max_prompt_length": 256},
-        "generation": {"max_new_tokens": 8000},
+        "generation": {"max_new_tokens": 8000, "vllm": {"tensor_parallel": 1}},
         "train": {"micro_batch_size": 1},
         "deepspeed": {"json": {"zero_optimization": {"stage": 2}}},
     }

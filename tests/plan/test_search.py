@@ -56,7 +56,7 @@ def plan_8b(tmp_path_factory):
         stage, *words = command.split()
         requested = compose_stage(stage, [*usual, *words]).config
         config = with_micro_batch(requested, 8)
-        key = (stage, config.generation.max_new_tokens, repr(config.reward.sources))
+        key = (stage, config.generation.max_new_tokens, repr(config.reward.sources), repr(config.model.trainable))
         if key not in workloads:
             workloads[key] = RlWorkload(config, BUNDLE, 1024, 8, for_gpu=True)
         return choose(workloads[key], config, requested, Hardware(USABLE[gib], host_gib * GIB), run_dir)

@@ -156,11 +156,6 @@ def recurrent_state(config: PretrainedConfig) -> int:
     return sum(kind in RECURRENT for kind in _layer_types(config)) * _value_width(text) * state_size
 
 
-def kv_heads(config: PretrainedConfig) -> int:
-    """The smallest number of key-value heads in a block; 1 if the model has no attention."""
-    return min(_attention_shape(layer)[1] for layer in _layer_configs(config)) or 1
-
-
 def _layer_configs(config: PretrainedConfig) -> list[Any]:
     text = architecture.text_config(config)
     if getattr(text, "is_heterogeneous", False):

@@ -77,6 +77,7 @@ class TrainingMemory:
 
     One pass over the model serves any micro-batch size and fraction of recomputed blocks.
     image_tokens: the most in a row.
+    shell: a result of `training_shell`, which estimates may share if they train the same parameters.
     """
 
     def __init__(
@@ -92,9 +93,12 @@ class TrainingMemory:
         sequence_parallel: int = 1,
         is_packed: bool = False,
         image_tokens: int = 0,
+        shell: PreTrainedModel | None = None,
     ):
-        kernel = None if model.attn_implementation == "auto" else model.attn_implementation
-        self.shell = shell = meta_model(config, attn_implementation=kernel)
+        # The config holds the attention implementation, and any other shell may have reset it to the automatic one.
+        if shell is None or model.attn_implementation != "auto":
+            shell = training_shell(config, model.attn_implementation)
+        self.shell = shell
         self._config = config
         self._model = model
         self._dtype = dtype
@@ -155,6 +159,11 @@ class TrainingMemory:
             phases.append((inputs, positions * max(recomputed) + experts.block + max(gradients, experts.largest)))
         width = self._dtype.itemsize
         return max(width * kept + max(0, width * working - head) for kept, working in phases)
+
+
+def training_shell(config: PretrainedConfig, attention: str) -> PreTrainedModel:
+    """Return the model without weights, for this value of model.attn_implementation."""
+    return meta_model(config, attn_implementation=None if attention == "auto" else attention)
 
 
 def _state(

@@ -32,6 +32,7 @@ from rlhf_cli.plan.rl.models import comparable_bundle
 from rlhf_cli.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
+from rlhf_cli.plan.tensor_parallel import count_node_ranks
 from rlhf_cli.reward.coverage import EVALUATED, TRAINING, describe_coverage
 from rlhf_cli.reward.dry_run import Workload, placeholder_samples, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
@@ -175,7 +176,7 @@ def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run
         longest: The result of `longest_context`.
     """
     config = with_micro_batch(config, run.ranks.world_size)
-    open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size)
+    open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size, node_ranks=count_node_ranks())
     lines: list[str] = []
     engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])
     planned = plan_run(with_engine(config, engine), run, open_workload)

@@ -40,7 +40,8 @@ def suggest_vllm(
         rows = [max(full, min(limit, int(factor * full))) for full, limit in zip(rows, limits, strict=True)]
     own_steps, vllm_steps = (max(fewest, sum(lengths) // (world_size * count)) for count in rows)
     own = cost.generation_seconds(workload.sizes[0], own_steps, 1)
-    vllm = cost.vllm_seconds(workload.sizes[0], vllm_steps)
+    assert plans[1].vllm is not None
+    vllm = cost.vllm_seconds(workload.sizes[0], vllm_steps, plans[1].vllm.settings.tensor_parallel)
     if own - vllm > max(MIN_SAVING * own, cost.VLLM_START / config.iterations.num_iterations):
         notify(
             "faster_engine",

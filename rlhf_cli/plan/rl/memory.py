@@ -21,7 +21,7 @@ from functools import cached_property
 from typing import NamedTuple, TypeVar
 
 import torch
-from transformers import PretrainedConfig
+from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.errors import Problem
 from rlhf_cli.models.architecture import context_length, hidden_size, vocab_size
@@ -29,7 +29,7 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.trainable import matching_patterns
-from rlhf_cli.plan import fit
+from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.rl.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.plan.rl.sources import (
@@ -39,14 +39,15 @@ from rlhf_cli.plan.rl.sources import (
 )
 from rlhf_cli.plan.search import VllmFractions
 from rlhf_cli.plan.supervised import Rows, describe_sizes, describe_storage, frozen_parameters, planned_dtype
+from rlhf_cli.plan.tensor_parallel import VllmWork, planned_node_ranks
 from rlhf_cli.rollout.builtin.sampler import CPU_ROWS, prefill_bytes
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.vllm.images import check_images
-from rlhf_cli.rollout.vllm.memory import GPU_ROWS, RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
+from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_vllm
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, SCORING, TRAINING
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import DeepspeedConfig, RlConfig
+from rlhf_cli.schema import RlConfig
 
 # These are keys of `MemoryEstimate.device`.
 GRADIENT_PARTS = ("gradients", "buckets")
@@ -72,8 +73,10 @@ class Estimate:
         for_gpu: Plan for GPUs, which decides what model.dtype=auto means.
         gpu_bytes: The size of the GPUs, if it is known.
         planned: The result of `find_models`, which plans share if they differ only in batch sizes and placement.
+        node_ranks: The result of `count_node_ranks`, if the job has started.
 
     Attributes:
+        vllm: With the fastest tensor parallelism, if that is unset; None if another engine generates.
         at_rest: Bytes on the device between the phases, by purpose.
         phases: What each phase adds to that, by purpose.
         host: Bytes that are offloaded to CPU memory.
@@ -93,6 +96,7 @@ class Estimate:
         for_gpu: bool,
         gpu_bytes: int | None = None,
         planned: PlannedModels | None = None,
+        node_ranks: int | None = None,
     ):
         self.config = config
         self.image_tokens = bundle.image_tokens
@@ -112,7 +116,7 @@ class Estimate:
         self._add_frozen(self.planned.reference, reference_placement(config, world_size, for_gpu))
         for reward in self.planned.rewards:
             self._add_frozen(reward, frozen_placement(config, world_size))
-        self.vllm = self._plan_vllm(bundle)
+        self._vllm_splits = self._plan_vllm(bundle, node_ranks or planned_node_ranks(config.launch, world_size))
 
         if config.deepspeed.zero_stage == 3:
             self.at_rest |= self._all_gradients()
@@ -124,7 +128,8 @@ class Estimate:
         self.checkpoint = self._optimizer_checkpoint_bytes()
         if config.models.ema_decay is not None:
             self._add_weight_average()
-        self._beside_vllm = sum(self.at_rest.values()) - self._offloaded + memory.CUDA_CONTEXT
+        self._beside_vllm = sum(self.at_rest.values()) - self.offloaded + memory.CUDA_CONTEXT
+        self.vllm = self._fastest_vllm(gpu_bytes or fit.PLANNED_GPUS[-1]) if self._vllm_splits else None
         if self.vllm is not None and for_gpu:
             self.at_rest["sleeping vLLM"] = RESIDENT
 
@@ -145,10 +150,12 @@ class Estimate:
 
     @property
     def checked_phases(self) -> dict[str, dict[str, int]]:
-        """The bytes of each phase, as `Needs.phases`. vLLM's phase has its own check, `vllm_problem`."""
+        """The bytes of each phase, as `Needs.phases`. vLLM's own are left to `vllm_problem`."""
         at_rest = {"at rest": sum(self.at_rest.values())}
         added = {GENERATION: self.phases["generate"]} if self.config.generates and self.vllm is None else {}
         added |= {**self._readings, TRAINING: self.phases["train"], LOADING: {}}
+        if self.vllm is not None:
+            added[GENERATION] = {"offloaded": -self.offloaded}
         return {phase: at_rest | sizes for phase, sizes in added.items()}
 
     def vllm_problem(self) -> Problem | None:
@@ -199,9 +206,14 @@ class Estimate:
             return self._num_sequences
         if self.vllm is None:
             return self.rows_at_once(self.gpu_bytes) if sampling.batch_size == "auto" else self._num_sequences
-        cached = self.vllm.num_sequences(self.phases["generate"]["vLLM"]) // sampling.vllm.tensor_parallel
-        limit = GPU_ROWS if sampling.batch_size == "auto" else sampling.batch_size
-        return max(1, min(cached, limit, self._num_in_flight))
+        rows = self._vllm_work.rows(self.vllm, self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
+        return max(1, rows // self.vllm.settings.tensor_parallel)
+
+    def vllm_seconds(self) -> float | None:
+        """Estimate vLLM's part of an iteration; None if it is not used, or the GPUs are unknown."""
+        if self.vllm is None or self.gpu_bytes is None:
+            return None
+        return self._vllm_work.seconds(self.vllm, self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
 
     def describe_generation(self) -> Rows:
         """The dry run's lines about how many responses are generated concurrently."""
@@ -212,7 +224,7 @@ class Estimate:
         if self.vllm is not None:
             trainer = max(self.total("score"), self.total("train"))
             large_enough = [size for size in sizes if trainer < size] or sizes[-1:]
-            plans = [] if self.on_cpu else self.vllm.describe(large_enough, self._beside_vllm)
+            plans = [] if self.on_cpu else [self.vllm.describe(self._beside_vllm, size) for size in large_enough]
             return [("generation", f"{responses}, by vLLM"), *plans]
         if self.config.generation.batch_size != "auto" or self.on_cpu:
             return [("generation", f"{responses}, {self._num_sequences:,} at a time")]
@@ -220,18 +232,27 @@ class Estimate:
         at_a_time = ", ".join(planned) or "as many as fit"
         return [("generation", f"{responses}; at a time {at_a_time} at full length (generation.batch_size=auto)")]
 
-    def _plan_vllm(self, bundle: TokenizerBundle) -> VllmNeeds | None:
-        """Return the memory that vLLM needs; None if another engine generates."""
+    def _plan_vllm(self, bundle: TokenizerBundle, node_ranks: int) -> list[VllmNeeds]:
+        """Return the result of `plan_vllm`; empty if another engine generates."""
         config = self.config
         if config.generation.engine != "vllm":
-            return None
+            return []
+        node_ranks = 1 if self.on_cpu else node_ranks
         length = config.data.max_prompt_length + config.generation.max_new_tokens + config.environment.num_extra_tokens
         settings = replace(config.generation.vllm, offload_trainer=False)  # which does not affect vLLM's own needs
         check_images(settings, bundle.used_processor, not self.on_cpu)
-        policy = self.trained[0][0]
+        policy = self._shell(self.trained[0][0])
         return self.planned.memo.call(
-            plan_vllm, settings, policy, self.dtype, length, self.world_size, self.length, bundle.has_images
+            plan_vllm, settings, policy, self.dtype, length, self.world_size, node_ranks, self.length, bundle.has_images
         )
+
+    def _fastest_vllm(self, gpu_bytes: int) -> VllmNeeds:
+        return self._vllm_work.fastest(self._vllm_splits, gpu_bytes - self._beside_vllm, gpu_bytes)
+
+    @cached_property
+    def _vllm_work(self) -> VllmWork:
+        size = self.planned.memo.call(cost.model_size, self.trained[0][0])
+        return VllmWork(size, self.config.generation, self._num_responses, self._num_in_flight, self.length)
 
     def _all_gradients(self) -> dict[str, int]:
         """Return the bytes of the gradients and buckets of all trained models together."""
@@ -253,7 +274,7 @@ class Estimate:
 
     def _host_bytes(self) -> int:
         """Return the bytes that the trained and the frozen models keep in CPU memory."""
-        trained = sum(needs.host for _, needs in self.trained) + pinned_bytes(self._offloaded)
+        trained = sum(needs.host for _, needs in self.trained) + pinned_bytes(self.offloaded)
         offloaded = [model for model in self.frozen if model.placement in ("offload", "stream")]
         return trained + sum(pinned_bytes(self._share(model.num_bytes)) for model in offloaded)
 
@@ -274,9 +295,9 @@ class Estimate:
         return {"keep": model.num_bytes, "shard": self._share(model.num_bytes)}.get(model.placement, 0)
 
     @property
-    def _offloaded(self) -> int:
+    def offloaded(self) -> int:
         """Bytes that generation.vllm.offload_trainer moves off the device."""
-        if self.vllm is None or self.on_cpu or not self.config.generation.vllm.offload_trainer:
+        if not self._vllm_splits or self.on_cpu or not self.config.generation.vllm.offload_trainer:
             return 0
         if self.config.deepspeed.zero_stage == 3:
             return sum(self.at_rest[name] for name in ("optimizers", "gradients", "buckets"))
@@ -293,6 +314,9 @@ class Estimate:
     @property
     def _gathered_policy(self) -> int:
         return self.dtype.itemsize * self.trained[0][1].total_params if self.is_sharded else 0
+
+    def _shell(self, architecture: PretrainedConfig) -> PreTrainedModel:
+        return self.planned.memo.call(memory.training_shell, architecture, self.config.model.attn_implementation)
 
     def _share(self, count: int) -> int:
         """One rank's part of `count`, rounded up."""
@@ -334,6 +358,7 @@ class Estimate:
             sequence_parallel=config.train.sequence_parallel,
             is_packed=is_packed,
             image_tokens=self.image_tokens,
+            shell=self._shell(model.config),
         )
         needs = training.estimate(sequences, config.model.recomputed_fraction)
         own = self.dtype.itemsize * needs.trainable_params
@@ -361,7 +386,7 @@ class Estimate:
             if self.gpu_bytes is not None:
                 share = self.vllm.share(self.gpu_bytes - self._beside_vllm, self.gpu_bytes)
                 taken = max(taken, round(share * self.gpu_bytes))
-            return {"vLLM": taken, "offloaded": -self._offloaded}
+            return {"vLLM": taken, "offloaded": -self.offloaded}
         sequences = self.concurrent_responses
         num_requests = self._num_in_flight
         is_fixed = sampling.batch_size != "auto" or self.on_cpu  # otherwise the engine takes only what fits
@@ -427,7 +452,7 @@ class Estimate:
         for architecture, _ in self.trained:
             live = 0
             if self.is_sharded:
-                live = self.dtype.itemsize * call(_largest_live, architecture, self.config.deepspeed)
+                live = self.dtype.itemsize * call(memory.largest_live, self._shell(architecture), self.config.deepspeed)
             passes.append({"gathered": live, "activations": reading(architecture, self.dtype, self._pass_rows, split)})
         return {REFERENCE: max(passes, key=_total), SCORING: frozen_pass(self.frozen[1:], self.reward_batch_size, 1)}
 
@@ -465,10 +490,6 @@ def _matching_patterns(architecture: PretrainedConfig, patterns: list[str]) -> l
 
 def _prefill_bytes(policy: PretrainedConfig, dtype: torch.dtype, longest: int) -> tuple[int, int]:
     return prefill_bytes(meta_model(policy), dtype, longest)
-
-
-def _largest_live(architecture: PretrainedConfig, deepspeed: DeepspeedConfig) -> int:
-    return memory.largest_live(meta_model(architecture), deepspeed)
 
 
 def with_engine(config: ConfigT, engine: EngineName) -> ConfigT:

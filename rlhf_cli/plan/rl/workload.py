@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Mapping, Sequence
-
-import torch
+from typing import Any
 
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.models.kernels import warn_of_slow_kernels
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.disk import DiskNeeds
-from rlhf_cli.plan.overrides import GENERATION_BATCH, REWARD_BATCH, ROWS, TOKENS, Overrides, larger_groups
+from rlhf_cli.plan.overrides import (
+    GENERATION_BATCH,
+    OFFLOAD_TRAINER,
+    REWARD_BATCH,
+    ROWS,
+    TENSOR_PARALLEL,
+    TOKENS,
+    Overrides,
+    larger_groups,
+)
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.rl.models import find_models
 from rlhf_cli.plan.search import Needs
@@ -20,49 +27,81 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import changes_base, find_start
 from rlhf_cli.runtime.distributed import GENERATION, SCORING
 from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.options import AUTO
+from rlhf_cli.schema.options import AUTO, Unset
 
 MONITORED = 1 / 16  # about this fraction of the responses is read by a reference that only monitors the KL
 EARLIER_POLICIES = 2  # the most that a run keeps besides the current one
 
 
 class RlWorkload:
-    """See `Workload`. Raises ModelError as loading the models would."""
+    """See `Workload`, and `Estimate` for the arguments. Raises ModelError as loading the models would."""
 
-    def __init__(self, config: RlConfig, bundle: TokenizerBundle, longest_prompt: int, world_size: int, for_gpu: bool):
+    def __init__(
+        self,
+        config: RlConfig,
+        bundle: TokenizerBundle,
+        longest_prompt: int,
+        world_size: int,
+        for_gpu: bool,
+        node_ranks: int | None = None,
+    ):
         self.bundle = bundle
         self.longest_prompt = longest_prompt
         self.world_size = world_size
         self.for_gpu = for_gpu
+        self.node_ranks = node_ranks
         self.models = models = find_models(config, bundle, planned_dtype(config.model, for_gpu))
         self.sizes = [models.memo.call(cost.model_size, model.config) for model in models.trained]
         self.num_blocks = self.sizes[0].num_blocks if all(size.can_recompute for size in self.sizes) else 0
         self.row_tokens = longest_prompt + config.generation.max_new_tokens
         self._changes_base = changes_base(find_start(config.model.path, config.model.revision), config.lora)
-        self.placements: Mapping[str, Sequence[str]] = {}
-        if not all(model.on_base for model in (models.reference, *models.rewards)):
-            values = (AUTO, "shard", "offload") if world_size > 1 else (AUTO, "offload")
-            self.placements = {f"{config.stage}.frozen": values}
         if for_gpu:
             warn_of_slow_kernels(models.trained[0].config)
 
+    def placements(self, config: RlConfig) -> Mapping[str, Sequence[Any]]:
+        values: dict[str, Sequence[Any]] = {}
+        if not all(model.on_base for model in (self.models.reference, *self.models.rewards)):
+            values[f"{config.stage}.frozen"] = (AUTO, "shard", "offload") if self.world_size > 1 else (AUTO, "offload")
+        if config.generation.engine == "vllm":
+            values[OFFLOAD_TRAINER] = (False, True)
+        return values
+
     def with_config(self, config: RlConfig) -> RlWorkload:
-        return RlWorkload(config, self.bundle, self.longest_prompt, self.world_size, self.for_gpu)
+        return RlWorkload(config, self.bundle, self.longest_prompt, self.world_size, self.for_gpu, self.node_ranks)
 
     def estimate(self, config: RlConfig, gpu_bytes: int | None) -> Estimate:
-        return Estimate(config, self.bundle, self.longest_prompt, self.world_size, self.for_gpu, gpu_bytes, self.models)
+        return Estimate(
+            config,
+            self.bundle,
+            self.longest_prompt,
+            self.world_size,
+            self.for_gpu,
+            gpu_bytes,
+            self.models,
+            self.node_ranks,
+        )
 
     def needs(self, config: RlConfig, gpu_bytes: int | None) -> Needs:
         estimate = self.estimate(config, gpu_bytes)
         batches = {SCORING: (REWARD_BATCH, estimate.reward_batch_size)}
+        options = {}
         if estimate.vllm is None:
             batches[GENERATION] = (GENERATION_BATCH, estimate.concurrent_responses)
-        seconds = self._iteration_seconds(config, estimate)
+        elif self.for_gpu and isinstance(config.generation.vllm.tensor_parallel, Unset):
+            options[TENSOR_PARALLEL] = estimate.vllm.settings.tensor_parallel
+        seconds, offload_seconds = self._iteration_seconds(config, estimate)
         host = estimate.host
         if self._changes_base and config.deepspeed.zero_stage == 3:
             host += estimate.dtype.itemsize * self.sizes[0].total
         return Needs(
-            estimate.checked_phases, host, seconds, batches, estimate.vllm_problem(), estimate.vllm_fractions()
+            estimate.checked_phases,
+            host,
+            seconds,
+            batches,
+            estimate.vllm_problem(),
+            estimate.vllm_fractions(),
+            options,
+            offload_seconds,
         )
 
     def disk_needs(self, config: RlConfig) -> DiskNeeds:
@@ -88,8 +127,11 @@ class RlWorkload:
             keeps_final_state=config.models.keeps_final_state,
         )
 
-    def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> float:
-        """Assumes responses of full length to prompts of half the longest one's."""
+    def _iteration_seconds(self, config: RlConfig, estimate: Estimate) -> tuple[float, float]:
+        """Estimate an iteration, and the part of it that is due to offloading.
+
+        It assumes responses of full length to prompts of half the longest one's.
+        """
         train = config.train
         world_size = self.world_size
         length = self.row_tokens - max(0, self.longest_prompt) / 2
@@ -98,12 +140,15 @@ class RlWorkload:
             rows_per_pass = max(1.0, train.token_budget / length)
         rows_per_pass /= train.sequence_parallel
 
-        seconds = 0.0
+        offloading = cost.COPY * estimate.offloaded  # to CPU memory and back
+        seconds = offloading
         rows = config.batch.rows_per_step / world_size
         for size, (_, needs) in zip(self.sizes, estimate.trained, strict=True):
             work = (rows * length, rows / rows_per_pass)
             step = cost.step_seconds(size, needs.trainable_params, config, world_size, *work)
             seconds += config.iterations.num_steps * step
+            step = cost.step_offload_seconds(size, needs.trainable_params, config, world_size, rows / rows_per_pass)
+            offloading += config.iterations.num_steps * step
         num_responses = config.iterations.num_responses / world_size
         for model in estimate.frozen:
             is_reference = model is estimate.frozen[0]
@@ -111,10 +156,12 @@ class RlWorkload:
             num_passes = rows / (rows_per_pass if is_reference else config.reward.batch_size)
             size = self.models.memo.call(cost.model_size, model.config)
             seconds += cost.reading_seconds(size, model.placement, world_size, rows * length, num_passes)
+            offloading += cost.reading_offload_seconds(size, model.placement, world_size, num_passes)
         if config.iterations.is_generated:
             num_batches = num_responses / estimate.concurrent_responses
-            seconds += cost.generation_seconds(self.sizes[0], config.generation.max_new_tokens, num_batches)
-        return seconds
+            builtin = cost.generation_seconds(self.sizes[0], config.generation.max_new_tokens, num_batches)
+            seconds += estimate.vllm_seconds() or builtin
+        return seconds, offloading
 
     def pass_options(self, config: RlConfig, unset: frozenset[str], on_cpu: bool) -> Overrides:
         train = config.train
@@ -129,18 +176,10 @@ class RlWorkload:
         return options
 
     def further_changes(self, config: RlConfig) -> list[Overrides]:
-        vllm = config.generation.vllm
-        has_vllm = config.generation.engine == "vllm"
         changes: list[Overrides] = []
-        if has_vllm and vllm.memory != AUTO:
+        if config.generation.engine == "vllm" and config.generation.vllm.memory != AUTO:
             changes.append({"generation.vllm.memory": AUTO})
-        if has_vllm:
-            per_node = config.launch.num_processes
-            num_ranks = math.gcd(self.world_size, torch.cuda.device_count() if per_node == "auto" else per_node)
-            changes += larger_groups("generation.vllm.tensor_parallel", vllm.tensor_parallel, num_ranks)
         obstacles = (why_unsplittable(model, config.model) for model in self.models.split.values())
         if not (self.bundle.has_images or any(obstacles)):
             changes += larger_groups("train.sequence_parallel", config.train.sequence_parallel, self.world_size)
-        if has_vllm:  # it saves memory itself, but excludes the offloading groups
-            changes.append({"generation.vllm.offload_trainer": not vllm.offload_trainer})
         return changes

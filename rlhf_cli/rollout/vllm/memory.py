@@ -5,20 +5,22 @@ from __future__ import annotations
 import gc
 import math
 import shutil
-from collections.abc import Sequence
+from collections import Counter
+from dataclasses import replace
 from typing import Any
 
 import torch
-from transformers import PretrainedConfig
+from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model
-from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.tower_sizes import block_widths, patches_per_token
+from rlhf_cli.rollout.vllm.split import layers_per_gpu, usable_sizes, why_indivisible
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.schema.generation import VllmConfig
+from rlhf_cli.schema.options import Unset
 
 GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
 RESIDENT = 2 * 2**30  # vLLM's CUDA context, graphs and NCCL buffers, which it keeps while it sleeps
@@ -38,6 +40,7 @@ class VllmNeeds:
         length: The limit for a prompt with its response, in tokens.
         longest: The longest that will occur, if that is known to be less.
         has_images: Whether it also holds the vision tower.
+        shell: The model without weights, if it is built already.
 
     Attributes:
         weights: Its shard of the language model, whose head is never tied. With images, also the whole vision tower.
@@ -58,15 +61,13 @@ class VllmNeeds:
         length: int,
         longest: int | None = None,
         has_images: bool = False,
+        shell: PreTrainedModel | None = None,
     ):
         self.settings = settings
         size = settings.tensor_parallel
-        text = architecture.text_config(config)
-        heads = getattr(text, "num_attention_heads", None) or size
-        if heads % size:
-            problem = f"{size} does not divide the number of attention heads, which is {heads}"
+        if problem := why_indivisible(config, size):
             raise ConfigError(Problem("generation.vllm.tensor_parallel", problem))
-        shell = meta_model(config)
+        shell = shell or meta_model(config)
         layers = architecture.text_modules(shell).values()
         self.weights = dtype.itemsize * sum(p.numel() for layer in layers for p in layer.parameters(False)) // size
         self.workspace = WORKSPACE
@@ -74,10 +75,19 @@ class VllmNeeds:
             towers = architecture.tower_parameters(shell)
             self.weights += dtype.itemsize * sum(p.numel() for name, p in towers.items() if "audio" not in name)
             self.workspace += dtype.itemsize * _tower_activations(config)
-        cache_shards = min(size, block_sizes.kv_heads(config))
-        self.sequence = memory.cache_bytes(config, dtype, 1, longest or length) // cache_shards
-        self.recurrent_state = memory.cache_bytes(config, dtype, 1, 0) // cache_shards
-        self.minimum = self.weights + self.workspace + memory.cache_bytes(config, dtype, 1, length) // cache_shards
+        # Each GPU samples the rows of its whole group.
+        self._logits = memory.logit_bytes(config, (size - 1) * GPU_ROWS)
+        self._token_bytes: Counter[int] = Counter()  # by window
+        for layer in layers_per_gpu(config, size):
+            self._token_bytes[layer.window] += dtype.itemsize * layer.kv_heads * layer.head_width
+        self.recurrent_state = memory.cache_bytes(config, dtype, 1, 0) // size
+        self.sequence = self.cache_bytes(longest or length)
+        # A prefill holds more tokens than a sliding window.
+        self.minimum = self.weights + self.workspace + self.recurrent_state + length * self._token_bytes.total()
+
+    def cache_bytes(self, length: int) -> int:
+        """Return its shard of the KV cache for a sequence of `length` tokens, while that is decoded."""
+        return self.recurrent_state + sum(size * min(length, window) for window, size in self._token_bytes.items())
 
     def share(self, free: int, total: int) -> float:
         """generation.vllm.memory as a number, for a GPU of `total` bytes of which the trainer leaves `free`."""
@@ -89,24 +99,26 @@ class VllmNeeds:
 
     def num_sequences(self, num_bytes: int) -> int:
         """How many sequences of full length the KV cache holds if vLLM gets `num_bytes` of each GPU."""
-        return max(0, num_bytes - self.weights - self.workspace) // max(1, self.sequence)
+        return max(0, num_bytes - self.weights - self.workspace - self._logits) // max(1, self.sequence)
 
     def num_states(self, num_bytes: int) -> int:
         """As `num_sequences`, for the recurrent states alone; at least 1."""
-        return max(1, (num_bytes - self.weights - self.workspace) // self.recurrent_state)
+        return max(1, (num_bytes - self.weights - self.workspace - self._logits) // self.recurrent_state)
 
-    def describe(self, gpu_sizes: Sequence[int], taken: int) -> list[tuple[str, str]]:
-        """A line of the dry run for each size of GPU, of which the trainer takes `taken` bytes."""
-        return [(f"vLLM on {total / 2**30:.0f} GiB", self._describe(total - taken, total)) for total in gpu_sizes]
+    def describe(self, taken: int, total: int) -> tuple[str, str]:
+        """Return the dry run's line for GPUs of `total` bytes, of which the trainer takes `taken`."""
+        return f"vLLM on {total / 2**30:.0f} GiB", self._describe(total - taken, total)
 
     def _describe(self, free: int, total: int) -> str:
         if problem := self.problem(free, total):
             return f"does not fit. {problem}"
         share = self.share(free, total)
         sequences = self.num_sequences(round(share * total))
+        size = self.settings.tensor_parallel
+        group = f" of {size} GPUs" if size > 1 else ""
         return (
             f"{share:.0%} of each GPU ({share * total / 2**30:.1f} GiB): {self.weights / 2**30:.1f} GiB of weights, and"
-            f" a KV cache for {sequences:,} full-length sequences per engine"
+            f" a KV cache for {sequences:,} full-length sequences per engine{group}"
         )
 
     def problem(self, free: int, total: int) -> Problem | None:
@@ -130,18 +142,29 @@ class VllmNeeds:
 
 def plan_vllm(
     settings: VllmConfig,
-    config: PretrainedConfig,
+    shell: PreTrainedModel,
     dtype: torch.dtype,
     length: int,
     world_size: int,
+    node_ranks: int,
     longest: int | None = None,
     has_images: bool = False,
-) -> VllmNeeds:
-    """VllmNeeds for a job that has not started. Raises ConfigError if its ranks cannot be grouped."""
-    if world_size % settings.tensor_parallel:
-        problem = f"{settings.tensor_parallel} does not divide the number of ranks, which is {world_size}"
+) -> list[VllmNeeds]:
+    """Return the needs of a job that has not started, for each tensor parallelism that it can have, ascending.
+
+    Args:
+        node_ranks: An automatic tensor parallelism has to divide this number.
+
+    Raises:
+        ConfigError: The ranks cannot be grouped as the settings say.
+    """
+    size = settings.tensor_parallel
+    if world_size % size:
+        problem = f"{size} does not divide the number of ranks, which is {world_size}"
         raise ConfigError(Problem("generation.vllm.tensor_parallel", problem))
-    return VllmNeeds(settings, config, dtype, length, longest, has_images)
+    sizes = usable_sizes(shell.config, node_ranks, has_images) if isinstance(size, Unset) else [size]
+    splits = [replace(settings, tensor_parallel=each) for each in sizes]
+    return [VllmNeeds(split, shell.config, dtype, length, longest, has_images, shell) for split in splits]
 
 
 def gpu_arguments(

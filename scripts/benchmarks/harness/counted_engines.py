@@ -36,7 +36,7 @@ PREFILL_PASS = cost.FORWARD * cost.BLOCK * SIZE.num_blocks  # 16 ms
 DECODING_STEP = cost.DECODE * SIZE.total  # 8.0 ms, or READ_TOKEN for each row if that is more
 VLLM_STEP = cost.VLLM_DECODE * SIZE.total  # 6.2 ms, likewise
 HOST_BYTE = cost.COPY / 2  # 10 GB/s to or from CPU memory
-CACHE_BYTE = 1 / 2.7e12
+CACHE_BYTE = cost.CACHE_BYTE
 GRAPH = 0.07
 CHECKPOINT_BYTE = 1 / 2e9
 

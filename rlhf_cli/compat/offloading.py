@@ -1,0 +1,22 @@
+"""Keep the memory plan of a run that a release before 0.8.0 has started.
+
+Those releases offloaded only if that was twice as fast. Offloading frees memory for generation, so with `ppo.lag`
+another choice would change the samples.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+from rlhf_cli.compat.release import started_before
+from rlhf_cli.errors import ModelError
+
+FORMER_PENALTY = 2.0
+
+
+def has_former_penalty(defaults_of: str | None, run_dir: Path | None) -> bool:
+    with suppress(ModelError):  # the run replaces a corrupt manifest
+        if run_dir is not None and started_before(run_dir, "0.8.0"):
+            return True
+    return defaults_of in ("0.5.0", "0.6.0")
