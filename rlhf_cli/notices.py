@@ -88,6 +88,7 @@ KINDS = {
     "negative_kl": Kind(RESULT, ALARM, "The KL estimate is negative.", True),
     "critic": Kind(RESULT, ALARM, "The critic's values are worse than a constant.", True),
     "engine": Kind(RESULT, ALARM, "The generation engine's log-probabilities differ from the policy's.", True),
+    "masked_tokens": Kind(RESULT, ALARM, "Over half of the tokens are masked for their probability ratio.", True),
     "kl_budget": Kind(RESULT, ALARM, "The KL to the reference exceeds its budget.", True),
     "distinct_2_drop": Kind(RESULT, ALARM, "Responses have become alike.", True),
     "repetition_rise": Kind(RESULT, ALARM, "Responses have begun to repeat themselves.", True),

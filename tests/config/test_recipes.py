@@ -97,6 +97,7 @@ SHARED = {
     "rm/qwen3_8b": Case(QWEN3_8B, "pairs"),
     "ppo/qwen3_8b raft/qwen3_8b": Case(QWEN3_8B, "pairs", "model", (ANY_VLLM,)),
     "grpo/qwen3_32b_lora": Case(QWEN3_32B, "maths", words=(ANY_VLLM,)),
+    "grpo/qwen3_30b_a3b_lora": Case(QWEN3_30B_A3B, "maths", words=(ANY_VLLM,)),
     "dpo/llama3_70b_lora": Case(LLAMA3_70B, "pairs"),
     "raft/hh_rlhf_llama_7b": Case(LLAMA_7B, "pairs", "model"),
 }

@@ -79,6 +79,8 @@ DISTILL = (
     "distill.num_mini_batches=2",
 )
 LAG = ("ppo.lag=2", "generation.batch_size=5", "generation.length_sampler=[2,8]")
+# In fp32, only a lag moves the ratio from 1. Its cases meet every other choice, so the masks need no factor.
+LAG += ("ppo.mask_tokens_outside=[0.98,1.02]", "ppo.mask_responses_outside=[0.95,1.05]")
 OWN_OBJECTIVE = (
     "ppo.loss=$root/entropy.py:with_entropy_bonus",
     "ppo.advantage=$root/median.py:median_baseline",
@@ -462,6 +464,7 @@ def assert_features_were_used(case, run_dir, policy):
         assert any(metric in line for line in lines)
     if case["lag"] == "lag":
         assert any(line.get("rollout/lag") for line in read_metrics(run_dir))
+        assert all(line["rollout/masked_tokens"] == 0 for line in read_metrics(run_dir) if line.get("rollout/lag") == 0)
     if case["reward"] == "code":
         assert any(0 < line.get("reward/code", 0) < 1 for line in read_metrics(run_dir))
     if case["stage"] in RL and case["tools"] != "no_tools":

@@ -186,6 +186,8 @@ class Draw:
         group_size = self.pick(2, 3) if self.stage == "grpo" else 1
         self.options += [f"ppo.samples_per_prompt={group_size}", f"ppo.rollout_batch_size={group_size * self.batch()}"]
         self.options += ["ppo.ppo_epochs=1", f"ppo.num_mini_batches={self.pick(1, group_size)}"]
+        if self.stage == "grpo":  # in fp32, they mask only tokens that a rank compares with the wrong ones
+            self.options += ["ppo.mask_tokens_outside=[0.99,1.01]", "ppo.mask_responses_outside=[0.99,1.01]"]
         rules = self.maybe("{pattern: e, action: discard}")
         if self.stage == "grpo" and self.pick(False, True):
             rules += ("{pattern: '^[a-z]', action: score, score: 1}",)  # which makes some groups equal

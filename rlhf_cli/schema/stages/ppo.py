@@ -182,6 +182,18 @@ class PpoMethodConfig(RlMethodConfig):
         " (truncated importance sampling); null = 2 with ppo.lag, otherwise off",
         gt=0,
     )
+    mask_tokens_outside: list[float] | None = opt(
+        None,
+        "[low, high]: mask a token out of the policy loss if policy probability / sampling probability is outside this"
+        " range, e.g. [0.5, 5] for a mixture of experts; null = off",
+        ge=0,
+    )
+    mask_responses_outside: list[float] | None = opt(
+        None,
+        "[low, high]: mask a response out of the policy loss if the geometric mean of its tokens' policy probability /"
+        " sampling probability is outside this range, e.g. [0.99, 1.01]; null = off",
+        ge=0,
+    )
     target_kl: float | None = opt(
         None, "skip the iteration's remaining optimizer steps once policy/approxkl_avg exceeds this", gt=0
     )
@@ -215,6 +227,7 @@ class PpoMethodConfig(RlMethodConfig):
         yield from check_missing_eos(self.missing_eos, "auto")
         yield from self._check_batch_size()
         yield from self._check_own_functions()
+        yield from self._check_ratio_masks()
         if self.compares_groups and self.group_size < 2:
             yield Problem(
                 "samples_per_prompt", f"{self.advantage} compares responses to one prompt, so it must be at least 2"
@@ -253,6 +266,11 @@ class PpoMethodConfig(RlMethodConfig):
         else:
             yield from unread(self, ("clip_range", "ratio"), "ppo.loss=clip (your own loss gets loss_kwargs)")
 
+    def _check_ratio_masks(self) -> Iterator[Problem]:
+        for name, bounds in self.ratio_masks.items():
+            if len(bounds) != 2 or not bounds[0] < 1 < bounds[1]:
+                yield Problem(name, f"{bounds} is not a range of ratios; allowed: [low, high] with low < 1 < high")
+
     def _check_batch_size(self) -> Iterator[Problem]:
         unit = math.lcm(self.group_size, self.num_mini_batches)
         whole, rest = divmod(self.rollout_batch_size, unit)
@@ -282,6 +300,12 @@ class PpoMethodConfig(RlMethodConfig):
     def weight_cap(self) -> float | None:
         """At which importance weights are truncated; None = tokens are not weighted."""
         return self.importance_cap or (LAG_CAP if self.lag else None)
+
+    @property
+    def ratio_masks(self) -> dict[str, list[float]]:
+        """The bounds of the masks that are on, by option name."""
+        masks = {"mask_tokens_outside": self.mask_tokens_outside, "mask_responses_outside": self.mask_responses_outside}
+        return {name: bounds for name, bounds in masks.items() if bounds is not None}
 
     @property
     def has_critic(self) -> bool:
@@ -431,11 +455,27 @@ class PpoConfig(RewardMaximizingConfig):
             )
         if self.generation.engine == "own" and not self.ppo.lag:
             yield from unread(self.ppo, ("importance_cap",), "generation.engine=vllm or ppo.lag > 0", "ppo.")
+        yield from self._check_filtered_ratios()
         if self.ppo.lag and not self.generation.refill:
             yield Problem("ppo.lag", "starts later responses as others end, so it needs generation.refill=true")
         if self.ppo.overlong_tokens > known_length(self.generation.max_new_tokens, sys.maxsize):
             longest = f"generation.max_new_tokens = {self.generation.max_new_tokens}"
             yield Problem("ppo.overlong_tokens", f"{self.ppo.overlong_tokens} is more than {longest}")
+
+    def _check_filtered_ratios(self) -> Iterator[Problem]:
+        """vLLM reports probabilities after top_k and top_p, which multiplies a ratio by the probability they keep."""
+        generation = self.generation
+        if generation.engine == "own" or not (generation.top_k or generation.top_p < 1):
+            return
+        least_kept = 0.0 if generation.top_k else generation.top_p
+        cause = f"generation.top_k={generation.top_k}" if generation.top_k else f"generation.top_p={generation.top_p}"
+        for name, bounds in self.ppo.ratio_masks.items():
+            if bounds and bounds[0] > least_kept:
+                yield Problem(
+                    f"ppo.{name}",
+                    f"with vLLM, {cause} alone can push the ratio below {bounds[0]:g}; remove that filter, lower the"
+                    f" bound to {least_kept:g}, or set generation.engine=own",
+                )
 
     def _check_sharing(self) -> Iterator[Problem]:
         yield from super()._check_sharing()
@@ -473,6 +513,8 @@ PPO = StageInfo(
         "ppo.rollout_batch_size",
         "ppo.samples_per_prompt",
         When("ppo.lag", "ppo.lag"),
+        When("ppo.mask_tokens_outside", "ppo.mask_tokens_outside"),
+        When("ppo.mask_responses_outside", "ppo.mask_responses_outside"),
         "generation.max_new_tokens",
         When("ppo.missing_eos", "ppo.missing_eos", "last"),
     ),
@@ -482,6 +524,7 @@ PPO = StageInfo(
         Panel("Clip fraction", "fraction of tokens", ("policy/clipfrac_avg",)),
         Panel("Lag: oldest token", "iterations", ("rollout/max_lag",)),
         Panel("Lag: truncated importance weights", "fraction of tokens", ("rollout/capped_weights",)),
+        Panel("Masked for extreme ratios", "fraction of tokens", ("rollout/masked_tokens",)),
         Panel("Policy loss", "loss", ("loss/policy_avg",)),
         Panel("PPO: value loss", "loss", ("loss/value_avg",)),
         Panel("Pretraining loss", "nats per token", ("loss/ptx",)),

@@ -1,10 +1,11 @@
-"""Alarms about PPO's own estimates: the KL and the critic."""
+"""Alarms about PPO's own estimates: the KL, the critic and the ratio masks."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
 from rlhf_cli.ops.kl import MIN_RESPONSES
+from rlhf_cli.schema import PpoMethodConfig
 from rlhf_cli.stats.means import Mean, t_quantile
 
 EXPLAINED = "val/explained_variance"
@@ -12,6 +13,7 @@ MISLEADING = -0.1  # not 0: a critic that has learned nothing yet is a little be
 CRITIC_ITERATIONS = 10  # for which it may mislead, as the critics of healthy runs do at first
 # In nats per response. The test is repeated in every iteration, so a KL near zero would fail it by chance.
 NEGATIVE_KL = -0.1
+MAX_MASKED_FRACTION = 0.5
 
 
 def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]]) -> dict[str, str]:
@@ -38,3 +40,13 @@ def find_ppo_alarms(kl: Mean, watched: Sequence[Mapping[str, float]]) -> dict[st
             " train without a critic (ppo.advantage=rloo)"
         )
     return alarms
+
+
+def find_mask_alarm(ppo: PpoMethodConfig, masked_fraction: float) -> dict[str, str]:
+    """Return a message by alarm name if the ratio masks drop most tokens."""
+    if masked_fraction <= MAX_MASKED_FRACTION:
+        return {}
+    options = " and ".join(f"ppo.{name}={bounds}" for name, bounds in ppo.ratio_masks.items())
+    advice = "wider bounds, a lower ppo.lag or a lower optim.lr" if ppo.lag else "wider bounds"
+    symptom = f"{masked_fraction:.0%} of the tokens give no gradient because of {options}"
+    return {"masked_tokens": f"{symptom}: start a new run with {advice}"}

@@ -31,7 +31,7 @@ class RolloutBatch:
         ignored: True for scored responses that are not trained on, (R,); None if there are none.
         kl_coef: The coefficient of a KL penalty in the loss.
         has_logprobs, has_reference: True for the responses that have `logprobs` or `ref_logprobs`, (R,); None for all.
-        engine_logprobs: Those that the generation engine reported, with vLLM or ppo.lag; (R, T).
+        engine_logprobs: Those that the generation engine reported, with vLLM, ppo.lag or a ratio mask; (R, T).
         lags: With ppo.lag, the number of iterations since each token was sampled; (R, T).
     """
 

@@ -63,7 +63,10 @@ def measure_rollout(
     critic = passes.models.critic
     if critic is not None:
         batch.values = passes.measure(partial(token_values, critic.forward), samples)
-    if samples[0].logprobs is not None and (passes.models.engine_name == "vllm" or version is not None):
+    config = passes.models.config
+    assert isinstance(config, PpoConfig)
+    needs_ratios = passes.models.engine_name == "vllm" or version is not None or config.ppo.ratio_masks
+    if samples[0].logprobs is not None and needs_ratios:
         batch.engine_logprobs = _per_token([sample.logprobs for sample in samples], keep_mask)
     if version is not None:
         batch.lags = version - _per_token([sample.versions for sample in samples], keep_mask)

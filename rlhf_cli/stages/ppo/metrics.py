@@ -21,9 +21,10 @@ from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.runtime.output.tables import kl_cell
 from rlhf_cli.schema import PpoConfig
-from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_ppo_alarms
+from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_mask_alarm, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.lag_advice import suggest_lag
+from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS
 from rlhf_cli.stages.ppo.state import PpoState
 from rlhf_cli.stats.means import Mean, mean_of
 
@@ -50,7 +51,7 @@ def report_iteration(
     alarms = due_alarms(symptoms, loop.state, config.ppo.num_iterations) | find_bonus_alarm(scores)
     alarms = with_constant_tasks(alarms, config, scores, loop.state)
     watched = loop.state.watched if loop.state.iteration > CRITIC_ITERATIONS else []
-    alarms |= find_ppo_alarms(kl, watched)
+    alarms |= find_ppo_alarms(kl, watched) | find_mask_alarm(config.ppo, line.get(MASKED_TOKENS, 0.0))
     loop.report(line, progress_line(line, bool(config.reward.sources)), alarms, gap)
     if loop.run.ranks.is_main:
         suggest_lag(config, plain_model(models.policy.module).config, line, loop.run.ranks.device.type == "cuda")

@@ -35,6 +35,7 @@ def describe(config: PpoConfig) -> Rows:
     return [
         ("rollouts", f"{ppo.num_iterations} of {responses}, at most {config.generation.max_new_tokens} tokens each"),
         *_describe_lag(ppo),
+        *_describe_masks(ppo),
         ("steps", f"{config.iterations.num_steps} per iteration, {ppo.total_steps} in all, {warm_up} of them warm-up"),
     ]
 
@@ -60,3 +61,9 @@ def _describe_lag(settings: PpoMethodConfig) -> Rows:
         return []
     age = f"a token is at most {settings.lag} iterations old, and its importance weight at most {settings.weight_cap:g}"
     return [("lag", f"{settings.lag + 1} batches in flight; {age}")]
+
+
+def _describe_masks(ppo: PpoMethodConfig) -> Rows:
+    masks = {"tokens": ppo.mask_tokens_outside, "responses": ppo.mask_responses_outside}
+    ranges = [f"{unit} outside {bounds}" for unit, bounds in masks.items() if bounds]
+    return [("masked", f"{' and '.join(ranges)}, by policy probability / sampling probability")] if ranges else []

@@ -31,6 +31,7 @@ from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import value_unit
 from rlhf_cli.stages.ppo.losses import CLIP_FRACTION, PolicyLoss, log_ratios, value_loss
+from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS, detach_masked, importance_weights, ratio_mask
 from rlhf_cli.stages.ppo.ptx import PtxTerm
 
 PTX = "loss/ptx"
@@ -193,9 +194,14 @@ class Updater:
         ppo = self.config.ppo
         importance = torch.ones_like(weights)
         if batch.engine_logprobs is not None and ppo.weight_cap is not None:
-            # Decoupled PPO (Hilton et al., arXiv 2110.00641): the ratio is clipped around the policy before the update,
-            # and a truncated importance weight (Ionides 2008) leads from there to the one that sampled the token.
-            importance = (inputs.old_logprobs - micro_batch.at(batch.engine_logprobs)).exp().clamp(max=ppo.weight_cap)
+            importance = importance_weights(inputs, micro_batch.at(batch.engine_logprobs), ppo.weight_cap)
+        mask_metrics = {}
+        if ppo.ratio_masks:
+            assert batch.engine_logprobs is not None
+            keep_mask = ratio_mask(inputs, micro_batch.at(batch.engine_logprobs), ppo)
+            inputs = detach_masked(inputs, keep_mask)
+            weights = weights * keep_mask
+            mask_metrics[MASKED_TOKENS] = ~keep_mask
         output = self.policy_loss(inputs, weights, importance)
         loss = output.losses.sum() / num_tokens
         if batch.kl_coef:
@@ -206,6 +212,7 @@ class Updater:
         log_ratio = log_ratios(inputs.logprobs.detach(), inputs.old_logprobs, inputs.lengths, ppo.ratio == "response")
         return loss, {
             **{f"policy/{name}_avg": values for name, values in output.metrics.items()},
+            **mask_metrics,
             "policy/approxkl_avg": 0.5 * log_ratio.square(),
             "val/ratio": log_ratio.exp(),
             RATIO_SQUARE: (log_ratio.exp() - 1).square(),

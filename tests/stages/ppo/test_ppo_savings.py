@@ -133,6 +133,15 @@ def update(ranks, kind, checkpointing=False, iteration=ITERATION, is_exact=False
     return moments, metrics, passes
 
 
+def kept_tokens(old, row, settings):
+    """True for the tokens of a response that pass the ratio masks, given all old log-probabilities."""
+    ratios = [math.exp(old[row, column]) / math.exp(logprob) for column, logprob in enumerate(engine_logprobs(row))]
+    low, high = settings.mask_responses_outside or (0, math.inf)
+    is_kept = low <= math.prod(ratios) ** (1 / len(ratios)) <= high
+    low, high = settings.mask_tokens_outside or (0, math.inf)
+    return torch.tensor([is_kept and low <= ratio <= high for ratio in ratios])
+
+
 def plain_update(kind, checkpointing=False, **options):
     """Every response on its own, old log-probabilities from a pass of their own, nothing skipped."""
     config = config_of(**options)
@@ -155,7 +164,10 @@ def plain_update(kind, checkpointing=False, **options):
                 importance = (before - torch.from_numpy(engine_logprobs(row))).exp().clamp(max=cap)
                 gain = gain * importance
                 kl_coef = kl_coef * importance if settings.lag else kl_coef
+            kept = kept_tokens(old, row, settings)
             ratio = (new - before).exp()
+            if settings.ratio == "response":
+                ratio = (ratio[kept].prod() * ratio[~kept].prod().item()) ** (1 / len(response))
             log_r = reference[row, : len(response)] - new
             loss = torch.max(-gain * ratio, -gain * ratio.clamp(0.8, 1.2)) + kl_coef * (log_r.exp() - 1 - log_r)
             if settings.loss.endswith(":cispo"):
@@ -167,7 +179,7 @@ def plain_update(kind, checkpointing=False, **options):
                 "responses": len(rows) * len(response),
                 "length": len(rows) * config.generation.max_new_tokens,
             }
-            (loss.sum() / divisor[settings.loss_average]).backward()
+            (loss[kept].sum() / divisor[settings.loss_average]).backward()
             if kind == "experts":
                 output = policy(input_ids=torch.tensor([[*prompt, *response]]), output_router_logits=True)
                 (ROUTER_COEF * output.aux_loss / len(rows)).backward()
@@ -387,3 +399,34 @@ def test_the_manuals_cispo_has_the_gradient_of_the_plain_computation(run_on_rank
     assert_same_gradients(results, plain_update(**options)[0])
     assert responses_in(results, "train") == 10, "those with an advantage"
     assert 0 < results[0][1]["policy/capped_avg"] < 1
+
+
+TOKEN_MASK = {"mask_tokens_outside": [0.5, 3.0]}
+RESPONSE_MASK = {"mask_responses_outside": [0.9, 1.3]}
+KL_IN_LOSS = {"kl_coef": 0.5, "kl_in": "loss", "kl_estimator": "k3"}
+MASKED = {
+    "tokens": (1, TOKEN_MASK),
+    "responses": (1, RESPONSE_MASK | KL_IN_LOSS | {"importance_cap": 1.5, "loss_average": "length", "ppo_epochs": 2}),
+    "gspo": (1, TOKEN_MASK | {"ratio": "response", "loss_average": "responses"}),
+    "lag": (2, TOKEN_MASK | RESPONSE_MASK | KL_IN_LOSS | {"lag": 1, "num_mini_batches": 2}),
+    "own_loss": (1, TOKEN_MASK | {"loss": "own.py:regularized"}),
+    "idle_rank": (2, RESPONSE_MASK | {"loss": "own.py:regularized", "stage": 3, "num_mini_batches": 16}),
+}
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize("case", MASKED)
+@pytest.mark.exhaustive_cases("idle_rank")
+def test_masked_tokens_give_no_gradient_but_count_in_the_average(run_on_ranks, tmp_path, case):
+    world, options = MASKED[case]
+    if "loss" in options:
+        (tmp_path / "own.py").write_text(REGULARIZED)
+        options = options | {"loss": f"{tmp_path}/{options['loss']}"}
+    results = run_on_ranks(world, "tests.stages.ppo.test_ppo_savings:update", kind="llama", **options)
+    assert_same_gradients(results, plain_update("llama", **options)[0])
+    old = naive_logprobs(make_policy("llama"), EXCHANGES, TEMPERATURE)
+    settings = config_of(**options).ppo
+    computed = [row for row in range(16) if ADVANTAGES[row] or settings.kl_coef or "loss" in options]
+    fraction = 1 - torch.cat([kept_tokens(old, row, settings) for row in computed]).double().mean().item()
+    assert 0.1 < fraction < 0.9
+    assert results[0][1]["rollout/masked_tokens"] == pytest.approx(fraction)
