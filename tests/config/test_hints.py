@@ -92,6 +92,17 @@ merge-lora runs/sft -> merge.adapter=runs/sft
 export merge.adapter=X -> model.path=X
 ppo critic.optim.lr=1e-5 -> ppo.critic_lr=1e-5
 ppo ppo_target=6 -> ppo.kl_controller=adaptive ppo.kl_target=6
+ppo vllm_importance_sampling_cap=4 -> generation.engine=vllm ppo.importance_cap=4
+ppo vllm_importance_sampling_mode=token_truncate -> ppo.importance_cap=3
+ppo vllm_importance_sampling_clip_min=0.2 vllm_importance_sampling_mode=token_mask -> ppo.mask_tokens_outside=[0.2,3]
+ppo vllm_importance_sampling_mode=sequence_mask -> no equivalent
+ppo vllm_importance_sampling_correction=false -> not needed
+ppo algorithm.rollout_correction.rollout_is=token -> ppo.importance_cap=2.0
+ppo rollout_is=token rollout_is_threshold=0.5_5.0 -> ppo.importance_cap=5.0 'ppo.mask_tokens_outside=[0.5,5]'
+ppo rollout_rs=token_k1 algorithm.rollout_correction.rollout_rs_threshold=0.5_5.0 -> ppo.mask_tokens_outside=[0.2,2]
+ppo rollout_rs=seq_mean_k1 rollout_rs_threshold=1.25 -> ppo.mask_responses_outside=[0.8,1.25]
+ppo rollout_rs=seq_max_k3 -> no equivalent
+ppo actor_rollout_ref.rollout.enable_rollout_routing_replay=true -> no equivalent
 sft pure_bf16=true -> model.dtype=bf16
 sft disable_gradient_checkpointing=true -> model.gradient_checkpointing=false
 sft enable_thinking=False -> data.chat_template_kwargs.enable_thinking=false
@@ -164,6 +175,7 @@ SPECIAL = {
     "reward_funcs": "accuracy_reward,my.module.reward",
     "scale_rewards": "none",
     "template": "chatml",
+    "vllm_importance_sampling_mode": "token_mask",
 }
 # Options that are read only if the command has more than the suggestion: held-out rows, a reward source, or tools.
 DEPENDENT = ("train.eval_every", "reward.batch_size", "reward.clip", "environment.max_turns")

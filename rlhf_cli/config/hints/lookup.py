@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from functools import cache
 
-from rlhf_cli.config.hints import batches, values
+from rlhf_cli.config.hints import batches, mismatch, values
 from rlhf_cli.config.hints.advice import (
     UNKNOWN,
     Advice,
@@ -21,7 +21,7 @@ from rlhf_cli.config.hints.advice import (
 from rlhf_cli.config.hints.names import GENERIC, NEEDS, SAME, SECTIONS, UNNEEDED, UNSUPPORTED, VAGUE
 from rlhf_cli.schema import STAGES, known_keys
 
-RULES = batches.RULES | values.RULES
+RULES = batches.RULES | mismatch.RULES | values.RULES
 # Sections of the training methods. Options of the same name mean the same in all of them.
 METHODS = frozenset(stage.stage for stage in STAGES.values() if stage.trains)
 UNSET = ("None", "null")

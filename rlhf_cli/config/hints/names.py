@@ -1,5 +1,6 @@
 """Other names of our options: in TRL, transformers, LLaMA-Factory, OpenRLHF and DeepSpeed-Chat, in our other stages,
-and as users guess them. Names whose values need converting are in `values.py` and `batches.py`."""
+and as users guess them. Names whose values need converting are in `values.py`, `batches.py` and `mismatch.py`.
+"""
 
 MODEL_NAMES = (
     "model model.path model_name_or_path model_name model_path model_id model_dir base_model base_model_name_or_path"
@@ -99,7 +100,6 @@ SAME = {
     "ppo.critic": "critic_pretrain critic_model_name_or_path value_model",
     "ppo.critic_lr": "critic_learning_rate critic.optim.lr",
     "ppo.advantage": "advantage_estimator",
-    "ppo.importance_cap": "vllm_importance_sampling_cap vllm_importance_sampling_clip_max",
     "raft.top_fraction": "top_reward_percentage",
     "export.push_to_hub": "hub_model_id export_hub_model_id repo_id",
     "export.quantization": "outtype quant quantize model.quantization",
