@@ -124,6 +124,8 @@ KINDS = {
     "installation": Kind(WARNING, CHECK, "A driver, compiler or package is missing."),
     "short_responses": Kind(NOTE, CHECK, "The initial policy seldom ends a response, so the length limit is short."),
     "uniform_responses": Kind(NOTE, EVENT, "Most responses have become alike or very short, as the reward may intend."),
+    "offloading": Kind(NOTE, CHECK, "The memory plan offloads to CPU memory, which takes time."),
+    "slow_model": Kind(NOTE, CHECK, "The model cannot use fused attention or shared prompts."),
     "faster_engine": Kind(NOTE, CHECK, "vLLM is installed, and is estimated to be faster for this run."),
     "idle_slots": Kind(NOTE, CHECK, "Most generation slots are idle, and `ppo.lag` would use them."),
     "new_reference": Kind(NOTE, CHECK, "`model.path` names a PPO or GRPO run, whose reference and critic are unused."),

@@ -8,11 +8,8 @@ from importlib.util import find_spec
 
 import torch
 from torch import nn
-from transformers import PretrainedConfig
 
 from rlhf_cli.models.layout.recurrent import kernel_functions
-from rlhf_cli.models.load import meta_model
-from rlhf_cli.notices import notify
 
 # By import name; the extras `deltanet` and `mamba` of pyproject.toml have the same.
 REQUIREMENTS = {
@@ -28,9 +25,9 @@ def kernel_packages(model: nn.Module) -> list[str]:
     return [package for package in REQUIREMENTS if package in named]
 
 
-def warn_of_slow_kernels(config: PretrainedConfig) -> None:
-    """Warn if this model would run on GPUs without its kernels."""
-    packages = kernel_packages(meta_model(config))
+def slow_kernels(model: nn.Module) -> tuple[list[str], str]:
+    """Return the packages without which this model would run on GPUs, and how to get them."""
+    packages = kernel_packages(model)
     missing = [package for package in packages if find_spec(package) is None]
     # transformers has imported them by now, and hides a failure. Without a GPU, a failure proves nothing.
     broken = sorted({*packages} - {*missing} - sys.modules.keys()) if torch.cuda.is_available() else []
@@ -38,6 +35,4 @@ def warn_of_slow_kernels(config: PretrainedConfig) -> None:
     if missing:
         command = ["pip", "install", "--no-build-isolation", *(REQUIREMENTS[package] for package in missing)]
         causes.append(f"to add them, run: {shlex.join(command)}")
-    if causes:
-        problem = f"{config.model_type} lacks GPU kernels and uses a slow PyTorch fallback"
-        notify("slow_setup", "; ".join([problem, *causes]))
+    return [*missing, *broken], "; ".join(causes)

@@ -24,6 +24,7 @@ from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
 from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
 from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
+from rlhf_cli.plan.slow_paths import report_offloading
 from rlhf_cli.run import out_of_memory
 from rlhf_cli.run.automatic import show_block
 from rlhf_cli.run.model.writer import MODEL
@@ -157,6 +158,11 @@ def check(choice: Choice, requested: TrainingConfig) -> None:
         _check_cpu_memory(needs.host, search.hardware.host_bytes / HOST_FRACTION)
 
 
+def _report_offloading(choice: Choice) -> None:
+    if choice.plan is not None and choice.search.hardware.gpu_bytes is not None:
+        report_offloading(with_overrides(choice.search.config, choice.options), choice.plan.needs)
+
+
 def _check_cpu_memory(needed: int, available: float) -> None:
     """Warn if the offloading that the user has set exceeds a rank's part of the node. Swap may still let it run."""
     if needed > available:
@@ -197,6 +203,7 @@ def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool],
             raise
         _warn_of_failed_trial(choice)
         check(choice, requested)
+        _report_offloading(choice)
         _check_disk(choice, run.run_dir)
         stored = {"arguments": choice.arguments, "gpu_bytes": hardware.gpu_bytes}
         run.update_manifest(memory_plan=stored | {"out_of_memory": choice.failures.phases})
@@ -252,6 +259,7 @@ def finish_dry_run(
         for size in fit.PLANNED_GPUS:
             other = choose(choice.search.workload, config, requested, Hardware(size), None)
             print_wrapped(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}")
+    _report_offloading(choice)
     run_dir = disk.planned_run_dir(config)
     is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0
     if is_for_this_node and not (run_dir / MODEL).is_dir():  # a finished run may have nothing left to write

@@ -32,6 +32,10 @@ LATENCY = 1e-5  # seconds of a collective on a few bytes, over NVLink
 SCHEDULING = 1e-5  # seconds per row of a step in vLLM's scheduler, of which the GPUs of an engine share one
 FORWARD = 1 / 3  # of a forward and a backward pass
 TILING = 1 / 4  # model.tiled_mlp repeats the forward pass of the MLPs
+# Seconds that a missing fast path adds to a forward and a backward pass.
+UNFUSED_SCORE = 40 * CACHE_BYTE  # an attention score is read or written about ten times, in fp32
+PLAIN_RECURRENCE = BLOCK / 4 / 64  # per token and layer: a quarter of a block's operations for every 64 tokens
+PLAIN_CONVOLUTION = 2e5 * CACHE_BYTE  # likewise: about twelve more copies of 8,192 channels
 # On a CPU, REDUCE and BLOCK in units of TOKEN.
 CPU_REDUCE = 48
 CPU_BLOCK = 2e7

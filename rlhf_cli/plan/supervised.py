@@ -21,7 +21,6 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.models.architecture import context_length, hidden_size
-from rlhf_cli.models.kernels import warn_of_slow_kernels
 from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
@@ -35,6 +34,7 @@ from rlhf_cli.plan.disk import DiskNeeds, describe_disk
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
 from rlhf_cli.plan.search import Needs
+from rlhf_cli.plan.slow_paths import report_missing_paths
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.automatic import apply_phase, start_dry_run
 from rlhf_cli.run.data.images import describe_images, for_data, has_images, most_image_tokens
@@ -168,7 +168,8 @@ class SupervisedWorkload:
         self._memo = fit.Memo()
         self._shell = attention_shell(architecture, config.model)
         if for_gpu:
-            warn_of_slow_kernels(architecture)
+            length = float(data.train.lengths.mean())
+            report_missing_paths(self._shell, self.size, length, lambda: _repeated_prompts(config, data))
 
     def placements(self, config: SupervisedConfig) -> Mapping[str, Sequence[Any]]:
         return {}
@@ -271,6 +272,15 @@ class SupervisedWorkload:
         if self._image_tokens or why_unsplittable(self.architecture, config.model):
             return []
         return overrides.larger_groups("train.sequence_parallel", config.train.sequence_parallel, self.world_size)
+
+
+def _repeated_prompts(config: SupervisedConfig, data: Dataset) -> float:
+    """The tokens that shared prompts save, for each one that they compute."""
+    rows = data.train
+    method = getattr(config, config.stage, None)
+    if isinstance(rows, TokenRows) or getattr(method, "share_prompts", "never") == "never":
+        return 0.0
+    return float(rows.lengths.sum() / rows.lengths_sharing(rows.common_starts).sum() - 1)
 
 
 def _is_packed(config: SupervisedConfig) -> bool:

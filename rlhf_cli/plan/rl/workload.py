@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from rlhf_cli.data.token_budget import TokenBudget
-from rlhf_cli.models.kernels import warn_of_slow_kernels
+from rlhf_cli.models.memory.estimate import training_shell
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.disk import DiskNeeds
 from rlhf_cli.plan.overrides import (
@@ -22,6 +22,7 @@ from rlhf_cli.plan.overrides import (
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.rl.models import find_models
 from rlhf_cli.plan.search import Needs
+from rlhf_cli.plan.slow_paths import report_missing_paths
 from rlhf_cli.plan.supervised import planned_dtype, why_unsplittable
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import changes_base, find_start
@@ -56,7 +57,16 @@ class RlWorkload:
         self.row_tokens = longest_prompt + config.generation.max_new_tokens
         self._changes_base = changes_base(find_start(config.model.path, config.model.revision), config.lora)
         if for_gpu:
-            warn_of_slow_kernels(models.trained[0].config)
+            shell = models.memo.call(training_shell, models.trained[0].config, config.model.attn_implementation)
+            report_missing_paths(shell, self.sizes[0], self.row_tokens, lambda: self._repeated_prompts(config))
+
+    def _repeated_prompts(self, config: RlConfig) -> float:
+        """The tokens that shared prompts save in training, for each one that they compute."""
+        if config.stage != "ppo" or config.train.share_prompts == "never":  # RAFT trains on few responses of a group
+            return 0.0
+        prompt = max(0, self.longest_prompt) / 2
+        group_size = config.iterations.group_size
+        return (group_size - 1) * prompt / (prompt + group_size * config.generation.max_new_tokens)
 
     def placements(self, config: RlConfig) -> Mapping[str, Sequence[Any]]:
         values: dict[str, Sequence[Any]] = {}
