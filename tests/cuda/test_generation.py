@@ -13,6 +13,7 @@ from rlhf_cli.rollout.builtin.decoder import GraphDecoder
 from rlhf_cli.runtime.device import open_device
 from rlhf_cli.schema import LoraConfig
 from tests.support import rollout_cases
+from tests.support.families import family_model, with_long_memory
 from tests.support.null_cuda.node import GIB
 from tests.support.null_runs import call
 from tests.support.rollout_cases import ids, requests
@@ -104,3 +105,39 @@ def decode_without_waiting():
 def test_steps_of_a_graph_never_wait_for_the_gpu(node):
     assert call(node, decode_without_waiting) == pytest.approx(0, abs=0.05)
     assert {"graph", "_varlen_attn"} <= set(node.events.read_text().split())
+
+
+@torch.no_grad()
+def decode_a_hybrid_with_faults():
+    """Return, for each fault, the largest difference from the logits of the CPU, and whether graphs stayed in use."""
+    model = with_long_memory(family_model("qwen3_5")).eval()
+    tokens = torch.arange(3, 19).view(2, 8)
+    expected = model(input_ids=tokens).logits[:, 4:]
+    model.to(open_device())
+
+    def after_the_states(*_):
+        if fault == "waits" or (fault == "waits in the capture" and torch.cuda.is_current_stream_capturing()):
+            model.lm_head.weight.sum().item()
+
+    def replay(graph, real=torch.cuda.CUDAGraph.replay):
+        if fault == "wrong logits":
+            del graph.steps[-1:]
+        real(graph)
+
+    model.lm_head.register_forward_pre_hook(after_the_states)
+    found = {}
+    for fault in ("none", "waits", "waits in the capture", "wrong logits"):
+        GraphDecoder.without_graphs.clear()
+        GraphDecoder.checked.clear()
+        opened = decoder.open_decoder(model, 2, 16)
+        opened.prefill(list(tokens[:, :5].numpy()))
+        with mock.patch("torch.cuda.CUDAGraph.replay", replay):
+            logits = torch.stack([opened.step(column.cuda()).cpu() for column in tokens.T[4:]], 1)
+        found[fault] = (logits - expected).abs().max().item(), type(model) in GraphDecoder.checked
+    return found
+
+
+def test_a_step_advances_recurrent_states_once_whether_or_not_graphs_work(node):
+    for fault, (error, has_graphs) in call(node, decode_a_hybrid_with_faults).items():
+        assert error < 1e-4, fault
+        assert has_graphs == (fault == "none")
