@@ -61,6 +61,7 @@ KINDS = {
     "scoring_changed": Kind(RESULT, EVENT, "The run was resumed by a release that computes scores differently.", True),
     "untrained_tokens": Kind(RESULT, EVENT, "The model cannot learn to generate some special tokens."),
     "teacher_template": Kind(RESULT, CHECK, "The teacher reads a chat template other than its own."),
+    "batched_rope": Kind(RESULT, CHECK, "With remote code for LongRoPE, a long row changes its whole batch.", True),
     "biased_kl": Kind(RESULT, CHECK, "Sampling options bias the KL estimate.", True),
     "weak_reward_model": Kind(RESULT, CHECK, "A reward model is not clearly better than a baseline."),
     "unfinished": Kind(RESULT, CHECK, "At least 25% of the responses of `generate` or `evaluate` are truncated."),

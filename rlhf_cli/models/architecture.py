@@ -142,14 +142,6 @@ def is_trained_vision(name: str, train_vision: str) -> bool:
     return not parts.isdisjoint(name.split("."))
 
 
-def rope_thresholds(source: nn.Module | PretrainedConfig) -> list[int]:
-    """The lengths, in ascending order, above which one input makes LongRoPE switch frequencies for its whole pass."""
-    parameters = getattr(text_config(source), "rope_parameters", None) or {}
-    by_layer_type = [value for value in parameters.values() if isinstance(value, dict)] or [parameters]
-    switching = [rope for rope in by_layer_type if rope.get("rope_type") == "longrope"]
-    return sorted({rope.get("original_max_position_embeddings") or context_length(source) for rope in switching})
-
-
 def has_varying_rope(model: nn.Module) -> bool:
     """Whether RoPE's frequencies depend on the sequence length, so that a KV cache differs from a full forward pass."""
     for module in model.modules():

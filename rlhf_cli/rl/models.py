@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -136,6 +137,10 @@ class Models:
         modules = [model.module for model in (self.policy, self.critic, self.reference) if model is not None]
         self.positions = min(num_positions(plain_model(module).config) for module in modules)
         check_lengths(config, plain_model(self.policy.module).config, self.positions)
+        if self.engine_name == "vllm":
+            long_rope.follow_vllm(self.policy.module, self._max_length)
+            if not config.models.has_teacher:
+                long_rope.follow_vllm(self.reference.module, self._max_length)
         self.average: Ema | None = None
         if config.models.ema_decay is not None:
             self.average = Ema(self.policy, config.models.ema_decay)
@@ -151,12 +156,17 @@ class Models:
         self.run.say("starting vLLM; runs with it are not bitwise reproducible")
         for engine in self.trained:
             zero_state.allocate_moments(engine)
-        length = config.data.max_prompt_length + config.environment.num_extra_tokens + config.generation.max_new_tokens
+        length = self._max_length
         # A resumed run must not replay the sampling noise of the first iterations.
         seed = [config.train.seed, *(self._checkpoint.name.encode() if self._checkpoint else ())]
         return LearnerClient(
             self.policy, tokenizer, config.generation, self._handed_over, length, seed, self._offloaded, self.processor
         )
+
+    @property
+    def _max_length(self) -> int:
+        config = self.config
+        return config.data.max_prompt_length + config.environment.num_extra_tokens + config.generation.max_new_tokens
 
     @property
     def trained(self) -> list[Engine]:

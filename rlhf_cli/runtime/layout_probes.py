@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.models import architecture, router
+from rlhf_cli.models import architecture, long_rope, router
 from rlhf_cli.models.layout.documents import Documents
 from rlhf_cli.models.layout.packing import why_not_packed
 from rlhf_cli.models.layout.recurrent import num_attention_layers
@@ -58,6 +58,8 @@ def why_not_shared(model: nn.Module, call: Call, device: torch.device) -> str | 
     """Why sharing prompts would change a model's results; None if it does not, and the model is then ready for it."""
     if (reason := why_no_layout(model)) is not None:
         return reason
+    if long_rope.depends_on_length(model):
+        return "has LongRoPE, so the states of a prompt depend on the length of its response"
     if router.has_router_loss(model):
         return "has a router loss, which is computed per sequence"
     if vision_of(model) is not None and has_bidirectional_images(model):

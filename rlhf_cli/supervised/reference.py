@@ -10,6 +10,7 @@ import gc
 import json
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
 from pathlib import Path
@@ -18,6 +19,7 @@ import numpy as np
 import torch
 import transformers
 from torch import Tensor, nn
+from transformers import PretrainedConfig
 
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.data.arrays import ComparisonRows
@@ -25,10 +27,13 @@ from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
 from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
+from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.files import digest_tree
-from rlhf_cli.models.architecture import caps_attention
+from rlhf_cli.models import long_rope
+from rlhf_cli.models.architecture import caps_attention, text_config
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import resolve_dtype
+from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
+from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.notices import was_raised
 from rlhf_cli.run.data.inputs import TokenizerBundle
@@ -105,6 +110,7 @@ def _cache_entry(
         content += [settings.attn_implementation, transformers.__version__]
     elif caps_attention(policy_config(start, settings)):  # with transformers 5.20, that entry lacks the cap
         content.append("soft cap")
+    content += _own_computations(policy_config(start, settings), settings.attn_implementation)
     if wants_compiling(settings.compile, run.ranks.device):
         content.append("compiled")
     if settings.varlen_attention and dtype.itemsize < 4:
@@ -112,6 +118,15 @@ def _cache_entry(
     if not config.fast_paths:
         content.append("plain")
     return cache_root(config.data.cache_dir) / blake2b(json.dumps(content).encode(), digest_size=16).hexdigest()
+
+
+def _own_computations(architecture: PretrainedConfig, attention: str) -> list[str]:
+    """The parts of a model that are not computed by transformers' code alone, as they were up to 0.7.0."""
+    parts = [] if long_rope.switch_length(architecture) is None else ["LongRoPE by row"]
+    with suppress(UnknownStructure):
+        if attention == "auto" and text_config(meta_model(architecture))._attn_implementation == BLOCKWISE:
+            parts.append(BLOCKWISE)
+    return parts
 
 
 @memory_phase(REFERENCE)

@@ -32,6 +32,7 @@ from torch.utils.checkpoint import checkpoint
 from transformers.modeling_outputs import BaseModelOutputWithPast
 
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
 from rlhf_cli.models.heads.divergence_head import module_divergence
 from rlhf_cli.models.layout.documents import with_documents
@@ -143,7 +144,8 @@ def _forward_with_targets(original: Callable[..., Any], how: LossPath) -> Callab
         # use_cache=False is part of the maths: with a cache, packed documents attend to each other.
         router = router_arguments(base)
         all_kept = targets != IGNORED
-        with taking_images(self, kwargs) as inputs:
+        own_frequencies = long_rope.by_document(base, kwargs.get("position_ids"), all_kept, predicts=True)
+        with taking_images(self, kwargs) as inputs, own_frequencies:
             columns = own_columns(sequence_group, with_documents(self, inputs))
             targets = columns.cut(targets, IGNORED)
             kept = targets != IGNORED

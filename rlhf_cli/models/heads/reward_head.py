@@ -32,7 +32,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.artifacts import Artifact, check_head_readable, find_readable
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models import load
+from rlhf_cli.models import load, long_rope
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, classifier_name, is_classifier, remote_class
 from rlhf_cli.models.heads import foreign_head
@@ -409,7 +409,10 @@ def _scores(
     router = router_arguments(base)
     rows = torch.arange(len(last), device=last.device) if rows is None else rows
     features = None
-    with taking_images(self, inputs) as with_images:
+    is_last = torch.zeros_like(inputs["input_ids"], dtype=torch.bool)
+    is_last[rows, last] = is_last.new_ones(())  # a Python value would be copied from the host
+    own_frequencies = long_rope.by_document(base, inputs.get("position_ids"), is_last, predicts=False)
+    with taking_images(self, inputs) as with_images, own_frequencies:
         columns = own_columns(sequence_group, with_documents(self, with_images))
         if is_pooled(base.config):
             positions = torch.arange(inputs["input_ids"].shape[1], device=last.device)
@@ -419,8 +422,6 @@ def _scores(
             output = base.base_model(**columns.inputs, **router, use_cache=False)
     hidden = output.last_hidden_state
     if router:
-        is_last = torch.zeros_like(inputs["input_ids"], dtype=torch.bool)
-        is_last[rows, last] = True
         record_router_loss(base, output, inputs.get("position_ids"), is_last, columns)
     # By the head module's own call, so that hooks which gather its weights (ZeRO-3) and PEFT's trained copy work.
     scores = columns.at(base.score, hidden, rows, last) if features is None else columns.sum(base.score(features))

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from itertools import accumulate, groupby
 
 from rlhf_cli.reward.model.inputs import Inputs
@@ -16,22 +15,14 @@ def rows_per_pass(batch_size: int, length: int, row_tokens: int = ROW_TOKENS) ->
     return max(1, batch_size * row_tokens**2 // max(length, row_tokens) ** 2)
 
 
-def plan_passes(
-    inputs: Inputs, groups: list[list[int]], batch_size: int, row_tokens: int, thresholds: Sequence[int] = ()
-) -> Iterator[list[list[int]]]:
-    """The parts of groups in each pass. Those with the longest inputs come first.
-
-    Args:
-        thresholds: Ascending lengths. An input that exceeds one never shares a pass with an input that does not.
-    """
+def plan_passes(inputs: Inputs, groups: list[list[int]], batch_size: int, row_tokens: int) -> Iterator[list[list[int]]]:
+    """The parts of groups in each pass. Those with the longest inputs come first."""
     lengths = list(map(len, inputs.token_ids))
     group_of = {row: number for number, group in enumerate(groups) for row in group}
     longest = [max(lengths[row] for row in group) for group in groups]
     order = sorted(group_of, key=lambda row: (-longest[group_of[row]], group_of[row], -lengths[row]))
     while order:
-        next_lengths = (lengths[row] for row in order[:batch_size])
-        _, compatible = next(groupby(next_lengths, lambda length: bisect_left(thresholds, length)))
-        widths = accumulate(compatible, max)
+        widths = accumulate((lengths[row] for row in order[:batch_size]), max)
         size = sum(count < rows_per_pass(batch_size, width, row_tokens) for count, width in enumerate(widths))
         yield [list(part) for _, part in groupby(order[:size], group_of.get)]
         del order[:size]

@@ -21,7 +21,8 @@ from transformers import PreTrainedModel
 
 from rlhf_cli.artifacts import OWN_CLASS
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.models.architecture import has_varying_rope, plain_model, rope_thresholds
+from rlhf_cli.models import long_rope
+from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, remote_class
 from rlhf_cli.models.heads.reward_head import (
     enable_scores,
@@ -117,9 +118,11 @@ class ModelSource:
             # A model's own code may expect its padding on the left, or none.
             has_own_code = config.trust_remote_code and remote_class(info.architecture, AUTO_CLASSIFIER)
             self.pad_id = None if has_own_code else _set_pad_id(plain, info.tokenizer)
-        self.batch_size = 1 if self.pad_id is None else batch_size
-        # RoPE that varies with the longest input of a pass needs passes of similar lengths.
-        self.may_share = self.reads_last_token and why_no_layout(model) is None and not has_varying_rope(plain)
+        # Only the forward pass of `enable_scores` gives each input its own LongRoPE frequencies.
+        has_long_rope = long_rope.depends_on_length(plain)
+        mixes_inputs = has_long_rope and (not self.reads_last_token or long_rope.depends_on_batch(plain))
+        self.batch_size = 1 if self.pad_id is None or mixes_inputs else batch_size
+        self.may_share = self.reads_last_token and why_no_layout(model) is None and not has_long_rope
         if self.may_share and batch_size > 1:
             enable_layouts(model)  # not only at the probe, since it can change the rounding of padded rows
 
@@ -143,8 +146,7 @@ class ModelSource:
         shares = self._shares(inputs)
         runs = groupby(range(len(texts)), lambda i: (texts[i].prompt, inputs.images.get(i)) if shares else i)
         image_token = self.info.processor.token_id if inputs.images else None
-        thresholds = rope_thresholds(self.model)
-        for groups in plan_passes(inputs, [list(run) for _, run in runs], self.batch_size, self.row_tokens, thresholds):
+        for groups in plan_passes(inputs, [list(run) for _, run in runs], self.batch_size, self.row_tokens):
             rows = [row for group in groups for row in group]
             flat = flat_row(inputs, groups, image_token) if shares else None
             logits = self._logits(inputs, rows, flat).float()

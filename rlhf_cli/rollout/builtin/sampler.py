@@ -31,6 +31,7 @@ from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
+from rlhf_cli.rollout.builtin.long_rope import with_long_rope
 from rlhf_cli.rollout.builtin.rows import RunningRows
 from rlhf_cli.rollout.builtin.shapes import Shape, shapes_within
 from rlhf_cli.rollout.builtin.slots import MAX_SHARED_TOKENS, Slots
@@ -143,7 +144,13 @@ def open_slots(
     ):
         widest = shapes[-1].columns if shapes else num_columns
         rows = RunningRows(
-            open_decoder(base, max_rows, widest), stops, shape, sampling, seed, demand.version, suppressed
+            with_long_rope(open_decoder(base, max_rows, widest)),
+            stops,
+            shape,
+            sampling,
+            seed,
+            demand.version,
+            suppressed,
         )
         with closing(Slots(rows, max_rows, context_length, refill, max_kept_tokens, shapes)) as slots:
             yield slots

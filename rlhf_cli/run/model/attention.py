@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from rlhf_cli.models import architecture
+from rlhf_cli.models import architecture, long_rope
 from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.documents import use_documents, why_no_documents
@@ -40,6 +40,9 @@ def prepare_attention(
         ModelError: If packing or train.sequence_parallel would change the model's results.
     """
     fast_kernels.are_allowed = run.config.model.varlen_attention
+    if long_rope.depends_on_batch(model):
+        problem = f"a row of over {long_rope.switch_length(model):,} tokens changes the {name}'s RoPE for its batch"
+        notify("batched_rope", f"{problem}; set model.trust_remote_code=false if transformers has this architecture")
     if run.ranks.sequence is not None:
         require_splitting(model, call, run.ranks, name)
     if fast_kernels.are_allowed:

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED
-from rlhf_cli.models import router
+from rlhf_cli.models import long_rope, router
 from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
 from rlhf_cli.models.heads.divergence_head import TeacherHead
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -76,8 +76,10 @@ class Distiller:
                 for batch, read in zip(self._batches(samples, rows), self._batches(for_teacher, rows), strict=True):
                     # The student can sample a row of its padding that the teacher does not have.
                     input_ids = read.input_ids.where(read.input_ids < self.num_tokens, self.pad_id)
-                    output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
-                    batches.append((batch, output.last_hidden_state[batch.targets != IGNORED].cpu()))
+                    is_read = batch.targets != IGNORED
+                    with long_rope.by_document(model, batch.position_ids, is_read, predicts=True):
+                        output = backbone(model)(input_ids=input_ids, position_ids=batch.position_ids, use_cache=False)
+                    batches.append((batch, output.last_hidden_state[is_read].cpu()))
                 num_tokens = sum(samples[row].num_sampled for row in rows)
                 states.append(TeacherStates(head, batches, count_sequences(samples, rows), num_tokens))
         self.run.raise_if_stop_requested()

@@ -1,0 +1,121 @@
+"""With LongRoPE, each row gets what transformers computes for it alone."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+import torch
+from torch.nn.functional import cross_entropy
+
+from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.models import long_rope
+from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
+from rlhf_cli.rollout.builtin.long_rope import with_long_rope
+from rlhf_cli.rollout.builtin.sampler import generate
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.run.model.attention import prepare_attention
+from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.runtime.layout_probes import why_not_shared
+from rlhf_cli.schema.generation import SamplingConfig
+from tests.support.families import family_model
+from tests.support.tiny_models import tiny_tokenizer
+
+CPU = torch.device("cpu")
+LIMIT = 12
+TEXTS = torch.randint(5, 50, (5, 30), generator=torch.Generator().manual_seed(0))
+
+
+def phi(short_factor=1.0):
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [short_factor] * 4, "long_factor": [4.0] * 4}
+    return family_model("phi3", original_max_position_embeddings=LIMIT, rope_parameters=rope).eval()
+
+
+def assert_as_alone(model, reference, rows):
+    """rows: the lengths of their documents. They are padded to 30 tokens."""
+    positions = torch.arange(30).repeat(len(rows), 1)
+    targets = torch.full_like(positions, IGNORED)
+    expected = 0
+    for row, lengths in enumerate(rows):
+        start = 0
+        for length in lengths:
+            ids = TEXTS[row, start : start + length]
+            positions[row, start:] = torch.arange(30 - start)
+            targets[row, start : start + length - 1] = ids[1:]
+            expected += cross_entropy(reference(ids[None]).logits[0, :-1], ids[1:], reduction="sum")
+            start += length
+    enable_loss(model)
+    enable_gradient_checkpointing(model.train())
+    found = model(input_ids=TEXTS[: len(rows)], position_ids=positions, targets=targets)
+    torch.testing.assert_close(found, expected)
+    gradients = [torch.autograd.grad(loss, [*of.parameters()]) for loss, of in ((found, model), (expected, reference))]
+    torch.testing.assert_close(*gradients, atol=1e-4, rtol=1e-4)
+
+
+@pytest.mark.parametrize("rows", [[[5], [LIMIT], [LIMIT + 1], [30]], [[4, LIMIT + 1, LIMIT], [20, 3]]])
+def test_padded_and_packed_rows(rows):
+    assert_as_alone(phi(), phi(), rows)
+
+
+def test_dynamic_rope_is_constant_within_the_context_length():
+    rope = {"rope_type": "dynamic", "rope_theta": 1e4, "factor": 4.0}
+    models = [family_model("llama", max_position_embeddings=30, rope_parameters=rope) for _ in range(2)]
+    assert_as_alone(*models, [[5], [30]])
+
+
+@pytest.mark.parametrize(("max_model_len", "short_factor"), [(LIMIT, 1.0), (LIMIT + 1, 4.0)])
+def test_training_follows_vllm(max_model_len, short_factor):
+    model = phi()
+    long_rope.follow_vllm(model, max_model_len)
+    assert_as_alone(model, phi(short_factor), [[5], [LIMIT]])
+    assert (why_not_shared(model, model, CPU) is None) == (max_model_len > LIMIT)
+
+
+@pytest.mark.parametrize("kind", [InPlaceDecoder, GraphDecoder])
+@torch.no_grad()
+def test_each_step_has_the_logits_of_its_row_alone(kind):
+    model = phi()
+    decoder = with_long_rope(kind(model, 5, 40))
+    lengths = {}  # of the running rows, by the number of their text
+
+    def join(new, prefixes=()):
+        lengths.update(new)
+        return decoder.prefill([TEXTS[text, :length].numpy() for text, length in new.items()], prefixes).num_cached
+
+    def step(count):
+        for _ in range(count):
+            contexts = [TEXTS[text, :length] for text, length in lengths.items()]
+            found = decoder.step(torch.stack([ids[-1] for ids in contexts]))
+            torch.testing.assert_close(found, torch.cat([model(ids[None]).logits[:, -1] for ids in contexts]))
+            lengths.update({text: length + 1 for text, length in lengths.items()})
+
+    join({0: 3, 1: 5, 2: LIMIT + 2, 3: LIMIT + 1, 4: LIMIT - 2})
+    step(2)
+    assert decoder.copy_prefix(3, LIMIT) is None
+    prefixes = [decoder.copy_prefix(0, 3), decoder.copy_prefix(1, 5), decoder.copy_prefix(2, LIMIT + 1)]
+    decoder.keep(np.array([4, 3]))
+    lengths = {text: lengths[text] for text in (4, 3)}
+    assert join({0: LIMIT, 1: LIMIT + 2, 2: LIMIT + 5}, prefixes) == [3, 0, LIMIT + 1]
+    step(3)
+
+
+def test_greedy_responses_are_those_of_transformers():
+    model = phi()
+    prompts = [TEXTS[text, :length] for text, length in enumerate((3, 9, 20))]
+    requests = [Request(prompt=ids.numpy(), max_new_tokens=8, sample=0) for ids in prompts]
+    responses = generate(model, tiny_tokenizer(), requests, SamplingConfig(temperature=0), (), 0)
+    for ids, response in zip(prompts, responses, strict=True):
+        expected = model.generate(ids[None], max_new_tokens=8, do_sample=False, use_cache=False)
+        assert list(response.token_ids) == expected[0, len(ids) :].tolist()
+
+
+def test_a_run_warns_of_rope_that_it_cannot_reach(notice_handler):
+    model = phi()
+    config = SimpleNamespace(model=SimpleNamespace(varlen_attention=True))
+    run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, CPU))
+    prepare_attention(model, model, run)
+    assert not notice_handler.notices
+    del model.model.rotary_emb
+    prepare_attention(model, model, run)
+    assert len(notice_handler.notices) == 1
