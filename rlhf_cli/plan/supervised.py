@@ -21,6 +21,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.models.architecture import context_length, hidden_size
+from rlhf_cli.models.layout.packing import check_packing
 from rlhf_cli.models.layout.sequence_shard import check_split, why_not_split
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory import estimate as memory
@@ -92,7 +93,9 @@ def dry_run(
         describe_data(data)
     labels = data.labels or None if isinstance(data, PreparedComparisons) else None
     architecture = model_config(config, bundle, labels)
-    check_rows(architecture, config.data, config.model.attn_implementation)
+    check_rows(architecture, config.data)
+    if config.packs_rows:
+        check_packing(attention_shell(architecture, config.model), "data.packing")
     if config.train.sequence_parallel > 1:
         check_split(attention_shell(architecture, config.model))
     num_rows = int(data.train.repeats.sum())
@@ -352,7 +355,7 @@ def describe_run(config: SupervisedConfig, workload: SupervisedWorkload) -> Rows
     precision = str(dtype).removeprefix("torch.")
     return [
         ("data", f"{kept}, {held_out}, mean {data.train.lengths.mean():.0f} tokens"),
-        ("batch", batch + (", packed into fewer sequences" if packing else "")),
+        ("batch", batch + (", packed into fewer sequences after a check of the model" if packing else "")),
         ("steps", f"{steps} ({per_epoch} per epoch), {warmup_steps(config.optim, steps)} of them warm-up"),
         ("model", f"{needs.total_params:,} parameters, {needs.trainable_params:,} trained, {precision}"),
         *describe_lora(config, workload.architecture),

@@ -20,6 +20,7 @@ from rlhf_cli.data.prompts.sequence import longest_prompt
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.architecture import context_length
+from rlhf_cli.models.layout.packing import check_packing
 from rlhf_cli.models.layout.sequence_shard import check_split
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
@@ -102,6 +103,8 @@ def show_plan(
     for_gpu = torch.cuda.is_available() or world_size > 1
     planned = RlWorkload(config, bundle, longest, world_size, for_gpu)
     models = planned.models
+    if config.packs_rows:
+        check_packing(attention_shell(models.trained[0].config, config.model), "ppo.ptx.data.packing")
     if config.train.sequence_parallel > 1:
         for name, architecture in models.split.items():
             check_split(attention_shell(architecture, config.model), name)

@@ -59,7 +59,7 @@ def check_lengths(config: RlConfig, policy: PretrainedConfig, positions: int) ->
             " lower one of them"
         )
     if config.ptx is not None:
-        check_rows(policy, config.ptx.data, config.model.attn_implementation, "ppo.ptx.data")
+        check_rows(policy, config.ptx.data, "ppo.ptx.data")
 
 
 def find_paths(config: RlConfig, bundle: TokenizerBundle | None) -> tuple[str, str | None]:

@@ -100,7 +100,7 @@ def build_model(
     if config.has_pooled_head:
         reward_head.use_pooled_head(model, config.train.seed)
     if rows is not None:
-        check_rows(model.config, config.data, settings.attn_implementation)
+        check_rows(model.config, config.data)
     if settings.gradient_checkpointing:
         enable_gradient_checkpointing(model, settings.recomputed_fraction)
     model = make_trainable(model, config, start, run.say, len(bundle.tokenizer), bundle.new_tokens > 0)
@@ -151,9 +151,8 @@ def _say_stored_head(config: SupervisedConfig, run: Run) -> None:
         run.say(f"head: {about}")
 
 
-def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, attention: str, key: str = "data") -> None:
-    """Raise ModelError when sequences are longer than the model has positions, or are to be packed and the model would
-    not keep their rows apart. attention: model.attn_implementation; key: where the options of `data` stand."""
+def check_rows(architecture: PretrainedConfig, data: TokenSourceConfig, key: str = "data") -> None:
+    """Raise ModelError if rows may exceed the context length. key: the section of the options `data`."""
     positions, longest = context_length(architecture), data.max_length
     if longest > positions:
         raise ModelError(f"{key}.max_length: {longest} exceeds the model's context length of {positions}; lower it")
