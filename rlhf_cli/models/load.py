@@ -136,7 +136,7 @@ def num_positions(config: PretrainedConfig) -> int:
 
 def model_from_config(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
     """The model that a config describes, with random weights. Raises ModelError where transformers cannot make it."""
-    is_automatic = not options.get("attn_implementation")
+    is_automatic = not options.get("attn_implementation", config._attn_implementation)
     if caps_attention(config) and is_automatic:
         options["attn_implementation"] = "eager"
     if type(config).__module__.startswith("transformers_modules."):  # the model's own code is trusted already

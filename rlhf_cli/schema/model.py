@@ -85,7 +85,7 @@ class ModelPlaceConfig(Options):
 class ModelLoadingConfig(Options):
     dtype: Literal["auto", "bf16", "fp32", "fp16"] = opt("auto", "precision of weights and matrix products")
     attn_implementation: Literal["auto", "eager", "sdpa", "flash_attention_2", "flash_attention_3"] = opt(
-        "auto", "attention kernel; auto = transformers' default"
+        "auto", "attention kernel; auto = transformers' default, or one with linear memory for sinks and soft caps"
     )
     trust_remote_code: bool = opt(False, "run the model's own Python code; only for sources you trust")
     quantization: Literal["none", "nf4"] = opt(

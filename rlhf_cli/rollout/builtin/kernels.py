@@ -15,6 +15,7 @@ from transformers.masking_utils import sdpa_mask
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.recurrent import uses_attention_interface
+from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.lora import merged_copies, merged_copy_bytes
 from rlhf_cli.models.memory.estimate import cache_bytes, logit_bytes
 from rlhf_cli.models.vision.inputs import vision_of
@@ -67,7 +68,7 @@ def fast_decoding_attention(model: Any) -> Iterator[None]:
     """Inside, the model uses torch's fused kernel, or `single_query_attention` where that is faster.
 
     Never flash attention, which knows no padding: each layer would copy all keys and values without it, in every step.
-    A model whose attention the fused kernel cannot compute (soft-capping, sinks) uses its own eager code instead.
+    A model whose attention the fused kernel cannot compute (soft-capping, sinks) uses models/layout/sinks_and_caps.py.
     """
     config, weight = model.config, next(model.parameters())
     before = chosen = config._attn_implementation
@@ -89,6 +90,8 @@ def fast_decoding_attention(model: Any) -> Iterator[None]:
             tower._attn_implementation = of_tower
 
     use(chosen)
+    if chosen != before:
+        replace_eager_attention(model)
     try:
         yield
     finally:
