@@ -109,6 +109,7 @@ def check_request(
         _check_environment(problems, environment)
     if reward is not None:
         _check_environment_reward(problems, reward, environment)
+    _check_draft(problems, config)
     if weights_needed:
         _check_machine(problems, config, has_gpu)
     _check_extra(problems, config)
@@ -222,6 +223,17 @@ def _check_machine(problems: Problems, config: schema.StageConfig, has_gpu: bool
             key = "generation.vllm.python" if vllm.python else "generation.engine"
             wrong = f"{vllm.python_path} does not exist"
             problems.add(key, f"vLLM runs in its own Python environment, and {wrong}; run `rlhf install-vllm`")
+
+
+def _check_draft(problems: Problems, config: schema.StageConfig) -> None:
+    generation = section_of(config, schema.WritingConfig)
+    if generation is not None and (vllm := generation.vllm).has_random_draft:
+        name = next(key for key in ("spec_model", "spec_method", "speculative_config") if vllm.arguments.get(key))
+        problems.add(
+            f"generation.vllm.arguments.{name}",
+            "the draft model would have random weights and slow generation down, because vLLM gets only the"
+            " policy's; set it to null, or use a method without weights, such as ngram",
+        )
 
 
 # --- sft, rm, merge-lora

@@ -41,6 +41,9 @@ OWNED = (
     "data_parallel_size",
     "trust_remote_code",
 )
+# Methods of speculative decoding in vLLM 0.32: those without weights, and those that honor `draft_load_config`.
+WEIGHTLESS_DRAFTS = ("ngram", "[ngram]", "ngram_gpu", "suffix", "custom_class")
+LOADABLE_DRAFTS = ("eagle", "eagle3", "dflash", "dspark", "mtp")
 
 
 @dataclass
@@ -100,6 +103,21 @@ class VllmConfig(Options):
                 yield Problem(f"arguments.{name}", f"follows from {OWNED_BY_OPTION[name]}; set that instead")
             elif name in OWNED:
                 yield Problem(f"arguments.{name}", "cannot be changed, because rlhf depends on its value; remove it")
+
+    @property
+    def has_random_draft(self) -> bool:
+        """Whether `arguments` ask for a draft model that gets no weights: rlhf loads only those of the policy."""
+        given = self.arguments.get("speculative_config")
+        draft = {str(name).replace("-", "_"): given[name] for name in given} if isinstance(given, dict) else {}
+        model = draft.get("model") or self.arguments.get("spec_model")
+        method = draft.get("method") or self.arguments.get("spec_method") or model
+        if method is None or method in WEIGHTLESS_DRAFTS:
+            return False
+        loading = draft.get("draft_load_config")
+        is_loaded = isinstance(loading, dict) and loading.get("load_format") != "dummy"
+        preserved = str(self.arguments.get("sleep_preserve_parameter_names"))
+        is_discarded = isinstance(self, RolloutVllmConfig) and "draft.*" not in preserved  # when vLLM sleeps
+        return is_discarded or not (model and is_loaded and method in LOADABLE_DRAFTS)
 
     @property
     def python_path(self) -> Path:
