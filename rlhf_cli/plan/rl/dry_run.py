@@ -29,7 +29,7 @@ from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.facts import model_facts
 from rlhf_cli.plan.rl.memory import with_engine
-from rlhf_cli.plan.rl.models import comparable_bundle
+from rlhf_cli.plan.rl.models import PlannedModels, comparable_bundle
 from rlhf_cli.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
@@ -103,11 +103,7 @@ def show_plan(
     for_gpu = torch.cuda.is_available() or world_size > 1
     planned = RlWorkload(config, bundle, longest, world_size, for_gpu)
     models = planned.models
-    if config.packs_rows:
-        check_packing(attention_shell(models.trained[0].config, config.model), "ppo.ptx.data.packing")
-    if config.train.sequence_parallel > 1:
-        for name, architecture in models.split.items():
-            check_split(attention_shell(architecture, config.model), name)
+    _check_layouts(config, models)
     engine: Rows = []
     if config.generation.engine == "auto":
         chosen, why = choose_engine(config, for_gpu, [bundle.used_processor])
@@ -236,3 +232,12 @@ def describe_batch(config: RlConfig, world_size: int) -> tuple[str, str]:
     accumulation = math.ceil(size / (train.micro_batch_size * train.data_size(world_size)))
     sign = "=" if accumulation * train.micro_batch_size * train.data_size(world_size) == size else "<="
     return "batch", f"{size} responses per step {sign} {train.micro_batch_size} x {ranks} x {accumulation} accumulation"
+
+
+def _check_layouts(config: RlConfig, models: PlannedModels) -> None:
+    """Raise ModelError if an architecture rules out the packing or splitting of rows that is asked for."""
+    if config.packs_rows:
+        check_packing(attention_shell(models.trained[0].config, config.model), "ppo.ptx.data.packing")
+    if config.train.sequence_parallel > 1:
+        for name, architecture in models.split.items():
+            check_split(attention_shell(architecture, config.model), name)
