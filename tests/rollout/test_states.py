@@ -8,6 +8,7 @@ import torch
 from transformers import Qwen3_5TextConfig
 
 from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout.builtin import sampler
@@ -76,7 +77,7 @@ def test_steps_of_fixed_shapes_in_a_cache_that_preempts_rows(name, monkeypatch):
     assert fits_graphs(model_of(name), 40)
     monkeypatch.setattr(sampler, "open_decoder", GraphDecoder)
     use_small_cache(monkeypatch, 80)
-    counts, _ = check_generation(model_of(name), [(7, 8), (6, 6), (3, 6), (2, 6), (1, 6), (1, 3)], "auto")
+    counts, _ = check_generation(model_of(name), [(9, 8), (6, 6), (3, 6), (2, 6), (1, 6), (1, 3)], "auto")
     assert counts.prefilled_again
 
 
@@ -108,3 +109,11 @@ def test_additional_short_rows_pay_for_their_states():
     allocated = shapes[0].rows * state_bytes + max(rows * columns for rows, columns in shapes) * token_bytes
     assert shapes[0].rows > 150
     assert allocated < 150 * (state_bytes + 12_000 * token_bytes)
+
+
+@pytest.mark.parametrize("name", ["qwen3_5", "granitemoehybrid", "nemotron_h", "falcon_h1"])
+@torch.no_grad()
+def test_the_planned_states_are_those_of_transformers(name):
+    layers = model_of(name)(input_ids=torch.tensor([[5, 6]]), use_cache=True).past_key_values.layers
+    states = [layer.recurrent_states[0] for layer in layers if hasattr(layer, "recurrent_states")]
+    assert recurrent_state(model_of(name).config) == sum(state.numel() for state in states)

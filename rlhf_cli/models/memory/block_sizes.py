@@ -153,7 +153,9 @@ def recurrent_state(config: PretrainedConfig) -> int:
     """Numbers in the states of one sequence, over all recurrent blocks. They are kept in fp32."""
     text = architecture.text_config(config)
     state_size = _first(text, "linear_key_head_dim", "mamba_d_state", "ssm_state_size", "state_size") or 1
-    return sum(kind in RECURRENT for kind in _layer_types(config)) * _value_width(text) * state_size
+    num_layers = sum(kind in RECURRENT for kind in _layer_types(config))
+    num_layers += list(_first(text, "layer_types", "layers_block_type") or ()).count("hybrid")  # beside attention
+    return num_layers * _value_width(text) * state_size
 
 
 def _layer_configs(config: PretrainedConfig) -> list[Any]:
