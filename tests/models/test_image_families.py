@@ -134,6 +134,15 @@ def test_logprobs_and_gradients_are_those_of_the_plain_model(family, trains_towe
                 torch.testing.assert_close(ours.grad, theirs.grad, atol=1e-3 * theirs.grad.abs().max() + 1e-4, rtol=0)
 
 
+def test_a_hybrid_keeps_packed_rows_with_images_apart(tmp_path):
+    family = Family("qwen3_5", tmp_path)
+    samples, inputs = zip(*family.samples()[::2], strict=True)
+    batch = collate_responses(samples, range(len(samples)), pad_id=0, flat=True)
+    packed = {name: getattr(batch, name) for name in ("input_ids", "position_ids", "targets", "images")}
+    expected = [family.plain_logprobs(x, s.response_ids) for s, x in zip(samples, inputs, strict=True)]
+    torch.testing.assert_close(family.ours()(**packed, logprobs=True).logprobs, torch.cat(expected))
+
+
 def test_greedy_tokens_and_their_logprobs_are_those_of_the_plain_model(family):
     check_generation(family)
 

@@ -7,7 +7,7 @@ from types import ModuleType
 import pytest
 import torch
 import torch.nn.functional as F
-from transformers import JambaConfig, Qwen3_5ForCausalLM
+from transformers import AttentionInterface, JambaConfig, Qwen3_5ForCausalLM
 from transformers.models.qwen3_5 import modeling_qwen3_5 as qwen
 
 from rlhf_cli.data.batches import IGNORED
@@ -80,10 +80,21 @@ def test_losses_and_gradients_with_recomputation(name, has_lora):
     assert_packs(model, with_gradients(model, separate_loss(model, ROWS)))
 
 
-@pytest.mark.parametrize("kernel", ["sdpa", "eager"])
-def test_the_borders_need_no_layout_for_attention(kernel):
-    model = build("qwen3_5", has_layout=False)
-    model.set_attn_implementation(kernel)
+def flash_stand_in(module, query, key, value, attention_mask, position_ids, scaling, **_):
+    """It gets no mask, and finds the documents by their positions."""
+    assert attention_mask is None
+    documents = (position_ids == 0).cumsum(1)
+    mask = (documents[:, None, :, None] == documents[:, None, None]).tril()
+    output = F.scaled_dot_product_attention(query, key, value, mask, scale=scaling, enable_gqa=True)
+    return output.transpose(1, 2), None
+
+
+@pytest.mark.parametrize("kernel", ["sdpa", "eager", "flash_attention_2"])
+@pytest.mark.parametrize("name", ["qwen3_5", "qwen3_next"])
+def test_the_borders_need_no_layout_for_attention(name, kernel, monkeypatch):
+    monkeypatch.setitem(AttentionInterface._global_mapping, "flash_attention_2", flash_stand_in)
+    model = build(name, has_layout=False)
+    model.config.get_text_config()._attn_implementation_internal = kernel
     assert_packs(model, with_gradients(model, separate_loss(model, ROWS)))
 
 
