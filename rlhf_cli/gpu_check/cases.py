@@ -143,7 +143,8 @@ def _timed_cases(folder: Path, size: Size, num_ranks: int, has_vllm: bool) -> li
     agrees = (has_gradients, checks.engine_agrees)
     cases = [Case("sft_zero3", "sft", [*sft, ZERO3]), Case("grpo_lora", "grpo", [*grpo, "lora=r16"], agrees)]
     if has_vllm:
-        cases.append(Case("grpo_vllm_offload", "grpo", [*grpo, VLLM, "generation.vllm.offload_trainer=true"], agrees))
+        offload = [VLLM, "generation.vllm.tensor_parallel=1", "generation.vllm.offload_trainer=true"]
+        cases.append(Case("grpo_vllm_offload", "grpo", [*grpo, *offload], agrees))
         if num_ranks % 2 == 0:
             split = [VLLM, "lora=r16", ZERO3, "generation.vllm.tensor_parallel=2"]
             cases.append(Case("grpo_lora_vllm_split", "grpo", [*grpo, *split], agrees))
