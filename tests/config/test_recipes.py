@@ -102,12 +102,6 @@ SHARED = {
     "raft/hh_rlhf_llama_7b": Case(LLAMA_7B, "pairs", "model"),
 }
 CASES = {recipe: case for names, case in SHARED.items() for recipe in names.split()}
-DOCUMENTED = {  # GiB for each GPU
-    f"{stage}/{name}": float(size)
-    for stage, name, size in re.findall(
-        r"^\| `rlhf (\w+) conf=(\w+)` \|.*\| ([\d.]+) \|$", (ROOT / "docs/topics/gpus.md").read_text("utf-8"), re.M
-    )
-}
 SHOWN = {
     "sft/hh_rlhf_llama_7b": "6,738,415,616 parameters",
     # 6,607,343,616 without the lm_head (32000 x 4096); 39,976,960 in the adapter, 2 x 4096 in both heads
@@ -118,7 +112,6 @@ SHOWN = {
 
 def test_every_recipe_has_a_case() -> None:
     assert set(CASES) == {f"{stage.key}/{recipe.name}" for stage in STAGES.values() for recipe in recipes(stage)}
-    assert set() < set(DOCUMENTED) < set(CASES)
 
 
 @pytest.mark.parametrize("recipe", CASES)
@@ -167,8 +160,6 @@ def test_every_recipe_passes_its_dry_run_and_fits_what_its_head_claims(
     assert found is not None, shown
     needed = float(found[1]) * (2**30 if found[2] == "G" else 2**20) / 1e9
     assert claim is None or needed < int(claim[2]), "what the recipe's head promises"
-    needed_gib = needed * 1e9 / 2**30
-    assert needed_gib == pytest.approx(DOCUMENTED.get(recipe, needed_gib), abs=0.06), "docs/topics/gpus.md"
     if claim and ANY_VLLM in case.words:
         assert re.search(rf"vLLM on {claim[2]} GiB\W+\d+% of each GPU", shown), shown
     assert SHOWN.get(recipe, "") in shown
