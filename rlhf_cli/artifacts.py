@@ -34,8 +34,6 @@ from rlhf_cli.stored_heads import (
     stored_moments,
 )
 
-# Options of a reward source or a judge that affect how it is called, but not its results.
-CALL_OPTIONS = ("timeout", "retries", "parallel", "price", "workers", "dry_run_request")
 HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)?")
 NAMES = {"policy": "a policy", "reward": "a reward model", "gguf": "a GGUF file"}
 MADE_BY = {"policy": "rlhf sft", "reward": "rlhf rm"}

@@ -9,13 +9,13 @@ from functools import cache
 from operator import attrgetter
 from typing import Any
 
-from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.automatic.block import Lines, from_json, to_json, visible
 from rlhf_cli.automatic.facts import IS_MEASURED
 from rlhf_cli.automatic.rule import Choice, Fact, Facts, Inputs, NotMeasured, Phase, Rule, is_automatic
 from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.schema import to_dict
 from rlhf_cli.schema.edits import option_in, with_options, with_values
+from rlhf_cli.schema.effects import CALL_OPTIONS
 from rlhf_cli.schema.options import AutoLength, Unset
 
 

@@ -9,7 +9,7 @@ from collections.abc import Collection, Mapping
 from typing import Any
 
 from rlhf_cli import schema
-from rlhf_cli.artifacts import CALL_OPTIONS
+from rlhf_cli.schema.effects import CALL_OPTIONS
 
 # The options that always enter a digest. One that is added to a section enters it only when it differs from its value
 # for older runs, so that adding an option leaves all stored results valid. Never extend these lists.

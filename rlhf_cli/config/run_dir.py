@@ -12,7 +12,6 @@ from typing import Any, Literal, NamedTuple, TextIO
 
 import yaml
 
-from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.automatic.block import repeated_values
 from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.compat.shown_reasoning import explain_conflict
@@ -23,8 +22,8 @@ from rlhf_cli.files import write_text
 from rlhf_cli.notices import notify
 from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, written
-from rlhf_cli.schema.options import AUTO
-from rlhf_cli.schema.stages.info import applying
+from rlhf_cli.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
+from rlhf_cli.schema.options import AUTO, collect
 from rlhf_cli.schema.stages.ppo import LAG_CAP
 from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.decision import Action, Fact, decide
@@ -42,23 +41,6 @@ from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import MANIFEST_VERSION, has_result, read_manifest, update_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.versions import keep_result, other_lengths
-
-# Prefixes of the shared options that may differ on resume, because they do not change the result. A stage's own are in
-# its StageInfo.
-MAY_DIFFER = (
-    "run_dir", "resume", "launch.", "logging.", "deepspeed.", "model.gradient_checkpointing", "model.tiled_mlp",
-    "train.micro_batch_size", "train.save_every", "train.keep_checkpoints", "data.cache_dir",
-    "train.micro_batch_tokens", "train.share_prompts", "train.sequence_parallel", "reward.batch_size",
-    "data.max_row_mb", "data.image_dir", "data.image_urls", "data.max_image_megapixels",
-    "generation.batch_size", "generation.refill", "generation.engine", "generation.vllm.",
-    "environment.timeout", "environment.max_concurrent", "model.compile", "model.varlen_attention",
-    "lora.factored_experts", "fast_paths",
-)  # fmt: skip
-MAY_GROW = (
-    "train.max_steps",
-    "train.epochs",
-    *(f"{stage.stage}.num_iterations" for stage in STAGES.values() if stage.iterates),
-)
 
 
 class RunStatus(NamedTuple):
@@ -280,19 +262,21 @@ def _differences(
         options["defaults_of"] = release_of_defaults(options["defaults_of"], manifest)
     before |= repeated_values(before, after, manifest)
     stage = STAGES[new["stage"]]
-    may_differ = (*MAY_DIFFER, *applying(stage.may_differ, after))
+    neutral = neutral_options(collect(stage.config, new)[0])
     problems: list[str] = []
     notes = {}
     for key in sorted(before.keys() | after.keys()):
         absent = "unset" if "_kwargs." in key else None  # None is not the default of a user's function
         was, now = before.get(key, absent), after.get(key, absent)
-        # vLLM's arguments can change the responses, and these stages would keep the old ones. They also store their
-        # scores under a name that depends on reward.batch_size.
-        is_bound = key.startswith(("generation.vllm.arguments", "reward.batch_size")) and not stage.trains
-        if was == now or (key.startswith(may_differ) and not is_bound) or (not was and not now and {} in (was, now)):
+        if was == now or is_among(key, neutral) or (not was and not now and {} in (was, now)):
             continue
         name = spelled(key)
-        if key in MAY_GROW and isinstance(was, int | float) and isinstance(now, int | float) and now > was:
+        if (
+            key in length_options(stage.config)
+            and isinstance(was, int | float)
+            and isinstance(now, int | float)
+            and now > was
+        ):
             notes[name] = f"{name} is increased from {was} to {now}"
         elif key.startswith(stage.may_change):
             notes[key] = f"{key} has changed; {stage.change_note}"
@@ -369,7 +353,11 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
 def _reopen(run_dir: Path, manifest: Manifest, values: dict[str, Any]) -> None:
     """Prepare a run for more work. If it is extended, keep its finished result and record its length so far."""
     before = dict(flatten(read_stored(run_dir)))
-    raised = [key for key, value in flatten(values) if key in MAY_GROW and value != before.get(key)]
+    raised = [
+        key
+        for key, value in flatten(values)
+        if key in length_options(STAGES[values["stage"]].config) and value != before.get(key)
+    ]
     if raised and has_result(run_dir):
         try:
             tell(f"{run_dir}: its finished result is kept in {keep_result(run_dir)}")

@@ -15,7 +15,6 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.compat.old_defaults import BY_RELEASE
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin, newly_chosen
@@ -23,6 +22,7 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.files import read_yaml
 from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
+from rlhf_cli.schema.effects import CALL_OPTIONS
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.schema.options import AUTO, collect, filled, is_unset, item_class, known_length
 from rlhf_cli.schema.upgrade import contains, is_list_of_sections, reset_unread, upgraded, with_newer_options

@@ -9,12 +9,11 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
-from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
-from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import Prompt, RunRecord, attempt
 from rlhf_cli.runtime.inputs import code_digests, recorded_inputs
-from rlhf_cli.schema import RewardSourceConfig, flatten, to_dict
+from rlhf_cli.schema import RewardSourceConfig, to_dict
+from rlhf_cli.schema.effects import CALL_OPTIONS
 from rlhf_cli.schema.reward import OWN_MOMENTS, source_labels
 from rlhf_cli.schema.source_options import MODELS
 
@@ -163,10 +162,8 @@ def _as_requested(run: RunRecord) -> RunRecord:
 
 def without_seed(run: RunRecord) -> str:
     """Identify a training run apart from its seed, and from options such as run_dir that do not change its result."""
-    requested = flatten(run.requested)
-    settings = {key: value for key, value in requested if not key.startswith((*MAY_DIFFER, "train.seed"))}
     inputs = [content_of(run, option, None) for option in recorded_inputs(run.path, run.manifest)]
-    return _as_key([settings, inputs])
+    return _as_key([run.defining_options, inputs])
 
 
 def _as_key(value: object) -> str:

@@ -25,6 +25,8 @@ from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judg
 from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.schema import flatten, public
+from rlhf_cli.schema.effects import is_among, neutral_options
+from rlhf_cli.schema.options import collect
 from rlhf_cli.schema.stages.info import Panel
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 
@@ -65,6 +67,12 @@ class RunRecord(RunMetrics):
     def settings(self) -> Row:
         """The config by full key."""
         return dict(flatten(self.config))
+
+    @cached_property
+    def defining_options(self) -> Row:
+        """The requested options that affect the result, by full key, without the seed."""
+        others = [*neutral_options(collect(self.info.config, self.requested)[0]), "train.seed"]
+        return {key: value for key, value in flatten(self.requested) if not is_among(key, others)}
 
     @property
     def algorithm(self) -> str:

@@ -8,7 +8,6 @@ from typing import Any
 
 from rlhf_cli.automatic import block
 from rlhf_cli.config.recipes import default_values
-from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.report.runs import RunRecord
 from rlhf_cli.runtime.output.tables import Cell, Table, cut
 from rlhf_cli.schema import STAGES, flatten, known_keys, to_dict
@@ -58,8 +57,8 @@ def differing_options(runs: Sequence[RunRecord]) -> list[str]:
         peers = by_algorithm[run.algorithm]
         fractions = {  # of the peers that share each option's value
             f"{key}={as_typed(value)}": sum(peer.get(key, value) == value for peer in peers) / len(peers)
-            for key, value in flatten(run.requested)
-            if value is not None and not key.startswith((*MAY_DIFFER, "train.seed"))
+            for key, value in run.defining_options.items()
+            if value is not None
         }
         differing = [word for word, fraction in fractions.items() if fraction < 1]
         unusual = [word for word in differing if fractions[word] <= 0.5]

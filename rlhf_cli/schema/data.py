@@ -70,15 +70,22 @@ class SourceConfig(Options):
         " and Hub datasets; null = no limit",
         before=None,
         gt=0,
+        affects_result=False,
     )
     images: Literal["auto", "ignore"] = opt(
         "auto",
         "auto = read the column images or image, and image parts; ignore = skip columns and message keys with media",
         before="ignore",
     )
-    image_dir: str | None = opt(None, "folder at which relative image paths start; null = that of the data file")
-    image_urls: bool = opt(False, "download the images that rows give as http or https URLs into the cache")
-    max_image_megapixels: float = opt(100.0, "an image with more pixels than this, in millions, is invalid", gt=0)
+    image_dir: str | None = opt(
+        None, "folder at which relative image paths start; null = that of the data file", affects_result=False
+    )
+    image_urls: bool = opt(
+        False, "download the images that rows give as http or https URLs into the cache", affects_result=False
+    )
+    max_image_megapixels: float = opt(
+        100.0, "an image with more pixels than this, in millions, is invalid", gt=0, affects_result=False
+    )
 
     def check(self) -> Iterator[Problem]:
         if not self.path:
@@ -159,7 +166,7 @@ class TokenSourceConfig(SourceConfig):
         "train pairs without a prompt as plain text, even if other rows have one or an unused column may hold it",
         before=True,
     )
-    cache_dir: str | None = opt(None, CACHE_HELP)
+    cache_dir: str | None = opt(None, CACHE_HELP, affects_result=False)
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
@@ -220,7 +227,7 @@ class PromptSourceConfig(TemplatedSourceConfig):
     )
     prompt_tokens: int = opt(16, "length of the prompts taken from a .txt file, one at the start of each line", ge=1)
     deduplicate: bool = opt(False, "drop exact duplicates of a prompt")
-    cache_dir: str | None = opt(None, CACHE_HELP)
+    cache_dir: str | None = opt(None, CACHE_HELP, affects_result=False)
 
 
 @dataclass

@@ -50,10 +50,15 @@ class EnvironmentConfig(Options):
     )
     max_turns: int = opt(8, "maximum number of the policy's messages in an episode", ge=1)
     timeout: float = opt(
-        30.0, "seconds that one call of a tool, reset or get_reward may take, or an agent between two requests", gt=0
+        30.0,
+        "seconds that one call of a tool, reset or get_reward may take, or an agent between two requests",
+        gt=0,
+        affects_result=False,
     )
     max_output_chars: int = opt(4000, "a tool's result is truncated to this many characters", ge=1)
-    max_concurrent: int = opt(128, "episodes in progress on each rank; each has its own process for tools", ge=1)
+    max_concurrent: int = opt(
+        128, "episodes in progress on each rank; each has its own process for tools", ge=1, affects_result=False
+    )
 
     @property
     def is_enabled(self) -> bool:

@@ -149,8 +149,9 @@ class AnnotationConfig(Options):
         "127.0.0.1",
         "address to listen on; the default is this machine only; 0.0.0.0 = any device on its networks that has a"
         " rater's URL, without encryption",
+        affects_result=False,
     )
-    port: int = opt(8765, "port of the page; 0 = any free port", ge=0, le=65535)
+    port: int = opt(8765, "port of the page; 0 = any free port", ge=0, le=65535, affects_result=False)
 
     def check(self) -> Iterator[Problem]:
         if not self.raters or not all(name.strip() for name in self.raters):

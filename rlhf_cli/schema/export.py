@@ -27,20 +27,29 @@ class ExportTargetConfig(Options):
     )
     modelfile: bool = opt(True, "gguf: also write an Ollama Modelfile; false = the GGUF file alone")
     projector: Literal["auto", "always", "never"] = opt(
-        "auto", "gguf: also export the vision tower; auto = continue with a text model if that fails"
+        "auto",
+        "gguf: also export the vision tower; auto = continue with a text model if that fails",
+        affects_result=False,
     )
-    llama_cpp: str | None = opt(None, "gguf: a llama.cpp checkout, which has convert_hf_to_gguf.py")
+    llama_cpp: str | None = opt(
+        None, "gguf: a llama.cpp checkout, which has convert_hf_to_gguf.py", affects_result=False
+    )
     llama_cpp_bin: str | None = opt(
-        None, "gguf: directory of llama-server and llama-quantize; null = the checkout's build/bin, then $PATH"
+        None,
+        "gguf: directory of llama-server and llama-quantize; null = the checkout's build/bin, then $PATH",
+        affects_result=False,
     )
-    python: str | None = opt(None, "gguf: Python interpreter with the converter's requirements; null = that of rlhf")
+    python: str | None = opt(
+        None, "gguf: Python interpreter with the converter's requirements; null = that of rlhf", affects_result=False
+    )
     verify: Literal["auto", "always", "never"] = opt(
-        "auto", "gguf: compare the file with the source model; auto = if llama-server is found"
+        "auto", "gguf: compare the file with the source model; auto = if llama-server is found", affects_result=False
     )
     max_kl: float | None = opt(
         None,
         "gguf: largest accepted mean KL divergence from the source model, in nats per token; null = by quantization",
         gt=0,
+        affects_result=False,
     )
     push_to_hub: str | None = opt(None, "upload the result to this Hub repository, as NAME or OWNER/NAME")
     private: bool = opt(True, "push_to_hub: create a private repository, and do not upload to a public one")

@@ -56,7 +56,10 @@ class SamplingConfig(Options):
         [], "stop strings, in addition to the chat template's; only a closing tag such as </answer> stays in the text"
     )
     batch_size: int | Literal["auto"] = opt(
-        "auto", "concurrent responses per rank; auto = as many as fit in free GPU memory, or 64 on a CPU", ge=1
+        "auto",
+        "concurrent responses per rank; auto = as many as fit in free GPU memory, or 64 on a CPU",
+        ge=1,
+        affects_result=False,
     )
 
     def check(self) -> Iterator[Problem]:
@@ -69,6 +72,11 @@ class GenerationConfig(SamplingConfig):
     temperature: float = opt(0.7, "sampling temperature, by default that of `rlhf chat`; 0 = greedy decoding", ge=0)
     prompts: list[str] = opt([], "prompts for the samples; empty = the first held-out, or else training, prompts")
     num_prompts: int = opt(4, "number of prompts taken from the data; 0 = no samples", ge=0)
+
+
+def _keeps_responses(config: object) -> bool:
+    """Return whether a stage keeps its responses, which vLLM's arguments can change."""
+    return not hasattr(config, "train")
 
 
 @dataclass
@@ -92,7 +100,9 @@ class VllmConfig(Options):
         before=1,
         ge=1,
     )
-    arguments: dict[str, Any] = opt({}, "further arguments of vllm.LLM, e.g. {kv_cache_dtype: fp8}")
+    arguments: dict[str, Any] = opt(
+        {}, "further arguments of vllm.LLM, e.g. {kv_cache_dtype: fp8}", affects_result=_keeps_responses
+    )
 
     # The default of `memory` in earlier releases, which stored it in every run's config.
     FORMER_MEMORY = 0.9
@@ -149,9 +159,11 @@ class WritingConfig(SamplingConfig):
         ge=1,
     )
     engine: Literal["own", "vllm", "auto"] = opt(
-        "own", "own = the built-in engine; auto = vllm on a GPU if it is installed and supports the other options"
+        "own",
+        "own = the built-in engine; auto = vllm on a GPU if it is installed and supports the other options",
+        affects_result=False,
     )
-    vllm: VllmConfig = section(VllmConfig, "vLLM, with generation.engine=vllm")
+    vllm: VllmConfig = section(VllmConfig, "vLLM, with generation.engine=vllm", affects_result=False)
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()
@@ -165,12 +177,14 @@ class WritingConfig(SamplingConfig):
 class RolloutConfig(WritingConfig):
     """Responses that are scored and trained on."""
 
-    vllm: RolloutVllmConfig = section(RolloutVllmConfig, "vLLM, with generation.engine=vllm")
+    vllm: RolloutVllmConfig = section(RolloutVllmConfig, "vLLM, with generation.engine=vllm", affects_result=False)
     min_new_tokens: int = opt(0, "minimum response length in tokens; above 0 it biases the KL estimate", ge=0)
     length_sampler: list[int] | None = opt(
         None, "[min, max]: sample each response's maximum length from this range; null = max_new_tokens", ge=1
     )
-    refill: bool = opt(True, "start new responses as others end (continuous batching); needs 50% more KV cache")
+    refill: bool = opt(
+        True, "start new responses as others end (continuous batching); needs 50% more KV cache", affects_result=False
+    )
 
     def check(self) -> Iterator[Problem]:
         yield from super().check()

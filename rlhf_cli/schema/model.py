@@ -114,24 +114,28 @@ class LoadedModelConfig(ReadModelConfig):
         " that fraction of them; null = chosen to fit the GPU, and none on a CPU; auto = the same, but all on a CPU",
         ge=0,
         le=1,
+        affects_result=False,
     )
     tiled_mlp: bool | None = opt(
         None,
         "compute dense MLPs in tiles of tokens, and again in the backward pass: less memory for long rows; null ="
         " chosen to fit the GPU",
         before=False,
+        affects_result=False,
     )
     compile: bool | None = opt(
         None,
         "fuse norms, gated activations, RoPE and the softmax with torch.compile, after checking them against the plain"
         " code; null = on with a GPU, off on a CPU",
         before=False,
+        affects_result=False,
     )
     varlen_attention: bool = opt(
         True,
         "compute attention over packed, windowed, long and shared rows without a dense mask, on a GPU by torch's"
         " varlen kernel or cuDNN, and in fp32 on a CPU where bf16 is slower; false = transformers' own attention",
         before=False,
+        affects_result=False,
     )
     trainable: TrainableConfig = section(TrainableConfig, "which parameters are trained")
     train_vision: Literal["none", "connector", "all"] = opt(
@@ -217,6 +221,7 @@ class LoraConfig(Options):
         "apply the adapters of a mixture's experts as small grouped products, after checking them against PEFT's"
         " formula; false = add them to a copy of the experts' weights in each pass",
         before=False,
+        affects_result=False,
     )
     targeting: Literal["plan", "legacy"] = opt(
         "plan",

@@ -140,21 +140,40 @@ def _require_alias(cls: type, name: str) -> None:
     raise ConfigError(Problem(name, f"is not an option of {cls.__name__}{advice}"))
 
 
-def opt(default: Any, help: str, *, before: Any = dataclasses.MISSING, **limits: float) -> Any:
+def opt(
+    default: Any,
+    help: str,
+    *,
+    before: Any = dataclasses.MISSING,
+    affects_result: bool | Callable[[Any], object] | None = None,
+    extends: bool = False,
+    **limits: float,
+) -> Any:
     """A config option. `default` may be a value, or a list/dict (copied for each config).
 
-    before: the value for runs that were started before this option existed, if the default would change their result.
-    limits: ge, gt, le, lt for numbers (each number of a list), checked when the config is built.
+    Args:
+        before: The value for runs that were started before this option existed, if the default would change their
+            result.
+        affects_result: If not, it may change when a run resumes. A function decides this from the stage's config.
+            By default, the option follows its section.
+        extends: It is the length of training, so raising it extends a run.
+        limits: ge, gt, le, lt for numbers (each number of a list), checked when the config is built.
     """
-    metadata = {"help": help, "limits": limits, "before": default if before is dataclasses.MISSING else before}
+    metadata = {
+        "help": help,
+        "limits": limits,
+        "before": default if before is dataclasses.MISSING else before,
+        "affects_result": affects_result,
+        "extends": extends,
+    }
     if isinstance(default, list | dict):
         return dataclasses.field(default_factory=default.copy, metadata=metadata)
     return dataclasses.field(default=default, metadata=metadata)
 
 
-def section(cls: type, help: str) -> Any:
+def section(cls: type, help: str, *, affects_result: bool = True) -> Any:
     """A nested section, always present (its options carry the defaults)."""
-    return dataclasses.field(default_factory=cls, metadata={"help": help})
+    return dataclasses.field(default_factory=cls, metadata={"help": help, "affects_result": affects_result})
 
 
 def unread(config: Any, names: tuple[str, ...], reader: str, prefix: str = "") -> Iterator[Problem]:

@@ -107,9 +107,15 @@ class RewardSourceConfig(Options):
         {},
         "judge, http: request headers and the environment variables that hold them, e.g. {Authorization: REWARD_AUTH}",
     )
-    timeout: float = opt(30.0, "judge, http: seconds to wait for each response; a judge's default is 600", gt=0)
-    retries: int = opt(4, "judge, http: retries after a timeout or server error, with exponential backoff", ge=0)
-    dry_run_request: bool = opt(False, "judge, http: let --dry-run send requests for one row, which may cost money")
+    timeout: float = opt(
+        30.0, "judge, http: seconds to wait for each response; a judge's default is 600", gt=0, affects_result=False
+    )
+    retries: int = opt(
+        4, "judge, http: retries after a timeout or server error, with exponential backoff", ge=0, affects_result=False
+    )
+    dry_run_request: bool = opt(
+        False, "judge, http: let --dry-run send requests for one row, which may cost money", affects_result=False
+    )
     model: str | None = opt(None, "judge: the model's name on the server")
     rubric: str | None = opt(None, "judge: the grading criteria; null = correct, helpful, clear and harmless")
     rubric_column: str = opt("rubric", "judge: the column with a row's own criteria, which are added to rubric")
@@ -139,8 +145,10 @@ class RewardSourceConfig(Options):
     temperature: float | None = opt(None, "judge: sampling temperature; null = the server's default", ge=0)
     max_tokens: int | None = opt(None, "judge: maximum tokens per verdict, reasoning included; null = no limit", ge=1)
     reasoning_effort: str | None = opt(None, "judge: passed to reasoning models, e.g. low; null = the server's default")
-    parallel: int = opt(32, "judge: concurrent requests, in total over all ranks", before=8, ge=1)
-    price: list[float] | None = opt(None, "judge: [input, output] price per million tokens; null = log no cost", ge=0)
+    parallel: int = opt(32, "judge: concurrent requests, in total over all ranks", before=8, ge=1, affects_result=False)
+    price: list[float] | None = opt(
+        None, "judge: [input, output] price per million tokens; null = log no cost", ge=0, affects_result=False
+    )
     sandbox: Literal["bwrap", "none"] = opt(
         "bwrap",
         "code: bwrap = run in bubblewrap, without network or your files; none = generated code runs with your"
@@ -151,7 +159,9 @@ class RewardSourceConfig(Options):
         5, "code: CPU seconds for a program, or for each of its input/output cases; math: per response", ge=1
     )
     memory_limit: int = opt(1024, "code: MB of memory for a program, and for its tests", ge=64)
-    workers: int | None = opt(None, "code: concurrent programs on each rank; null = the node's cores / its ranks", ge=1)
+    workers: int | None = opt(
+        None, "code: concurrent programs on each rank; null = the node's cores / its ranks", ge=1, affects_result=False
+    )
 
     DEFAULTS_BY_TYPE = source_options.DEFAULTS_BY_TYPE
     READ_BY = source_options.READ_BY
@@ -433,6 +443,7 @@ class RlRewardConfig(RewardConfig):
         "sequences per forward pass of a reward model, or per request to an http source; auto = 16, or fewer to fit"
         " the GPU if there is no http source",
         ge=1,
+        affects_result=False,
     )
     moments: Literal["auto", "manifest", "initial", "running"] = opt("manifest", MOMENTS_HELP)
     rules: list[RuleConfig] = opt([], "rules that penalize or discard responses, e.g. {pattern: '#', score: -1}")

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
@@ -55,6 +56,7 @@ class ParallelConfig(Options):
         1,
         "ranks that split each row's tokens (Ulysses) and so share a micro-batch; must divide the number of ranks",
         ge=1,
+        affects_result=False,
     )
 
     def data_size(self, world_size: int) -> int:
@@ -64,9 +66,9 @@ class ParallelConfig(Options):
 
 @dataclass
 class TrainConfig(ParallelConfig):
-    epochs: FloatOrAuto = opt(UnsetFloat(1.0), "passes over the training data", gt=0)
+    epochs: FloatOrAuto = opt(UnsetFloat(1.0), "passes over the training data", gt=0, extends=True)
     max_steps: int | None = opt(
-        None, "number of optimizer steps; overrides epochs and repeats the data as needed", ge=1
+        None, "number of optimizer steps; overrides epochs and repeats the data as needed", ge=1, extends=True
     )
     global_batch_size: IntOrAuto = opt(
         UnsetInt(64),
@@ -78,6 +80,7 @@ class TrainConfig(ParallelConfig):
         "average rows per forward pass on one rank, for speed and memory; auto = by train.micro_batch_tokens."
         " A ranking of K responses counts as K / 2 pairs",
         ge=1,
+        affects_result=False,
     )
     micro_batch_tokens: int | Literal["auto"] | None = opt(
         "auto",
@@ -85,18 +88,23 @@ class TrainConfig(ParallelConfig):
         " train.micro_batch_size; auto = what fits in the GPU's memory, unless that option is set; null = up to 8 rows",
         ge=1,
         before=None,
+        affects_result=False,
     )
     eval_every: int = opt(
-        0, "steps between evaluations; 0 = only at the end (sft: also before the first step; rm: see rm.result)", ge=0
+        0,
+        "steps between evaluations; 0 = only at the end (sft: also before the first step; rm: see rm.result)",
+        ge=0,
+        affects_result=attrgetter("keeps_best"),
     )
     save_every: IntOrAuto = opt(
         UnsetInt(0),
         "steps between checkpoints; 0 = every 30 minutes and on interruption; auto = as 0, but less often if saving"
         " would take over 5% of the time",
         ge=0,
+        affects_result=False,
     )
-    log_every: int = opt(1, "steps between lines in metrics.jsonl", ge=1)
-    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1)
+    log_every: int = opt(1, "steps between lines in metrics.jsonl", ge=1, affects_result=False)
+    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1, affects_result=False)
     seed: int = opt(0, "random seed for data order, new weights and dropout", ge=0)
     early_stopping: EarlyStoppingConfig = section(EarlyStoppingConfig, "early stopping")
 

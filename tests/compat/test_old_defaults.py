@@ -11,9 +11,10 @@ import yaml
 from rlhf_cli import api
 from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import MAY_DIFFER, acquire, run_status
+from rlhf_cli.config.run_dir import acquire, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, flatten
+from rlhf_cli.schema.effects import is_among, neutral_options
 from rlhf_cli.schema.upgrade import upgraded
 from tests.releases import FOLDER
 
@@ -63,7 +64,8 @@ def test_released_recipes_keep_their_settings():
             found.pop("data.hold_out_per_path", None)
         if found.pop("defaults_of", None):
             assert command.startswith(("sft", "dpo")) or RELEASED[command]["optim"]["lr"] not in (0, "auto"), command
-            found = {key: values for key, values in found.items() if not key.startswith(MAY_DIFFER)}
+            neutral = neutral_options(STAGES[command.split()[0]].config())
+            found = {key: values for key, values in found.items() if not is_among(key, neutral)}
         assert found == {}, command
 
 

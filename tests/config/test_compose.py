@@ -14,7 +14,7 @@ from rlhf_cli.commands.help import ALL, command_help, default_text
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import SWITCHES, Composed, compose_stage
 from rlhf_cli.config.recipes import conf_dir, default_choices, options, recipes
-from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, freeze
+from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
@@ -117,10 +117,10 @@ def test_what_a_recipe_brings_may_lie_idle() -> None:
 
 def test_every_key_in_our_tables_exists() -> None:
     known = {key for stage in STAGES.values() for key in known_keys(stage.config)}
-    named = {*SWITCHES, *MAY_DIFFER, *MAY_GROW}
+    named = set(SWITCHES)
     for stage in STAGES.values():
         named |= {*stage.most_used.split(), *stage.not_applicable.split(), *(model.option for model in stage.inputs)}
-        for entry in (*stage.may_differ, *stage.may_change, *(stage.card_settings or ())):
+        for entry in (*stage.may_change, *(stage.card_settings or ())):
             named |= {entry} if isinstance(entry, str) else {entry.entry, entry.option}
     assert [name for name in named if not any(key.startswith(name) for key in known)] == []
 

@@ -13,9 +13,8 @@ import pytest
 import yaml
 from safetensors import SafetensorError
 
-from rlhf_cli.artifacts import CALL_OPTIONS
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import MAY_DIFFER, MAY_GROW, acquire, default_run_dir, freeze, run_status
+from rlhf_cli.config.run_dir import acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
@@ -23,6 +22,7 @@ from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import read_failures, report_failure
 from rlhf_cli.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to_dict
+from rlhf_cli.schema.effects import CALL_OPTIONS, length_options, neutral_options
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
@@ -163,9 +163,11 @@ def test_the_manual_lists_exactly_the_options_that_may_change() -> None:
     page = (ROOT / "docs/reference/runs.md").read_text()
     table = page.partition("| may change |")[2].partition("\n\n")[0]
     listed = {name for row in table.splitlines()[2:] for name in re.findall(r"`([\w.]+)\*?`", row.split("|")[2])}
-    entries = [entry for stage in STAGES.values() for entry in (*stage.may_differ, *stage.may_change)]
-    own = {entry if isinstance(entry, str) else entry.entry for entry in entries}
-    assert listed == {*MAY_DIFFER, *MAY_GROW, *own, *CALL_OPTIONS}
+    declared = set(CALL_OPTIONS)
+    for stage in STAGES.values():
+        declared |= {*neutral_options(stage.config()), *length_options(stage.config), *stage.may_change}
+    assert {key for key in declared if not key.startswith(tuple(listed))} == set()
+    assert {name for name in listed if not any(key.startswith(name) for key in declared)} == set()
 
 
 def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:

@@ -12,13 +12,13 @@ from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
 from rlhf_cli import notices
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import MAY_DIFFER
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_rows
 from rlhf_cli.launch.job import checked, request_problems
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.plan import choice, disk, fit
 from rlhf_cli.schema import STAGES
+from rlhf_cli.schema.effects import neutral_options
 from tests.support.dry_run_inputs import write_model
 from tests.support.families import FAMILIES, family_config
 
@@ -119,8 +119,8 @@ def test_the_overrides_fit_and_each_is_needed(planned, command, gib, wanted, mon
     words = suggested(complaint(planned(command, gib)))
     assert any(word.startswith(wanted) for word in words), words
     others = ("deepspeed=", "train.global_batch_size=")
-    own = tuple(key for info in STAGES.values() for key in info.may_differ if isinstance(key, str))
-    assert all(word.startswith(MAY_DIFFER + own + others) for word in words), "options that leave the result unchanged"
+    neutral = neutral_options(STAGES[command.split()[0]].config())
+    assert all(word.startswith((*neutral, *others)) for word in words), "options that leave the result unchanged"
     monkeypatch.setattr(choice, "how_to_fit", lambda *arguments: None)  # saves time
     assert not complaint(planned(" ".join([command, *words]), gib))
     for dropped in words:

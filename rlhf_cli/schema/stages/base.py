@@ -58,18 +58,19 @@ class StageConfig:
     """What every stage has."""
 
     stage: str = opt("", "the stage this config is for")
-    run_dir: str | None = opt(None, "output directory; null = runs/<stage>/<recipe>-<UTC time>")
+    run_dir: str | None = opt(None, "output directory; null = runs/<stage>/<recipe>-<UTC time>", affects_result=False)
     resume: Literal["auto", "never", "redo", "keep", "edited"] = opt(
         "auto",
         "auto: resume an unfinished run and leave a finished one as it is, unless options or inputs have changed;"
         " never: fail if run_dir has a run; redo: set a changed run aside and run it again, or restore a matching"
         " one; keep: accept a finished"
         " run whose inputs have changed; edited: resume training although your reward, loss or tool code has changed",
+        affects_result=False,
     )
     defaults_of: Literal["0.5.0", "0.6.0"] | None = opt(
         None, "the release whose defaults apply to the options that you do not set; null = this one", before="0.5.0"
     )
-    fast_paths: bool = opt(True, FAST_PATHS_HELP)
+    fast_paths: bool = opt(True, FAST_PATHS_HELP, affects_result=False)
 
     # Whether the policy is compared with the model that it started from: then no dropout may tell the two apart, and
     # that model must not change while the run goes on.
@@ -103,9 +104,9 @@ class TrainingStageConfig(StageConfig):
     model: LoadedModelConfig = section(LoadedModelConfig, "the model to start from")
     lora: LoraConfig = section(LoraConfig, "LoRA adapters")
     optim: OptimConfig = section(OptimConfig, "optimizer (AdamW) and learning rate schedule")
-    deepspeed: DeepspeedConfig = section(DeepspeedConfig, "ZeRO sharding and offloading")
-    launch: LaunchConfig = section(LaunchConfig, "processes and nodes")
-    logging: LoggingConfig = section(LoggingConfig, "progress display and experiment trackers")
+    deepspeed: DeepspeedConfig = section(DeepspeedConfig, "ZeRO sharding and offloading", affects_result=False)
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes", affects_result=False)
+    logging: LoggingConfig = section(LoggingConfig, "progress display and experiment trackers", affects_result=False)
 
     # If the stage cannot train on images: what to do instead.
     INSTEAD_WITH_IMAGES: ClassVar[str | None] = None

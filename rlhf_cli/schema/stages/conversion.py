@@ -19,7 +19,7 @@ from rlhf_cli.schema.stages.info import StageInfo
 class MergeLoraConfig(StageConfig, Options):
     stage: Literal["merge-lora"] = opt("merge-lora", "the stage this config is for")
     merge: MergeConfig = section(MergeConfig, "adapter, base model and output format")
-    logging: ProgressConfig = section(ProgressConfig, "progress display")
+    logging: ProgressConfig = section(ProgressConfig, "progress display", affects_result=False)
 
 
 @dataclass
@@ -27,7 +27,7 @@ class ExportConfig(StageConfig, Options):
     stage: Literal["export"] = opt("export", "the stage this config is for")
     model: ExportedModelConfig = section(ExportedModelConfig, "the policy: a full model or a LoRA adapter")
     export: ExportTargetConfig = section(ExportTargetConfig, "output format, llama.cpp and upload")
-    logging: ProgressConfig = section(ProgressConfig, "progress display")
+    logging: ProgressConfig = section(ProgressConfig, "progress display", affects_result=False)
 
     @property
     def frozen_policies(self) -> dict[str, str | None]:
@@ -46,7 +46,6 @@ EXPORT = StageInfo(
     ExportConfig,
     "export a policy for llama.cpp, Ollama or vLLM, and upload it to the Hub",
     most_used="model.path run_dir export.format export.quantization export.llama_cpp export.push_to_hub",
-    may_differ=("export.llama_cpp", "export.python", "export.verify", "export.max_kl", "export.projector"),
     may_change=("export.push_to_hub", "export.private"),
     change_note="the exported files are reused",
     repeat_note="exported before; its files are reused if they are still current",

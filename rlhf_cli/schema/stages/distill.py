@@ -54,13 +54,14 @@ class DistillMethodConfig(Options):
     responses: Literal["student", "data"] = opt(
         "student", "train on responses that the student generates (on-policy), or on those in data.path"
     )
-    num_iterations: int = opt(100, "number of iterations; each trains once on a batch of responses", ge=1)
+    num_iterations: int = opt(100, "number of iterations; each trains once on a batch of responses", ge=1, extends=True)
     batch_size: int = opt(64, "responses per iteration, over all ranks", ge=1)
     num_mini_batches: int = opt(1, "optimizer steps per iteration", ge=1)
     frozen: Literal["auto", "keep", "shard", "offload"] = opt(
         "auto",
         "placement of the teacher between uses; keep: a full copy on every GPU; shard: split across ranks; offload:"
         " in CPU memory; auto = chosen to fit the GPU, starting from keep (shard with ZeRO-3)",
+        affects_result=False,
     )
 
     def check(self) -> Iterator[Problem]:
@@ -159,7 +160,6 @@ DISTILL = StageInfo(
     most_used=f"{INPUT_OPTIONS} distill.teacher distill.divergence distill.responses distill.num_iterations"
     f" distill.batch_size {RL_OPTIONS}",
     not_applicable="reward.rules reward.moments train.share_prompts train.sequence_parallel",
-    may_differ=("distill.frozen",),
     method="distillation",
     card_settings=(
         "distill.divergence",

@@ -58,8 +58,8 @@ class ScoreConfig(StageConfig, Options):
     data: SourceConfig = section(SourceConfig, "responses, pairs, rankings or texts")
     reward: RewardConfig = section(RewardConfig, "reward sources")
     score: ScoreSummaryConfig = section(ScoreSummaryConfig, "summaries and extra outputs")
-    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the rows")
-    logging: ProgressConfig = section(ProgressConfig, "progress display")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the rows", affects_result=False)
+    logging: ProgressConfig = section(ProgressConfig, "progress display", affects_result=False)
 
     BATCHES_ALL_REWARDS = True
 
@@ -76,8 +76,8 @@ class GenerateConfig(StageConfig, Options):
     generation: WritingConfig = section(WritingConfig, "sampling and generation engine")
     environment: EnvironmentConfig = section(EnvironmentConfig, "tools and multi-turn episodes")
     generate: ResponsesConfig = section(ResponsesConfig, "number of responses")
-    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts")
-    logging: ProgressConfig = section(ProgressConfig, "progress display")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts", affects_result=False)
+    logging: ProgressConfig = section(ProgressConfig, "progress display", affects_result=False)
 
     @property
     def frozen_policies(self) -> dict[str, str | None]:
@@ -105,8 +105,8 @@ class EvaluateConfig(StageConfig, Options):
     generation: WritingConfig = section(WritingConfig, "sampling and generation engine")
     environment: EnvironmentConfig = section(EnvironmentConfig, "tools and multi-turn episodes")
     reward: EvaluationRewardConfig = section(EvaluationRewardConfig, "reward sources and rules")
-    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts")
-    logging: ProgressConfig = section(ProgressConfig, "progress display")
+    launch: LaunchConfig = section(LaunchConfig, "processes and nodes; ranks split the prompts", affects_result=False)
+    logging: ProgressConfig = section(ProgressConfig, "progress display", affects_result=False)
 
     @property
     def frozen_policies(self) -> dict[str, str | None]:
@@ -146,7 +146,7 @@ class AnnotateConfig(StageConfig, Options):
     stage: Literal["annotate"] = opt("annotate", "the stage this config is for")
     data: SourceConfig = section(SourceConfig, "responses to annotate; for a training run, its latest samples")
     annotate: AnnotationConfig = section(AnnotationConfig, "annotation task, raters and server")
-    logging: ProgressConfig = section(ProgressConfig, "progress display")
+    logging: ProgressConfig = section(ProgressConfig, "progress display", affects_result=False)
 
     READS_SAMPLES = True
     EXTRA = ("annotate", ("starlette", "uvicorn", "krippendorff"))
@@ -185,6 +185,5 @@ ANNOTATE = StageInfo(
     AnnotateConfig,
     "collect ratings, comparisons or rankings in the browser, as data for rm and dpo",
     most_used="data.path annotate.mode run_dir",
-    may_differ=("annotate.host", "annotate.port"),
     may_change=("annotate.raters", "annotate.flags"),
 )

@@ -112,7 +112,6 @@ class StageInfo:
         most_used: The options in the short help, separated by spaces. By default the inputs, the stage's own section
             and the usual options of its training loop.
         not_applicable: Options that the config has but rejects, separated by spaces. "model.arch." is a whole section.
-        may_differ: Prefixes of the stage's own options that may differ on resume, since the result is the same.
         may_change: Prefixes of options that may change on resume, since the stage redoes only what they affect.
         change_note: The message for such a change.
         repeat_note: If a finished run is started again rather than left as it is, the message for that.
@@ -134,7 +133,6 @@ class StageInfo:
     summary: str
     most_used: str = ""
     not_applicable: str = ""
-    may_differ: tuple[str | When, ...] = ()
     may_change: tuple[str, ...] = ()
     change_note: str = "results that are still valid are reused"
     repeat_note: str | None = None

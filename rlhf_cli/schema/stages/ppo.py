@@ -4,6 +4,7 @@ import math
 import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import Any, Literal
 
 from rlhf_cli.errors import Problem
@@ -181,6 +182,7 @@ class PpoMethodConfig(RlMethodConfig):
         "with vLLM or ppo.lag: weight each token by policy probability / sampling probability, capped at this value"
         " (truncated importance sampling); null = 2 with ppo.lag, otherwise off",
         gt=0,
+        affects_result=attrgetter("ppo.lag"),
     )
     mask_tokens_outside: list[float] | None = opt(
         None,
@@ -215,6 +217,7 @@ class PpoMethodConfig(RlMethodConfig):
         "without a fixed train.save_every: keep a checkpoint of the last iteration (12 bytes per trained parameter) if"
         " the disk has room for two, so that a higher ppo.num_iterations extends the run; `rlhf clean` deletes it",
         before=False,
+        affects_result=False,
     )
     continue_from: str | None = opt(
         None,
@@ -488,14 +491,6 @@ PPO = StageInfo(
     PpoConfig,
     "Proximal Policy Optimization with a KL penalty; also RLOO and REINFORCE++",
     most_used=f"{INPUT_OPTIONS} reward.sources ppo.num_iterations ppo.rollout_batch_size ppo.kl_coef {RL_OPTIONS}",
-    may_differ=(
-        "ppo.kl_samples",
-        "ppo.frozen",
-        "ppo.keep_final_state",
-        When("ppo.importance_cap", "ppo.lag", 0),  # without a lag it belongs to the engine, which may change too
-        "ppo.ptx.data.cache_dir",
-        "ppo.ptx.data.max_row_mb",
-    ),
     inputs=(
         ModelInput("ppo.critic", "critic", keywords=("auto", "reward", "policy")),
         ModelInput("ppo.continue_from", CONTINUED),

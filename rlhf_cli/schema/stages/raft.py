@@ -26,7 +26,7 @@ WHOLE = 1e-5  # so far, relatively, may 1 / top_fraction be from a whole number:
 class RaftMethodConfig(RlMethodConfig):
     """Reward-ranked fine-tuning (arXiv 2304.06767): generate K responses, train on the best of them, repeat."""
 
-    num_iterations: int = opt(20, "number of rounds of generating, ranking and fine-tuning", ge=1)
+    num_iterations: int = opt(20, "number of rounds of generating, ranking and fine-tuning", ge=1, extends=True)
     batch_size: int = opt(256, "responses selected per iteration, over all ranks", ge=1)
     top_fraction: float = opt(
         0.125, "fraction of the responses that is selected; K = keep / top_fraction must be an integer", gt=0, le=1
@@ -68,7 +68,7 @@ class RaftMethodConfig(RlMethodConfig):
         "policy saved as model/; best: the last eligible one, unless the best one beats it on held-out prompts by two"
         " standard errors, and the others are saved too; last: the last one",
     )
-    keep_models: bool = opt(False, "save the model of every iteration in models/")
+    keep_models: bool = opt(False, "save the model of every iteration in models/", affects_result=False)
 
     def check(self) -> Iterator[Problem]:
         if self.kl_coef > 0:
@@ -160,6 +160,7 @@ class RaftTrainConfig(RlTrainConfig):
         "iterations between checkpoints; 0 = every 30 minutes and on interruption; auto = as often as fits in 5% of"
         " the time, and at the end",
         ge=0,
+        affects_result=False,
     )
 
 
@@ -235,7 +236,6 @@ RAFT = StageInfo(
     RaftConfig,
     "reward-ranked fine-tuning: repeatedly train on the best of K sampled responses",
     most_used=f"{INPUT_OPTIONS} reward.sources raft.num_iterations raft.batch_size raft.top_fraction {RL_OPTIONS}",
-    may_differ=("raft.kl_samples", "raft.frozen", "raft.keep_models"),
     method="RAFT",
     card_settings=(
         "raft.batch_size",

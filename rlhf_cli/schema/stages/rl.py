@@ -58,7 +58,10 @@ class RlTrainConfig(ParallelConfig):
     """Micro-batches, evaluation and checkpoint intervals of PPO and RAFT."""
 
     micro_batch_size: IntOrAuto = opt(
-        UnsetInt(8), "average responses per forward pass on one rank; auto = by train.micro_batch_tokens", ge=1
+        UnsetInt(8),
+        "average responses per forward pass on one rank; auto = by train.micro_batch_tokens",
+        ge=1,
+        affects_result=False,
     )
     micro_batch_tokens: int | Literal["auto"] | None = opt(
         "auto",
@@ -67,10 +70,12 @@ class RlTrainConfig(ParallelConfig):
         " null = up to 8 responses, as on a CPU",
         ge=1,
         before=None,
+        affects_result=False,
     )
     share_prompts: Literal["auto", "never"] = opt(
         "auto",
         "compute a prompt once for all its responses in a micro-batch, and skip padding, if that is exact and faster",
+        affects_result=False,
     )
     eval_every: int = opt(0, "iterations between evaluations; 0 = only at the start and at the end", ge=0)
     save_every: IntOrAuto = opt(
@@ -78,8 +83,9 @@ class RlTrainConfig(ParallelConfig):
         "iterations between checkpoints; 0 = every 30 minutes and on interruption; auto = as 0, but less often if"
         " saving would take over 5% of the time",
         ge=0,
+        affects_result=False,
     )
-    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1)
+    keep_checkpoints: int = opt(2, "number of recent checkpoints to keep", ge=1, affects_result=False)
     seed: int = opt(0, "seed for prompt order, sampling and new weights", ge=0)
 
     @property
@@ -207,7 +213,9 @@ class RlConfig(TrainingStageConfig, Options):
     reward: RlRewardConfig = section(RlRewardConfig, "reward sources and rules")
     train: RlTrainConfig = section(RlTrainConfig, "micro-batches, evaluation and checkpoint intervals")
     eval: EvalConfig = section(EvalConfig, "evaluation on held-out prompts and text")
-    logging: RlLoggingConfig = section(RlLoggingConfig, "progress display, samples and experiment trackers")
+    logging: RlLoggingConfig = section(
+        RlLoggingConfig, "progress display, samples and experiment trackers", affects_result=False
+    )
 
     HAS_REFERENCE = True
 

@@ -16,7 +16,9 @@ from rlhf_cli.schema.stages.rl import ModelPlan, RlConfig
 class RlMethodConfig(Options):
     """Options that PPO and RAFT share: iterations, the reference model and alarms."""
 
-    num_iterations: int = opt(100, "number of iterations; each generates a batch of responses and trains on it", ge=1)
+    num_iterations: int = opt(
+        100, "number of iterations; each generates a batch of responses and trains on it", ge=1, extends=True
+    )
     sharing: Literal["separate", "hydra"] = opt(
         "separate",
         "separate: each model has its own weights; hydra: the policy, reward models and PPO's critic are LoRA"
@@ -31,12 +33,14 @@ class RlMethodConfig(Options):
         " least 4; legacy = only for resumed runs of earlier releases",
         before="legacy",
         ge=2,
+        affects_result=False,
     )
     frozen: Literal["auto", "keep", "shard", "offload"] = opt(
         "auto",
         "placement of the reference and reward models between uses; keep: a full copy on every GPU; shard: split"
         " across ranks; offload: in CPU memory; auto = chosen to fit the GPU, starting from keep (shard with ZeRO-3),"
         " with the reference offloaded at kl_coef=0",
+        affects_result=False,
     )
     alarms: AlarmConfig = section(AlarmConfig, "alarms for over-optimization and for runs that cannot learn")
 

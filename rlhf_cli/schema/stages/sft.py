@@ -25,7 +25,9 @@ from rlhf_cli.schema.stages.supervised import LanguageModelConfig
 class SftConfig(LanguageModelConfig):
     stage: Literal["sft"] = opt("sft", "the stage this config is for")
     data: DataConfig = section(DataConfig, "training data and tokenization")
-    generation: GenerationConfig = section(GenerationConfig, "samples generated at each evaluation")
+    generation: GenerationConfig = section(
+        GenerationConfig, "samples generated at each evaluation", affects_result=False
+    )
 
     @property
     def packs_rows(self) -> bool:

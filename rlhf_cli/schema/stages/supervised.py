@@ -153,7 +153,9 @@ class PreferenceConfig(LanguageModelConfig):
     model: PolicyModelConfig = section(PolicyModelConfig, "the policy to start from, which is also the reference")
     data: PreferenceDataConfig = section(PreferenceDataConfig, "pairs or rankings")
     optim: DpoOptimConfig = section(DpoOptimConfig, "optimizer (AdamW) and learning rate schedule")
-    generation: GenerationConfig = section(GenerationConfig, "samples generated before and after training")
+    generation: GenerationConfig = section(
+        GenerationConfig, "samples generated before and after training", affects_result=False
+    )
 
     HAS_REFERENCE = True
 
