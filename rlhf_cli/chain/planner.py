@@ -22,11 +22,11 @@ from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
-from rlhf_cli.run.outdated import set_path
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import collect
 from rlhf_cli.stage_prefix import naming_stages, with_stage
+from rlhf_cli.store.runs.inputs import set_path
 
 
 def main(arguments: list[str]) -> int:

@@ -24,12 +24,12 @@ from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.export.checkpoints import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.export.llama_cpp import missing_tools
-from rlhf_cli.run.outdated import compare_stored, with_current_paths
 from rlhf_cli.run.steps import checkpoints_of
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 from rlhf_cli.schema.reward import RlRewardConfig
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
+from rlhf_cli.store.runs.inputs import compare_stored, with_current_paths
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
 CONTINUE_FROM = "ppo.continue_from"

@@ -20,7 +20,6 @@ from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import notify
-from rlhf_cli.run.outdated import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, written
 from rlhf_cli.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
 from rlhf_cli.schema.options import AUTO, collect
@@ -40,6 +39,7 @@ from rlhf_cli.store.layout import (
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import MANIFEST_VERSION, has_result, read_manifest, update_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.inputs import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.store.versions import keep_result, other_lengths
 
 

@@ -20,13 +20,13 @@ from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin, newly_chosen
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.files import read_yaml
-from rlhf_cli.run.outdated import with_current_paths
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.effects import CALL_OPTIONS
 from rlhf_cli.schema.evaluation import EvaluationRewardConfig
 from rlhf_cli.schema.options import AUTO, collect, filled, is_unset, item_class, known_length
 from rlhf_cli.schema.upgrade import contains, is_list_of_sections, reset_unread, upgraded, with_newer_options
 from rlhf_cli.store.manifest import has_result, read_manifest, with_derived_values
+from rlhf_cli.store.runs.inputs import with_current_paths
 from rlhf_cli.store.versions import other_lengths
 
 # These describe one start of a run (where, on which nodes, what it uploads), and are never taken from an earlier one.

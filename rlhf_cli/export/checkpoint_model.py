@@ -34,7 +34,6 @@ from rlhf_cli.run.data.leakage import TRAINED_ROWS
 from rlhf_cli.run.model.build import build_model
 from rlhf_cli.run.model.start import find_start, load_base, make_trainable
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
-from rlhf_cli.run.outdated import located_inputs
 from rlhf_cli.run.revisions import pinned
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, zero_state
@@ -48,6 +47,7 @@ from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.inputs import located_inputs
 from rlhf_cli.supervised.train import OPTIMIZER
 
 

@@ -14,10 +14,10 @@ from typing import Any
 import yaml
 
 from rlhf_cli.errors import ConfigError, ModelError, tell
-from rlhf_cli.run.outdated import compare_stored, set_path
 from rlhf_cli.schema import written
 from rlhf_cli.store.layout import has_model, is_checkpoint
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.inputs import compare_stored, set_path
 
 # The inputs from which a model, its tokenizer and its chat template are built.
 MODEL_OPTIONS = ("model.path", "the base of model.path", "model.tokenizer.path", "data.template")

@@ -24,13 +24,13 @@ from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Pro
 from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
-from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig, to_dict
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.inputs import compare_request
 
 
 class Outcome(NamedTuple):

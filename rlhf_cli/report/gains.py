@@ -27,11 +27,11 @@ from rlhf_cli.files import read_rows
 from rlhf_cli.report.conditions import Conditions, initial_policy, reward_sources, sampling_options, without_seed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import Prompt, RunRecord, attempt, read_run
-from rlhf_cli.run.outdated import compare_stored
 from rlhf_cli.runtime.output.plots import Chart, Curve, Point, as_number
 from rlhf_cli.runtime.output.tables import short_names
 from rlhf_cli.stats.means import mean_over_seeds
 from rlhf_cli.store.locate import find_parent
+from rlhf_cli.store.runs.inputs import compare_stored
 
 SAME_POLICY_KL = 0.01  # in nats; above it, the reference of an RL run is not its initial policy
 SLOTS = (0, 1, 2, 3, 6, 5, 4, 7)  # the colors, the most distinct ones first

@@ -6,8 +6,8 @@ from pathlib import Path
 
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.files import read_yaml
-from rlhf_cli.run.outdated import ComparedInput, compare_stored
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.inputs import ComparedInput, compare_stored
 
 
 class Outdated:

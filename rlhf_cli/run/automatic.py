@@ -24,12 +24,12 @@ from rlhf_cli.files import read_yaml
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import read_config
 from rlhf_cli.reward.model.info import inspect_model
-from rlhf_cli.run.outdated import compare_request, with_current_paths
 from rlhf_cli.schema.edits import option_in, with_values
 from rlhf_cli.schema.options import check, filled
 from rlhf_cli.schema.upgrade import upgraded
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.inputs import compare_request, with_current_paths
 from rlhf_cli.stored_heads import stored_moments
 
 TITLE = "automatic values"

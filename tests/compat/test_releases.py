@@ -26,7 +26,6 @@ from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.run.data.record import load_on_all_ranks
-from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import barrier, broadcast_object
@@ -34,6 +33,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.inputs import compare_request
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless

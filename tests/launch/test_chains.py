@@ -25,7 +25,6 @@ from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.report.outdated import Outdated
-from rlhf_cli.run.outdated import compare_request
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
@@ -33,6 +32,7 @@ from rlhf_cli.schema import to_dict
 from rlhf_cli.schema.options import filled
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.inputs import compare_request
 from tests.releases import RELEASES, read_json, unpack
 from tests.support.stored_runs import force_status
 

@@ -31,7 +31,7 @@ LAYERS = [
     ),
     *("sandbox", "user_code", "serving", "stats"),
     *("ops", "automatic", "objectives", "data", "analysis", "models", "runtime", "rollout", "reward", "environment"),
-    *("annotate", "compat", "run", "plan", "supervised", "rl", "export", "stages"),
+    *("annotate", "compat", "store.runs", "run", "plan", "supervised", "rl", "export", "stages"),
     *("config", "report", "launch", "chain", "browse", "commands", "gpu_check", "api", "cli", "__main__"),
 ]
 # Released user code depends on these modules, so they belong to the layers that call it.
@@ -45,7 +45,8 @@ LOWER_COMPAT = {
 
 
 def layer_of(parts) -> str:
-    return LOWER_COMPAT.get(".".join(parts[:2]), parts[0])
+    name = ".".join(parts[:2])
+    return name if name in LAYERS else LOWER_COMPAT.get(name, parts[0])
 
 
 def imported(path: Path) -> set[str]:
