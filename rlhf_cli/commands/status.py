@@ -19,7 +19,7 @@ from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import REWARD
 from rlhf_cli.store.layout import REPLACED
-from rlhf_cli.store.manifest import is_result_missing
+from rlhf_cli.store.manifest import missing_result
 from rlhf_cli.wrapping import print_help, print_wrapped, terminal_width, text_width
 
 HELP = """\
@@ -119,7 +119,7 @@ def _read_statuses(places: Sequence[Path]) -> list[RunStatus]:
     boxes = {box.key: box for step in make_chain(runs, outdated) for box in step}
     statuses = []
     for run in runs:
-        is_missing = is_result_missing(run.path, run.manifest)
+        is_missing = missing_result(run.path, run.manifest) is not None
         statuses.append(RunStatus(run, boxes[str(run.path)], is_missing, outdated.reasons(run.path), _size(run.path)))
         for problem in run.problems:
             notify("unreadable_run", f"{run.name}: {problem}")

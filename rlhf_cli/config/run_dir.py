@@ -37,7 +37,14 @@ from rlhf_cli.store.layout import (
     has_parts,
 )
 from rlhf_cli.store.lock import lock
-from rlhf_cli.store.manifest import MANIFEST_VERSION, has_result, read_manifest, update_manifest, with_derived_values
+from rlhf_cli.store.manifest import (
+    MANIFEST_VERSION,
+    has_result,
+    missing_result,
+    read_manifest,
+    update_manifest,
+    with_derived_values,
+)
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.inputs import ComparedInput, compare_request, with_current_paths
 from rlhf_cli.store.versions import keep_result, other_lengths
@@ -61,7 +68,7 @@ class Comparison(NamedTuple):
     """
 
     facts: Fact
-    output: Path
+    output: Path | None
     changes: dict[str, str]
     conflicts: list[str]
     outdated: list[str]
@@ -108,9 +115,9 @@ def compare_run(run_dir: Path, values: dict[str, Any], resume: str, spelled: Cal
     stage = STAGES[values["stage"]]
     stored = read_stored(run_dir)
     changes, conflicts = _differences(run_dir, stored, values, manifest, spelled)
-    output = run_dir / str((manifest.get("output") or {}).get("path", ""))
+    output = missing_result(run_dir, manifest)
     is_complete = manifest.get("status") == "complete"
-    is_lost = is_complete and not (output.is_file() or any(output.glob("*")))
+    is_lost = output is not None
     inputs = []
     if (is_complete or resume == "redo") and not conflicts:
         accepts_edits = resume == "edited" and stage.trains and bool(changes or is_lost)

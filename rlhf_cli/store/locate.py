@@ -11,7 +11,7 @@ from typing import Any
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.files import digest_tree, read_yaml
 from rlhf_cli.store.layout import CONFIG, LAST_MODEL, MANIFEST, is_checkpoint
-from rlhf_cli.store.manifest import has_result, read_manifest
+from rlhf_cli.store.manifest import has_result, missing_result, read_manifest
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.versions import current_place, is_set_aside, set_aside_versions
 
@@ -53,10 +53,9 @@ def _finished_output(run_dir: Path, manifest: Manifest) -> Path:
     if not output or not {"kind", "path"} <= output.keys():
         problem = f"{run_dir / MANIFEST} is corrupt: it does not name the output of the run"
         raise ModelError(f"{problem}; run that stage again")
-    folder = run_dir / output["path"]
-    if not folder.exists():
-        raise ModelError(f"{run_dir} is finished, but {folder} is missing; run its command again")
-    return folder
+    if missing := missing_result(run_dir, manifest):
+        raise ModelError(f"{run_dir} is finished, but {missing} is missing; run its command again")
+    return run_dir / output["path"]
 
 
 def _describe_unfinished(run_dir: Path, manifest: Manifest) -> str:

@@ -113,14 +113,19 @@ def finished_manifest(run_dir: Path, manifest: Manifest) -> Manifest:
     return manifest | files | {"finished": utc_now()}
 
 
-def is_result_missing(run_dir: Path, manifest: Mapping[str, Any]) -> bool:
-    """Whether a finished run has lost its output, or some of its weights."""
-    if manifest.get("status") != "complete" or not manifest.get("output"):
-        return False
-    output = run_dir / manifest["output"].get("path", "")
+def missing_result(run_dir: Path, manifest: Mapping[str, Any]) -> Path | None:
+    """Return the output or the weights that a complete run has lost, if any."""
+    output = manifest.get("output")
+    if manifest.get("status") != "complete" or not output:
+        return None
+    path: Path = run_dir / output.get("path", "")
+    if not (path.is_file() or any(path.glob("*"))):
+        return path
     weights = [name for name in manifest.get("output_files") or {} if name.endswith(".safetensors")]
-    is_there = output.is_file() or any(output.glob("*"))
-    return not (is_there and all((output / name).is_file() for name in weights))
+    # Early releases did not list their weights. A dry run's stand-in has neither weights nor a time.
+    if not weights and output.get("format") in ("hf", "peft") and manifest.get("finished"):
+        weights = ["*.safetensors"]
+    return next((path / name for name in weights if not any(map(Path.is_file, path.glob(name)))), None)
 
 
 def has_result(run_dir: Path) -> bool:
@@ -129,10 +134,7 @@ def has_result(run_dir: Path) -> bool:
         manifest = read_manifest(run_dir)
     except ModelError:
         return False
-    output = manifest.get("output") or {}
-    if output.get("format") in ("hf", "peft") and not any((run_dir / output.get("path", "")).glob("*.safetensors")):
-        return False  # early releases did not list their weights
-    return manifest.get("status") == "complete" and not is_result_missing(run_dir, manifest)
+    return manifest.get("status") == "complete" and missing_result(run_dir, manifest) is None
 
 
 def utc_now() -> str:

@@ -244,3 +244,13 @@ def test_a_cleaned_run_without_recorded_files_is_not_restored(project):
     Path("runs/.replaced/a.1/model/model.safetensors").unlink()
     project.train("runs/a")
     assert load("runs/a").seed == 1
+
+
+@pytest.mark.parametrize(("is_cleaned", "num_steps"), [(False, 2), (True, 4)])
+def test_a_run_whose_weights_were_deleted_makes_them_again(project, is_cleaned, num_steps):
+    weights = load("runs/a")
+    if is_cleaned:
+        project.clean("runs")
+    Path("runs/a/model/model.safetensors").unlink()
+    assert project.train("runs/a")
+    assert (load("runs/a"), project.num_steps) == (weights, num_steps)
