@@ -21,12 +21,12 @@ from typing import Any
 from rlhf_cli.api.functions import as_source
 from rlhf_cli.api.rows import DIGEST_LENGTH, is_rows, write_rows
 from rlhf_cli.config.checks import DATA_KEYS
-from rlhf_cli.config.run_dir import default_run_dir, has_progress
-from rlhf_cli.config.stored import read_stored
+from rlhf_cli.config.run_dir import default_run_dir
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.files import write_text
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import item_class, split_function, takes_function
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 # Sets an option to a function in a file, given the file and the function's name.
 Setter = Callable[[str, str], None]
@@ -170,9 +170,9 @@ class Inputs:
 
     def _stored_functions(self) -> Path | None:
         """The file of functions that the run in the run directory uses, if there is one."""
-        if not has_progress(self.run_dir):
+        if not StoredRun.open(self.run_dir).has_progress:
             return None
-        named = set(_texts(read_stored(self.run_dir)))
+        named = set(_texts(StoredRun.open(self.run_dir).config))
         named |= {function.file for function in map(split_function, named) if function}
         return next((file for file in self.folder.glob("functions-*.py") if str(file) in named), None)
 

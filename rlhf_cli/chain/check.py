@@ -11,13 +11,14 @@ from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.redo import aside_path, restoring, restoring_extension
 from rlhf_cli.config.request import merge_with_defaults, owners_in, read_request
-from rlhf_cli.config.run_dir import has_progress, run_status
+from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch import job
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.manifest import has_result
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 class Link(NamedTuple):
@@ -106,7 +107,7 @@ def _reward_from(stage_name: str, words: list[str], earlier: Sequence[Link]) -> 
 def _with_state(link: Link, words: list[str], pending: Sequence[Link]) -> Link:
     """Predict the state of a stage's run, given the earlier stages that will run. Raises ConfigError."""
     if link.reward_from in [other.stage for other in pending]:
-        state = "changed" if has_progress(link.run_dir) else "new"
+        state = "changed" if StoredRun.open(link.run_dir).has_progress else "new"
         return link._replace(state=state, notes=[f"it takes the reward of {link.reward_from}, which has yet to run"])
     composed = compose_stage(link.stage, words) if link.reward_from else link.composed
     awaited = _awaited(composed.values, pending)

@@ -16,12 +16,12 @@ from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZED
 from rlhf_cli.automatic.rule import Phase, is_automatic
 from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.config.choices import Origin
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
 from rlhf_cli.schema import STAGES, to_dict
 from rlhf_cli.schema.edits import option_in, with_options
 from rlhf_cli.schema.options import Unset, collect
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 IsSet = Callable[[str], bool]
 EARLIER_STEPS = {PPO_EPOCHS: 4, MINI_BATCHES: 1}
@@ -79,7 +79,7 @@ def choose_for_branch(
         earlier = earlier._replace(is_grpo=is_grpo) if "method" in origin.groups else earlier
         return choose_again(config, earlier, is_set, parent)
     # Without a record, the values of a parent count as set if it had a learned reward, or if they are not the default.
-    stored = read_stored(parent)
+    stored = StoredRun.open(parent).config
     sources = collect(type(config), stored)[0].reward.sources if stored["stage"] == config.stage else []
     has_chosen = any(source.is_model and source.weight for source in sources)
 
@@ -114,7 +114,7 @@ def stored_lines(run_dir: Path) -> Lines:
 
 def without_shown_values(values: dict[str, Any], run_dir: Path, is_set: IsSet) -> dict[str, Any]:
     """Leave an option automatic if the user has typed the value that the resumed training run shows for it."""
-    stored = read_stored(run_dir)
+    stored = StoredRun.open(run_dir).config
     stage = values["stage"]
     if stored["stage"] != stage or not STAGES[stage].trains:
         return values

@@ -18,7 +18,6 @@ from typing import Any, TypeVar
 from rlhf_cli import artifacts, schema
 from rlhf_cli.artifacts import Artifact
 from rlhf_cli.automatic.block import repeated_values
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
@@ -29,7 +28,7 @@ from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length
 from rlhf_cli.schema.reward import RlRewardConfig
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
-from rlhf_cli.store.runs.inputs import compare_stored, with_current_paths
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")
 CONTINUE_FROM = "ppo.continue_from"
@@ -60,7 +59,7 @@ class Problems(list[Problem]):
         if path is None or is_within(path, self.pending):
             return None
         try:
-            prepare_checkpoint(path, read_stored)
+            prepare_checkpoint(path)
             model = question(path, *kinds, **options)
         except ModelError as error:
             self.add(key, str(error))
@@ -341,7 +340,7 @@ def _check_frozen_policies(problems: Problems, config: schema.StageConfig, weigh
             _check_lengths(problems, prompts, generation, policy)
     for paths in evaluated_checkpoints(config).values():
         try:
-            prepare_checkpoints(paths, read_stored)
+            prepare_checkpoints(paths)
         except ModelError as error:
             problems.add("evaluate.checkpoints", str(error))
 
@@ -394,7 +393,8 @@ def _check_branch(problems: Problems, config: schema.RlConfig, found: Artifact) 
     if config.models.critic is not None and not any(run_dir.glob("critic/*.safetensors")):
         problems.add(CONTINUE_FROM, f"{found.named} has no critic/; restore it, or use model.path={found.named}")
     values = schema.to_dict(config)
-    stored = with_current_paths(run_dir, found.manifest, read_stored(run_dir), values)
+    parent = StoredRun.open(run_dir)
+    stored = parent.located_config(values)
     ours = dict(schema.flatten(values))
     theirs = dict(schema.flatten(stored))
     for key, value in (theirs | repeated_values(theirs, ours, found.manifest)).items():
@@ -404,7 +404,7 @@ def _check_branch(problems: Problems, config: schema.RlConfig, found: Artifact) 
     needed = ["model.path", "the base of model.path", config.models.reference_key]
     if config.models.critic is not None and config.lora.enabled:  # one of them is the base of its adapter
         needed += ["ppo.critic", *(f"reward.sources[{number}].path" for number in range(len(config.reward.sources)))]
-    for named, state in compare_stored(run_dir, found.manifest, stored, tuple(needed)):
+    for named, state in parent.input_states(tuple(needed)):
         if state == "changed" and named.kind != "code":
             problems.add(CONTINUE_FROM, f"{named.path} has changed since {found.named} read it; restore it")
 

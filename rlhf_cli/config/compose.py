@@ -7,7 +7,7 @@ resume, the run's stored values replace all that the user did not set (`config/s
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
 from operator import attrgetter
@@ -26,9 +26,9 @@ from rlhf_cli.config.hints.messages import misplaced_value
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, split_unknown, unknown_options
 from rlhf_cli.config.merge import Merged, Sources
 from rlhf_cli.config.request import Request, is_set_by_user, merge_with_defaults, read_request
-from rlhf_cli.config.run_dir import has_progress
+from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
-from rlhf_cli.config.stored import assigned, read_stored, restore, with_reward_of_run
+from rlhf_cli.config.stored import assigned, restore
 from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.run.steps import with_sweep_runs
@@ -38,6 +38,7 @@ from rlhf_cli.schema.edits import option_in, with_options
 from rlhf_cli.schema.options import collect, nested
 from rlhf_cli.schema.reward import PpoRewardConfig
 from rlhf_cli.schema.upgrade import reset_unread
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when
 # nothing would read it; a recipe may keep those that another word switches off.
@@ -87,6 +88,7 @@ class Composed(NamedTuple):
         resumed: The run whose stored values it has.
         restores: The set-aside run that matches the request, and is to be moved back.
         ignored: Warnings about the settings of a DeepSpeed file that are not applied.
+        stale: Problems with the files of `reward.run`, which matter only if the stage has work to do.
     """
 
     config: Any
@@ -102,6 +104,7 @@ class Composed(NamedTuple):
     resumed: Path | None = None
     restores: Path | None = None
     ignored: tuple[str, ...] = ()
+    stale: Sequence[Problem] = ()
 
     @property
     def planned(self) -> PlannedCommand:
@@ -123,6 +126,7 @@ class _Draft(NamedTuple):
     unmet: list[Problem]
     origin: Origin
     notes: list[str]
+    stale: Sequence[Problem] = ()
 
 
 def compose_stage(
@@ -185,6 +189,7 @@ def compose_stage(
         sources=draft.merged.sources,
         resumed=resumed,
         ignored=request.ignored,
+        stale=draft.stale,
     )
 
 
@@ -218,7 +223,9 @@ def _with_named_runs(draft: _Draft) -> _Draft:
     config = draft.config
     unmet = draft.unmet
     if _names_a_run(config):
-        config, _, unmet = collect(type(config), with_reward_of_run(to_dict(config), draft.origin.given))
+        values, stale = with_reward_of_run(to_dict(config), draft.origin.given)
+        config, _, unmet = collect(type(config), values)
+        draft = draft._replace(stale=stale)
     config, unmet, notes = _with_sweep_runs(config, unmet)
     return draft._replace(config=config, unmet=unmet, notes=draft.notes + notes)
 
@@ -371,9 +378,11 @@ def compose_edited(
             raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
         origin = origin._replace(given=assigned(schema, to_dict(edited), initial, origin.given))
         edited, unfit, unmet = collect(schema, without_recipe_lag(values, origin.given))
+    stale = source.stale if source else ()
     if not unfit and _names_a_run(edited):
         origin = origin._replace(given=copy.deepcopy(origin.given))
-        edited, unfit, unmet = collect(schema, with_reward_of_run(to_dict(edited), origin.given))
+        values, stale = with_reward_of_run(to_dict(edited), origin.given)
+        edited, unfit, unmet = collect(schema, values)
     edited, unmet, sweep_notes = _with_sweep_runs(edited, unmet)
     notes = [*notes, *sweep_notes]
     resumed = _resumed_run(edited, None) if resumes else stored_run
@@ -393,7 +402,19 @@ def compose_edited(
     notes = notes if resumes or stored_run else []
     ignored = source.ignored if source else ()
     return Composed(
-        edited, to_dict(edited), None, unfit, unmet, origin, notes, spelling, fresh, None, resumed, ignored=ignored
+        edited,
+        to_dict(edited),
+        None,
+        unfit,
+        unmet,
+        origin,
+        notes,
+        spelling,
+        fresh,
+        None,
+        resumed,
+        ignored=ignored,
+        stale=stale,
     )
 
 
@@ -439,17 +460,23 @@ def _stored_lists(stage: StageInfo, config: Any, request: Request, run_dir: Path
     """A run's lists whose entries the command line sets, and that no file has."""
     options = {option for key in request.words.written if (option := list_of(stage, key))}
     empty = {option for option in options - request.words.written.keys() if not attrgetter(option)(config)}
-    return {key: value for key, value in flatten(as_written(read_stored(run_dir))) if key in empty} if empty else {}
+    return (
+        {key: value for key, value in flatten(as_written(StoredRun.open(run_dir).config)) if key in empty}
+        if empty
+        else {}
+    )
 
 
 def _continued_run(config: Any) -> Path | None:
     """The run that this config branches from, if it is there. Its settings stand in for those that are not set."""
     named = config.models.continued_run if isinstance(config, RlConfig) else None
-    return Path(named).expanduser() if named and has_progress(Path(named).expanduser()) else None
+    return Path(named).expanduser() if named and StoredRun.open(Path(named).expanduser()).has_progress else None
 
 
 def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:
     """The run directory that this config resumes, if any."""
     if run_dir is None and config.run_dir:
         run_dir = Path(config.run_dir).expanduser()
-    return run_dir if run_dir is not None and config.resume != "never" and has_progress(run_dir) else None
+    return (
+        run_dir if run_dir is not None and config.resume != "never" and StoredRun.open(run_dir).has_progress else None
+    )

@@ -15,13 +15,13 @@ from rlhf_cli.config.deepspeed_settings import Translation, translate
 from rlhf_cli.config.layers import Layer
 from rlhf_cli.config.merge import is_same, merge
 from rlhf_cli.config.search_path import ConfigFile
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.config.words import Words
 from rlhf_cli.data.rows import is_too_deep
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import DeepspeedConfig, StageInfo, flatten
 from rlhf_cli.schema.options import nested
 from rlhf_cli.schema.sections import mapping
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 SECTION = "deepspeed"
 OPTION = "deepspeed.json"
@@ -90,7 +90,7 @@ def changes_since(run_dir: Path, path: Path | None, values: Mapping[str, Any]) -
     """Return a note if a file gives a resumed run other settings for DeepSpeed than it has stored."""
     if path is None:
         return []
-    stored = dict(flatten(mapping(mapping(read_stored(run_dir).get(SECTION)).get("json"))))
+    stored = dict(flatten(mapping(mapping(StoredRun.open(run_dir).config.get(SECTION)).get("json"))))
     current = dict(flatten(values[SECTION]["json"]))
     keys = [key for key in stored | current if stored.get(key) != current.get(key)]
     changes = ", ".join(f"{key}: {stored.get(key, 'unset')} -> {current.get(key, 'unset')}" for key in keys)

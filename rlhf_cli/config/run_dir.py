@@ -16,7 +16,6 @@ from rlhf_cli.automatic.block import repeated_values
 from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.compat.shown_reasoning import explain_conflict
 from rlhf_cli.config.choices import Origin, record_choices
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError, ModelError, Problem, tell
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import notify
@@ -33,7 +32,6 @@ from rlhf_cli.store.layout import (
     PARTS_VERSION,
     PARTS_VERSION_FILE,
     has_checkpoint,
-    has_iterations,
     has_parts,
 )
 from rlhf_cli.store.lock import lock
@@ -46,7 +44,8 @@ from rlhf_cli.store.manifest import (
     with_derived_values,
 )
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.inputs import ComparedInput, compare_request, with_current_paths
+from rlhf_cli.store.runs.inputs import ComparedInput
+from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import keep_result, other_lengths
 
 
@@ -103,7 +102,7 @@ def run_status(run_dir: Path, values: dict[str, Any], resume: str, spelled: Call
     if resume == "never":
         raise _refused(f"{run_dir} already holds a run; set resume=auto to resume it, or use another run_dir")
     _reject_newer_formats(run_dir, _own_manifest(run_dir)[0])
-    if not has_progress(run_dir):
+    if not StoredRun.open(run_dir).has_progress:
         return RunStatus("new", ["an earlier start never reached a step; starting over"])
     compared = compare_run(run_dir, values, resume, spelled)
     return _explain(decide(compared.facts), compared, run_dir, STAGES[values["stage"]], spelled)
@@ -113,7 +112,7 @@ def compare_run(run_dir: Path, values: dict[str, Any], resume: str, spelled: Cal
     """Gather the facts about a run that has made progress. Raises ConfigError if its config is corrupt."""
     manifest, damage = _own_manifest(run_dir)
     stage = STAGES[values["stage"]]
-    stored = read_stored(run_dir)
+    stored = StoredRun.open(run_dir).config
     changes, conflicts = _differences(run_dir, stored, values, manifest, spelled)
     output = missing_result(run_dir, manifest)
     is_complete = manifest.get("status") == "complete"
@@ -121,7 +120,7 @@ def compare_run(run_dir: Path, values: dict[str, Any], resume: str, spelled: Cal
     inputs = []
     if (is_complete or resume == "redo") and not conflicts:
         accepts_edits = resume == "edited" and stage.trains and bool(changes or is_lost)
-        inputs = _binding(compare_request(run_dir, manifest, values, stored), tuple(changes), accepts_edits)
+        inputs = _binding(StoredRun.open(run_dir).compare_inputs(values), tuple(changes), accepts_edits)
     outdated = [_describe(entry, spelled) for entry in inputs if entry.state == "changed"]
     holds = {
         Fact.REDO: resume == "redo",
@@ -193,26 +192,11 @@ def _why_not_extendable(run_dir: Path, stage: StageInfo, spelled: Callable[[str]
     tip = f"start from its model in another run_dir: {spelled(stage.branch_option or 'model.path')}={run_dir}"
     if version := next(filter(has_checkpoint, other_lengths(run_dir)), None):
         raised = read_manifest(version).get("extended_from", {})
-        lengths = " ".join(f"{spelled(key)}={value}" for key, value in flatten(read_stored(version)) if key in raised)
+        lengths = " ".join(
+            f"{spelled(key)}={value}" for key, value in flatten(StoredRun.open(version).config) if key in raised
+        )
         return f"its checkpoints were set aside with an extension, in {version}; resume that with {lengths}, or {tip}"
     return f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`); {tip}"
-
-
-def has_progress(run_dir: Path) -> bool:
-    """Whether a directory holds a run that is bound to its config.
-
-    A first start that failed on its data or its model is not, so that the corrected command can take its place.
-    """
-    if not (run_dir / "config.yaml").is_file():
-        return False
-    metrics = run_dir / "metrics.jsonl"
-    return (
-        _own_manifest(run_dir)[0].get("status") == "complete"
-        or has_checkpoint(run_dir)
-        or (metrics.is_file() and metrics.stat().st_size > 0)
-        or has_iterations(run_dir)
-        or has_parts(run_dir)
-    )
 
 
 def _refused(message: str) -> ConfigError:
@@ -230,7 +214,7 @@ def _outdated(run_dir: Path, reasons: list[str], can_keep: bool) -> OutdatedRun:
 
 
 def _other_config(run_dir: Path, conflicts: list[str], stage: str) -> ConfigError:
-    redo = "set resume=redo to replace it, " if read_stored(run_dir)["stage"] == stage else ""
+    redo = "set resume=redo to replace it, " if StoredRun.open(run_dir).config["stage"] == stage else ""
     advice = f"{redo}use another run_dir, or leave these options unset to keep their values:"
     return _refused("\n  - ".join([f"{run_dir} holds a run with a different config; {advice}", *conflicts]))
 
@@ -263,7 +247,7 @@ def _differences(
     Texts are compared as they are with the variables of now: a new token in one of them is no other config. Paths are
     compared by their content.
     """
-    before = _compared(with_derived_values(with_current_paths(run_dir, manifest, stored, new), manifest))
+    before = _compared(with_derived_values(StoredRun.open(run_dir).located_config(new), manifest))
     after = _compared(with_derived_values(new, manifest))
     for options in (before, after):
         options["defaults_of"] = release_of_defaults(options["defaults_of"], manifest)
@@ -359,7 +343,7 @@ def acquire(run_dir: Path, state: str, values: dict[str, Any], origin: Origin | 
 
 def _reopen(run_dir: Path, manifest: Manifest, values: dict[str, Any]) -> None:
     """Prepare a run for more work. If it is extended, keep its finished result and record its length so far."""
-    before = dict(flatten(read_stored(run_dir)))
+    before = dict(flatten(StoredRun.open(run_dir).config))
     raised = [
         key
         for key, value in flatten(values)

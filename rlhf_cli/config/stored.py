@@ -14,19 +14,15 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli import __version__
 from rlhf_cli.compat.old_defaults import BY_RELEASE
-from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.config.choices import Origin, newly_chosen
-from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
-from rlhf_cli.files import read_yaml
+from rlhf_cli.errors import ModelError
 from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
 from rlhf_cli.schema.effects import CALL_OPTIONS
-from rlhf_cli.schema.evaluation import EvaluationRewardConfig
-from rlhf_cli.schema.options import AUTO, collect, filled, is_unset, item_class, known_length
-from rlhf_cli.schema.upgrade import contains, is_list_of_sections, reset_unread, upgraded, with_newer_options
-from rlhf_cli.store.manifest import has_result, read_manifest, with_derived_values
-from rlhf_cli.store.runs.inputs import with_current_paths
+from rlhf_cli.schema.options import is_unset, item_class
+from rlhf_cli.schema.upgrade import contains, is_list_of_sections, reset_unread
+from rlhf_cli.store.manifest import has_result
+from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths
 
 # These describe one start of a run (where, on which nodes, what it uploads), and are never taken from an earlier one.
@@ -39,76 +35,6 @@ PER_START = (
 )
 PLANNED = ("micro_batch_size", "batch_size")  # of train and reward: the memory plan chooses them at every start
 MAX_LISTED = 8
-
-
-# --- reading
-
-
-def read_stored(run_dir: Path) -> dict[str, Any]:
-    """The config.yaml of a run in today's schema. Raises ConfigError when it is corrupt."""
-    path = run_dir / "config.yaml"
-    try:
-        values = read_yaml(path)
-    except DataError:
-        values = None
-    if not isinstance(values, dict) or str(values.get("stage")) not in STAGES:
-        problem = f"{path} is corrupt, so the run cannot be resumed; restore the file, or use another run_dir"
-        raise ConfigError(Problem("run_dir", problem))
-    schema = STAGES[values["stage"]].config
-    if _is_of_this_release(run_dir) and (missing := _missing_options(schema, values)):
-        problem = f"{path} lacks {missing[0]}, so the run cannot be resumed; restore the file, or use another run_dir"
-        raise ConfigError(Problem("run_dir", problem))
-    return with_reasoning_shown(run_dir, upgraded(schema, filled(values)))
-
-
-def _is_of_this_release(run_dir: Path) -> bool:
-    """False also if the manifest is missing or corrupt, which does not keep a run from resuming."""
-    try:
-        return read_manifest(run_dir).get("started_by") == __version__
-    except ModelError:
-        return False
-
-
-def _missing_options(schema: type, values: Mapping[str, Any]) -> list[str]:
-    """The options that `upgraded` would give their values for older runs."""
-    stored = dict(flatten(values))
-    return [key for key, value in flatten(with_newer_options(schema, values)) if stored.get(key, ...) != value]
-
-
-def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> dict[str, Any]:
-    """Replace `reward.run` of an evaluation by that run's options, and mark them as given. Raises ConfigError."""
-    run_dir = Path(values["reward"]["run"]).expanduser()
-    is_run = (run_dir / "config.yaml").is_file()
-    stored = with_derived_values(read_stored(run_dir), read_manifest(run_dir)) if is_run else {}
-    config: Any = collect(STAGES[stored["stage"]].config, stored)[0] if stored else None
-    if getattr(config, "selection", None) is None:
-        raise ConfigError(Problem("reward.run", f"{run_dir} is not the directory of a PPO, GRPO or RAFT run"))
-    plan = config.scoring.for_evaluation
-    reward = {name: stored["reward"][name] for name in ("normalize", "clip", "rules")} | {
-        "sources": [source | {"held_out_only": False} for source in stored["reward"]["sources"]],
-        "moments": "running" if plan.is_running else "manifest",
-        "missing_eos": plan.missing_eos if plan.reads_length and plan.missing_eos != AUTO else "none",
-        "overlong_tokens": plan.overlong_tokens,
-    }
-    unset = to_dict(EvaluationRewardConfig())
-    if taken := [name for name in reward if values["reward"][name] != unset[name]]:
-        raise ConfigError([Problem(f"reward.{name}", "is set by reward.run; remove one of the two") for name in taken])
-    for name in reward:
-        mark_given(given, f"reward.{name}")
-    generation = dict(values["generation"])
-    key = "generation.max_new_tokens"  # the penalties depend on it, and so does a verifier's accuracy
-    if not contains(given, key.split(".")):
-        limit = stored["generation"]["max_new_tokens"]
-        lengths = read_manifest(run_dir).get("lengths") or {}
-        generation["max_new_tokens"] = known_length(limit, lengths.get(key, limit))
-        mark_given(given, key)
-    if config.environment.is_enabled and not contains(given, ["environment"]):  # it may have a reward of its own
-        values = values | {"environment": stored["environment"]}
-        mark_given(given, "environment")
-    return values | {"reward": values["reward"] | reward | {"run": None}, "generation": generation}
-
-
-# --- resuming
 
 
 def restore(
@@ -126,11 +52,12 @@ def restore(
     Returns:
         The config to run with, and a note for the user if it differs from `values`, or a branch from its parent.
     """
-    stored = read_stored(run_dir)
+    run = StoredRun.open(run_dir)
+    stored = run.config
     if stored["stage"] != values["stage"]:
         return values, []  # rejected when the run directory is opened
     with suppress(ModelError):  # a corrupt manifest
-        stored = with_current_paths(run_dir, read_manifest(run_dir), stored, values)
+        stored = run.located_config(values)
     stage = STAGES[origin.command]
     given = copy.deepcopy(origin.given)
     is_complete = values["resume"] == "redo" and not is_branch
@@ -145,7 +72,7 @@ def restore(
     other = dict(flatten(stored if is_branch else values))
     differing = {key: value for key, value in flatten(restored) if other.get(key) != value and key not in PER_START}
     kept = [_describe(spelled(key), value) for key, value in differing.items()]
-    notes = _keep_extension(run_dir, restored, stored, spelled) if is_complete else []
+    notes = _keep_extension(run, restored, spelled) if is_complete else []
     if not kept:
         return restored, notes
     more = f" and {len(kept) - MAX_LISTED} more in config.yaml" if len(kept) > MAX_LISTED else ""
@@ -153,31 +80,25 @@ def restore(
     return restored, [f"{run_dir}: {head}: {', '.join(kept[:MAX_LISTED])}{more}", *notes]
 
 
-def _keep_extension(
-    run_dir: Path, values: dict[str, Any], stored: dict[str, Any], spelled: Callable[[str], str]
-) -> list[str]:
+def _keep_extension(run: StoredRun, values: dict[str, Any], spelled: Callable[[str], str]) -> list[str]:
     """For resume=redo: a length from which the run was extended stands for the current one, unless the run has failed.
 
     Returns:
         A note for each option that was changed in `values`.
     """
-    try:
-        manifest = read_manifest(run_dir)
-    except ModelError:
-        return []
-    if manifest.get("status") == "failed":
+    if run.manifest.get("status") == "failed":
         return []
     notes = []
-    for key, earlier in manifest.get("extended_from", {}).items():
+    for key, earlier in run.manifest.get("extended_from", {}).items():
         section, _, name = key.partition(".")
         requested = values[section][name]
-        current = stored[section][name]
+        current = run.config[section][name]
         if requested in earlier and requested != current:
             values[section][name] = current
             kept = f"keeps its extension from {requested} to {current} ({spelled(key)})"
-            if any(map(has_result, other_lengths(run_dir))):
+            if any(map(has_result, other_lengths(run.path))):
                 kept += "; to return to the shorter run, rename this one"
-            notes.append(f"{run_dir}: {kept}")
+            notes.append(f"{run.path}: {kept}")
     return notes
 
 

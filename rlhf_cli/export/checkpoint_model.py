@@ -39,7 +39,7 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, zero_state
 from rlhf_cli.runtime.device import device_or_cpu
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.inputs import as_entry
+from rlhf_cli.runtime.inputs import RecordedInput, as_entry
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.schema import STAGES, DeepspeedConfig, from_file
@@ -47,7 +47,7 @@ from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.store.runs.inputs import located_inputs
+from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.supervised.train import OPTIMIZER
 
 
@@ -112,7 +112,9 @@ def write_model(ranks: Ranks, directory: str, config_path: str) -> None:
     }
     if "made_from" in manifest:  # like the adapter's base, all paths are those of now
         parents = [entry | {"run_dir": str(find_parent(run_dir, manifest, entry))} for entry in manifest["parents"]]
-        made_from = as_entry(path, located_inputs(run_dir, manifest), manifest["made_from"].get("names") or {})
+        inputs = StoredRun.open(run_dir).inputs.items()
+        located = {option: RecordedInput(stored.located, stored.files) for option, stored in inputs if stored.located}
+        made_from = as_entry(path, located, manifest["made_from"].get("names") or {})
         manifest |= {"parents": parents, "made_from": manifest["made_from"] | made_from}
     manifest = finished_manifest(path, manifest | {"status": "complete", "output": writer.output()})
     write_model_card(path, manifest)

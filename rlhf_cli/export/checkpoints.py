@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import copy
 import fcntl
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
@@ -16,23 +17,19 @@ import yaml
 from rlhf_cli.errors import ConfigError, ModelError, tell
 from rlhf_cli.schema import written
 from rlhf_cli.store.layout import has_model, is_checkpoint
-from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.inputs import compare_stored, set_path
+from rlhf_cli.store.runs.inputs import set_path
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 # The inputs from which a model, its tokenizer and its chat template are built.
 MODEL_OPTIONS = ("model.path", "the base of model.path", "model.tokenizer.path", "data.template")
 
 
-def prepare_checkpoint(path: str, read_config: Callable[[Path], dict[str, Any]]) -> None:
-    """If `path` is a checkpoint without a model, write its model into it. Raises ModelError.
-
-    Args:
-        read_config: Returns the config of a run directory in today's schema.
-    """
-    prepare_checkpoints([path], read_config)
+def prepare_checkpoint(path: str) -> None:
+    """If `path` is a checkpoint without a model, write its model into it. Raises ModelError."""
+    prepare_checkpoints([path])
 
 
-def prepare_checkpoints(paths: Sequence[str], read_config: Callable[[Path], dict[str, Any]]) -> None:
+def prepare_checkpoints(paths: Sequence[str]) -> None:
     """`prepare_checkpoint` for checkpoints of one run, in order, with a single start of PyTorch."""
     places = {path: Path(path).expanduser().resolve() for path in paths}
     places = {path: place for path, place in places.items() if is_checkpoint(place) and not has_model(place)}
@@ -45,7 +42,7 @@ def prepare_checkpoints(paths: Sequence[str], read_config: Callable[[Path], dict
                 with suppress(OSError):  # a file system without locks
                     fcntl.flock(lock, fcntl.LOCK_EX)  # other nodes and runs wait for the first
             if missing := [place for place in places.values() if not has_model(place)]:
-                values = _located_config(missing[0].parent.parent, read_config)
+                values = _model_config(StoredRun.open(missing[0].parent.parent).intact())
                 config_path = Path(scratch, "config.yaml")
                 config_path.write_text(yaml.safe_dump(written(values)), encoding="utf-8")
                 others = f", and likewise for {len(places) - 1} more" if len(places) > 1 else ""
@@ -65,13 +62,12 @@ def convert(checkpoints: Sequence[Path], config_path: Path) -> None:
         raise ModelError(f"the conversion ended with exit code {done.returncode}\n{done.stderr.strip()}")
 
 
-def _located_config(run_dir: Path, read_config: Callable[[Path], dict[str, Any]]) -> dict[str, Any]:
-    """The run's config with paths that hold in this working directory."""
-    manifest = read_manifest(run_dir)
-    if not manifest:
-        raise ModelError(f"it needs the files of its run, and {run_dir} holds none; move it back into its run")
-    values = read_config(run_dir)
-    for named, state in list(compare_stored(run_dir, manifest, values, MODEL_OPTIONS)):
+def _model_config(run: StoredRun) -> dict[str, Any]:
+    """Return the run's config with absolute paths for its model. Raises ModelError if one has other content."""
+    if not run.manifest:
+        raise ModelError(f"it needs the files of its run, and {run.path} holds none; move it back into its run")
+    values = copy.deepcopy(run.config)
+    for named, state in run.input_states(MODEL_OPTIONS):
         if state == "changed":
             raise ModelError(f"{named.option}: {named.path} has changed since the run read it; restore it")
         if named.kind != "base" and named.place.exists():

@@ -30,7 +30,7 @@ from rlhf_cli.schema import LaunchConfig, to_dict
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.inputs import compare_request
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 class Outcome(NamedTuple):
@@ -71,7 +71,7 @@ def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = 
     warn_of_copied_config(composed.values, composed.origin.given, composed.origin.repeated)
     if (original := composed.origin.repeated) is not None:
         with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
-            for named, state in compare_request(original, read_manifest(original), composed.values):
+            for named, state in StoredRun.open(original).compare_inputs(composed.values):
                 if state == "changed":
                     notices.notify("changed_input", f"{named.option}: {named.path} differs from what {original} read")
     return config
@@ -123,7 +123,7 @@ def state_of(composed: Composed, run_dir: Path | None) -> str | None:
 
 
 def _checked(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
-    problems = request_problems(composed.config, weights_needed=weights_needed)
+    problems = [*composed.stale, *request_problems(composed.config, weights_needed=weights_needed)]
     if problems and not (composed.problems or composed.unmet) and state_of(composed, run_dir) == "finished":
         return composed.config  # nothing is started, so its inputs may be gone
     if composed.problems or composed.unmet or problems:

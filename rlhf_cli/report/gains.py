@@ -31,7 +31,7 @@ from rlhf_cli.runtime.output.plots import Chart, Curve, Point, as_number
 from rlhf_cli.runtime.output.tables import short_names
 from rlhf_cli.stats.means import mean_over_seeds
 from rlhf_cli.store.locate import find_parent
-from rlhf_cli.store.runs.inputs import compare_stored
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 SAME_POLICY_KL = 0.01  # in nats; above it, the reference of an RL run is not its initial policy
 SLOTS = (0, 1, 2, 3, 6, 5, 4, 7)  # the colors, the most distinct ones first
@@ -233,7 +233,7 @@ def _of_training(run: RunRecord) -> Iterator[Track]:
 
 def _of_best_of_n(find_run: FindRun, run: RunRecord) -> Iterator[Track]:
     """The tracks of `rlhf score`, if it has scored all responses of a run that generated them with one policy."""
-    inputs = list(compare_stored(run.path, run.manifest, run.config, ("data.path",)))
+    inputs = StoredRun.open(run.path).input_states(("data.path",))
     if len(inputs) != 1 or inputs[0].state != "same" or inputs[0].input.run_dir is None:
         return
     generated = find_run(inputs[0].input.run_dir)

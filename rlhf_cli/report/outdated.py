@@ -5,9 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.files import read_yaml
-from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.inputs import ComparedInput, compare_stored
+from rlhf_cli.store.runs.inputs import ComparedInput
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 
 class Outdated:
@@ -42,8 +41,7 @@ class Outdated:
         if run_dir not in self._compared:
             self._compared[run_dir] = []
             try:
-                config = read_yaml(run_dir / "config.yaml") if (run_dir / "config.yaml").is_file() else {}
-                self._compared[run_dir] = list(compare_stored(run_dir, read_manifest(run_dir), config))
+                self._compared[run_dir] = StoredRun.open(run_dir).intact().input_states()
             except (RlhfError, OSError, ValueError, TypeError, LookupError, AttributeError) as error:  # corrupt files
                 self.unchecked[run_dir] = str(error)
         return self._compared[run_dir]

@@ -17,19 +17,16 @@ from rlhf_cli.automatic.lengths import RESPONSE, SEQUENCE
 from rlhf_cli.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.automatic.rule import Facts, Phase
 from rlhf_cli.compat.old_rates import stored_rates
-from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import read_yaml
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import read_config
 from rlhf_cli.reward.model.info import inspect_model
 from rlhf_cli.schema.edits import option_in, with_values
-from rlhf_cli.schema.options import check, filled
-from rlhf_cli.schema.upgrade import upgraded
+from rlhf_cli.schema.options import check
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.store.runs.inputs import compare_request, with_current_paths
+from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.stored_heads import stored_moments
 
 TITLE = "automatic values"
@@ -54,14 +51,10 @@ def read_parent(config: Any) -> Parent | None:
     """Return the run that a config branches from, if there is one."""
     if not isinstance(config, schema.RlConfig) or config.models.continued_run is None:
         return None
-    run_dir = Path(config.models.continued_run).expanduser()
-    manifest = read_manifest(run_dir)
+    parent = StoredRun.open(Path(config.models.continued_run).expanduser()).intact()
     values = schema.to_dict(config)
-    stored = with_reasoning_shown(run_dir, upgraded(type(config), filled(read_yaml(run_dir / "config.yaml"))))
-    changed = [
-        named.option for named, state in compare_request(run_dir, manifest, values, stored) if state == "changed"
-    ]
-    return Parent(with_current_paths(run_dir, manifest, stored, values), Record.of(manifest), changed)
+    changed = [named.option for named, state in parent.compare_inputs(values) if state == "changed"]
+    return Parent(parent.located_config(values), Record.of(parent.manifest), changed)
 
 
 def apply_phase(resolver: Resolver, phase: Phase, config: ConfigT, facts: Facts) -> ConfigT:

@@ -28,6 +28,7 @@ from rlhf_cli.runtime.inputs import (
     variable_names,
 )
 from rlhf_cli.schema import STAGES, flatten, public, split_function
+from rlhf_cli.schema.upgrade import dated_options
 from rlhf_cli.store.bases import mark_base
 from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
 from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
@@ -95,6 +96,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "started_by": _started_by(run_dir, config, old, is_resumed),
         "finished": None,
         "config_digest": sha256(json.dumps(public(config), sort_keys=True).encode()).hexdigest(),
+        "dated_options": dated_options(STAGES[config["stage"]].config),
     }
     manifest |= _history(old)
     if "fitted_head" in resumed:  # a reward model's verdict reads it

@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from rlhf_cli.schema.options import Unread, collect, item_class, to_dict, type_defaults
+from rlhf_cli.schema.options import Unread, collect, item_class, known_keys, to_dict, type_defaults
 
 
 def upgraded(schema: type, values: Mapping[str, Any]) -> dict[str, Any]:
@@ -57,6 +57,12 @@ def with_newer_options(schema: Any, values: Mapping[str, Any]) -> dict[str, Any]
         elif (item := item_class(field.type)) and is_list_of_sections(value):
             result[field.name] = [with_newer_options(item, entry) for entry in value]
     return result
+
+
+def dated_options(schema: type) -> list[str]:
+    """Return the options that get another value than their default if a stored config lacks them."""
+    fields = {key: field for key, field in known_keys(schema).items() if field.default is not dataclasses.MISSING}
+    return [key for key, field in fields.items() if field.metadata["before"] != field.default]
 
 
 def is_list_of_sections(value: Any) -> bool:

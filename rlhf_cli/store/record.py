@@ -23,6 +23,7 @@ class Manifest(TypedDict, total=False):
     extended_from: dict[str, list[Any]]  # the earlier values of each option that was raised in place
     command: str | None
     config_digest: str
+    dated_options: list[str]  # see schema/upgrade.py; tells a line that was deleted from an option that is newer
     world_size: int
     seed: int | None
     versions: dict[str, str]

@@ -9,13 +9,13 @@ from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
 from rlhf_cli.schema import RewardSourceConfig, to_dict
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 TRAINING = {"stage": "rm", "train": {}}
 SCORING = {"stage": "score"}
@@ -63,11 +63,11 @@ def test_old_names_of_partial_results_count_only_in_an_old_run(tmp_path, is_old)
 def test_an_option_may_be_missing_only_from_the_config_of_an_older_run(tmp_path):
     values = compose_stage("sft", ["conf=quickstart"]).values
     freeze(tmp_path, values)
-    write_json(tmp_path / "manifest.json", {"started_by": __version__})
-    assert read_stored(tmp_path)["lora"]["targeting"] == "plan"
+    manifest.begin(tmp_path, values, 1)
+    assert StoredRun.open(tmp_path).config["lora"]["targeting"] == "plan"
     del values["lora"]["targeting"]
     freeze(tmp_path, values)
     with pytest.raises(ConfigError, match=r"lora\.targeting"):
-        read_stored(tmp_path)
-    write_json(tmp_path / "manifest.json", {"started_by": None})
-    assert read_stored(tmp_path)["lora"]["targeting"] == "legacy"
+        StoredRun.open(tmp_path).located_config()
+    write_json(tmp_path / "manifest.json", {"started_by": __version__})  # by a commit without that option
+    assert StoredRun.open(tmp_path).config["lora"]["targeting"] == "legacy"

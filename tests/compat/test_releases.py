@@ -33,7 +33,7 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import DataConfig, SourceConfig
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.inputs import compare_request
+from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless
@@ -219,7 +219,7 @@ def test_an_input_record_tells_which_file_was_edited(stored, release, name):
     run_dir = Path("runs", name)
     stage, *overrides = COMMANDS[release][name]
     Path("own_agents.py").write_text(Path("own_agents.py").read_text().replace("total = 0", "total = 1"))
-    compared = compare_request(run_dir, read_manifest(run_dir), compose_stage(stage, overrides).values)
+    compared = StoredRun.open(run_dir).compare_inputs(compose_stage(stage, overrides).values)
     states = {entry.input.option: entry.state for entry in compared}
     imports = {} if release == "0.5.0" else {"environment.agent (imports agent_client.py)": "same"}
     assert states == {"model.path": "same", "data.path": "same", "environment.agent": "changed"} | imports

@@ -8,12 +8,12 @@ import pytest
 from rlhf_cli import __version__
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import freeze, run_status
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import _announced
 from rlhf_cli.report.conditions import reward_sources
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.releases import read_json, unpack
 
 RUN = Path("runs/ppo")
@@ -46,11 +46,11 @@ def test_every_use_of_a_stored_reward_shows_the_reasoning(command):
 @pytest.mark.parametrize("show_reasoning", [True, False])
 def test_a_config_that_this_release_wrote_again_means_what_it_says(command, show_reasoning):
     before = reward_sources(read_run(RUN, "ppo"))
-    values = read_stored(RUN)
+    values = StoredRun.open(RUN).config
     values["reward"]["sources"][0]["show_reasoning"] = show_reasoning
     freeze(RUN, values)
     update_manifest(RUN, versions={"rlhf-cli": __version__})
-    assert shown(read_stored(RUN)) == [show_reasoning, False]
+    assert shown(StoredRun.open(RUN).config) == [show_reasoning, False]
     assert (reward_sources(read_run(RUN, "ppo")) == before) is show_reasoning
 
 

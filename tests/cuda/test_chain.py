@@ -10,9 +10,9 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.null_cuda.node import Node
 from tests.support.null_runs import environment_of, events, fallbacks, logged, run, write_model
 from tests.support.same_runs import timeless
@@ -113,7 +113,7 @@ def test_all_stages_finish_on_their_fast_paths(project):
         assert fallbacks(project.run_dir(name)) == [], name
     for name in TRAINING_STAGES:
         assert read_manifest(project.run_dir(name))["world_size"] == 8
-        assert read_stored(project.run_dir(name))["deepspeed"]["json"]["zero_optimization"]["stage"] == 3
+        assert StoredRun.open(project.run_dir(name)).config["deepspeed"]["json"]["zero_optimization"]["stage"] == 3
     assert {"graph", "compiled", "_varlen_attn", "_varlen_attn_backward", "_fused_adamw_"} <= events(project.node)
 
 

@@ -16,7 +16,6 @@ from rlhf_cli import cli
 from rlhf_cli.artifacts import find, find_readable
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.run_dir import run_status
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
 from rlhf_cli.export.checkpoints import prepare_checkpoint
 from rlhf_cli.files import digest_tree, write_json, write_rows
@@ -221,7 +220,7 @@ def test_moved_runs_of_a_release_resume(release, moved, starts):
 @pytest.mark.parametrize("release", ["0.5.0"])
 def test_a_checkpoint_becomes_a_model_between_two_moves(release, moved):
     checkpoint = "rm/checkpoints/step_00000002"
-    prepare_checkpoint(str(moved / checkpoint), read_stored)
+    prepare_checkpoint(str(moved / checkpoint))
     runs = moved.rename(moved.with_name("again"))
     assert find_readable(str(runs / checkpoint)).base == str(runs / "sft/model")
     assert Outdated().reasons(runs / checkpoint) == []

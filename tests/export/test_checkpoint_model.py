@@ -18,7 +18,6 @@ from safetensors.torch import load_file
 
 from rlhf_cli import cli
 from rlhf_cli.artifacts import find
-from rlhf_cli.config.stored import read_stored
 from rlhf_cli.errors import ModelError
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
@@ -62,7 +61,7 @@ def comparable(path):
 
 
 def assert_same_model(checkpoint, run_dir):
-    checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
+    checkpoints.prepare_checkpoint(str(checkpoint))
     found = find(checkpoint)
     expected = find(run_dir)
     assert (found.kind, found.base, found.template) == (expected.kind, expected.base, expected.template)
@@ -109,7 +108,7 @@ def test_an_old_layout_keeps_its_template_for_images_without_the_data(run_on_ran
     runs.run(tmp_path / "run", "sft", *SHORT, "train.max_steps=2", "generation.num_prompts=0")
     Path(runs.data["sft"]).unlink()
     checkpoint = tmp_path / "run" / FIRST
-    checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
+    checkpoints.prepare_checkpoint(str(checkpoint))
     assert (checkpoint / "model/chat_template.jinja").read_text() == runs.processor.chat_template
 
 
@@ -128,7 +127,7 @@ def test_a_sharded_run_with_an_edited_reward(run_on_ranks, tmp_path):
     assert [line["reward/function"] >= 100 for line in lines(run_dir)] == [True, False]
     assert [change["step"] for change in read_manifest(run_dir)["code_changes"]] == [1]
     assert_same_model(run_dir / "checkpoints/step_00000002", run_dir)
-    checkpoints.prepare_checkpoint(str(run_dir / FIRST), read_stored)
+    checkpoints.prepare_checkpoint(str(run_dir / FIRST))
     assert not equal(weights(run_dir / FIRST), weights(run_dir))
 
 
@@ -137,7 +136,7 @@ def test_checkpoints_of_a_release(release, tmp_path):
     unpack(release, tmp_path)
     for name, part in ("sft", "optimizer"), ("ppo", "policy"):
         (checkpoint,) = (tmp_path / "runs" / name).glob("checkpoints/step_*")
-        checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
+        checkpoints.prepare_checkpoint(str(checkpoint))
         weights = load_file(checkpoint / "model/model.safetensors")
         masters = load_file(next((checkpoint / part).glob("*.safetensors")))
         assert all(torch.equal(value.flatten(), masters[f"master/{key}"]) for key, value in weights.items())
@@ -161,9 +160,9 @@ def test_an_unfinished_run_names_a_checkpoint_that_can_be_merged(forked_rank, tm
     next(checkpoint.glob("optimizer/*.safetensors")).write_text("other weights")
     assert "merge.adapter" in Outdated().reasons(tmp_path / "merged")[0]
     with pytest.raises(ModelError, match="digest differs"):
-        checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
+        checkpoints.prepare_checkpoint(str(checkpoint))
 
     Path("runs/sft/model/model.safetensors").write_text("other weights")
     update_manifest(Path("runs/sft"), finished="2999-01-01")
     with pytest.raises(ModelError, match=r"model\.path: .*runs/sft has changed"):
-        checkpoints.prepare_checkpoint(str(checkpoint), read_stored)
+        checkpoints.prepare_checkpoint(str(checkpoint))

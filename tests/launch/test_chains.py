@@ -32,7 +32,7 @@ from rlhf_cli.schema import to_dict
 from rlhf_cli.schema.options import filled
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
-from rlhf_cli.store.runs.inputs import compare_request
+from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.releases import RELEASES, read_json, unpack
 from tests.support.stored_runs import force_status
 
@@ -269,7 +269,7 @@ def test_runs_of_a_release_are_outdated_only_after_a_change(release, tmp_path, m
         Path(file).write_text("changed")
     update_manifest(Path("runs/sft"), finished="2999-01-01")
     stage, *words = read_json(release, "commands.json")["ppo"]
-    compared = compare_request(Path("runs/ppo"), read_manifest(Path("runs/ppo")), compose_stage(stage, words).values)
+    compared = StoredRun.open(Path("runs/ppo")).compare_inputs(compose_stage(stage, words).values)
     changed = {named.path for named, state in compared if state == "changed"}
     assert changed == {"reward.py", "prompts.jsonl", "runs/sft"}
     assert len(Outdated().reasons(Path("runs/ppo").resolve())) == 4  # and its reward model is outdated
@@ -408,3 +408,29 @@ def test_exchanged_entries_are_a_change(rlhf):
     Path("more.jsonl").write_text("other rows")
     rlhf("sft", "data.path=[data.jsonl,more.jsonl]")
     assert "data.path[0]: was" in rlhf("sft", "data.path=[more.jsonl,data.jsonl]", exit_code=2)
+
+
+@pytest.fixture
+def other_project(rlhf, monkeypatch):
+    """Train runs/ppo, and change to a project beside it that has other code under the same names."""
+    Path("reward.py").write_text("import tools\n")
+    rlhf("ppo", "model.path=base")
+    monkeypatch.chdir(shutil.copytree(".", "../other", ignore=shutil.ignore_patterns("runs")))
+    Path("tools.py").write_text("other = 1\n")
+
+
+@pytest.mark.parametrize(("stage", "option"), [("evaluate", "reward.run"), ("ppo", "ppo.continue_from")])
+def test_the_reward_of_a_run_comes_from_its_own_project(other_project, stage, option):
+    (source,) = compose_stage(stage, [f"{option}=../project/runs/ppo"]).config.reward.sources
+    assert source.path == "../project/reward.py"
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_the_reward_of_a_run_is_rejected_if_it_is_no_longer_there(other_project, rlhf, is_deleted):
+    words = ["evaluate.policies=[base]", "reward.sources=[]", "reward.run=../project/runs/ppo"]
+    rlhf("evaluate", *words)
+    Path("../project/tools.py").write_text("edited = 1\n")
+    assert "finished already" in rlhf("evaluate", *words, "resume=keep")
+    if is_deleted:
+        Path("../project/reward.py").unlink()
+    assert "tools.py differs" in rlhf("evaluate", *words, "run_dir=runs/again", exit_code=2)

@@ -6,11 +6,11 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import has_progress
 from rlhf_cli.rl.evaluation.monitor import Monitor
 from rlhf_cli.rollout import driver
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema.release_rules import BY_RELEASE, ReleaseRules
+from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support import rl_cases
 from tests.support.rl_cases import Runs, assert_same_run, lines, rows
 from tests.support.vllm_cases import python as python
@@ -144,7 +144,7 @@ def test_a_reward_that_fails_in_the_first_evaluation_can_be_corrected(run_on_ran
     run_dir = tmp_path / "run"
     rl_cases.function(tmp_path / "letters.py", "1 / 0")
     assert "division by zero" in raft.run(run_dir, refused=True)
-    assert not has_progress(run_dir)
+    assert not StoredRun.open(run_dir).has_progress
     rl_cases.function(tmp_path / "letters.py", "len(response)")
     assert "eval_reward" in raft.run(run_dir, "raft.num_iterations=1")
 

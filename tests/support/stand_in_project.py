@@ -20,7 +20,7 @@ from safetensors.torch import load_file, save_file
 
 from rlhf_cli import cli, files
 from rlhf_cli.artifacts import find_readable
-from rlhf_cli.config import compose, stored
+from rlhf_cli.config import compose
 from rlhf_cli.errors import EXIT_DONE
 from rlhf_cli.export import checkpoints
 from rlhf_cli.files import directory_aside, write_json, write_rows
@@ -34,6 +34,7 @@ from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import PpoConfig, from_file, to_dict
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
+from rlhf_cli.store.runs import stored_run
 from tests.support.stand_in_run import State, only_rank
 
 COMMAND = ["data.path=prompts.jsonl", "reward.sources=[{type: rouge}]", "train.keep_checkpoints=2"]
@@ -183,7 +184,7 @@ def remembering(function, key):
 CACHED = [
     (files, "parse_yaml", remembering(files.parse_yaml, lambda text, path: text)),
     (yaml, "safe_dump", remembering(yaml.safe_dump, lambda values: values)),
-    (stored, "upgraded", remembering(stored.upgraded, lambda schema, values: values)),
+    (stored_run, "upgraded", remembering(stored_run.upgraded, lambda schema, values: values)),
     (compose, "read_request", remembering(compose.read_request, lambda stage, words: words)),
     (compose, "merge_with_defaults", remembering(compose.merge_with_defaults, lambda _, request, now: request.words)),
 ]

@@ -1,153 +1,135 @@
-"""Compare the inputs of a stored run with what is at their paths now."""
+"""The inputs of a stored run of any release in one form, which tells where each is and whether it has changed."""
 
 from __future__ import annotations
 
-import copy
 import os
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.compat import old_inputs
 from rlhf_cli.files import Stamps
-from rlhf_cli.runtime.inputs import (
-    Input,
-    RecordedInput,
-    current_stamps,
-    differs,
-    files_of,
-    named_inputs,
-    recorded_inputs,
-    variable_names,
-)
+from rlhf_cli.runtime.inputs import Input, current_stamps, differs, files_of
 from rlhf_cli.schema import split_function
 from rlhf_cli.schema.options import FromEnv
 from rlhf_cli.store.locate import find_input
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.record import Manifest
 
-State = Literal["same", "changed", "missing"]
+# "upcoming" is an input that an earlier stage of a chain is about to replace.
+State = Literal["same", "changed", "missing", "upcoming"]
+# By resolved run directory: where its next content is now, or None if that has yet to be made.
+Upcoming = Mapping[Path, Path | None]
 
 
 class ComparedInput(NamedTuple):
     input: Input
     state: State
 
-
-def compare_request(
-    run_dir: Path, manifest: Mapping[str, Any], config: Mapping[str, Any], stored: Mapping[str, Any] | None = None
-) -> list[ComparedInput]:
-    """Compare a run's inputs with those of a command, whose paths start at the working directory.
-
-    Args:
-        stored: The run's own config, if its paths may differ from the command's.
-    """
-    named = {entry.option: entry for entry in named_inputs(config)}
-    if "made_from" not in manifest:
-        written = named | {entry.option: entry for entry in named_inputs(stored or config)}
-        return [_compare_old(run_dir, manifest, written[option].path, entry) for option, entry in named.items()]
-    compared = {}
-    for option, (recorded, files) in located_inputs(run_dir, manifest).items():
-        if now := recorded if recorded.kind == "base" else named.get(option):  # no option names a base
-            compared[option] = _compare(manifest, now, files)
-    names = manifest["made_from"].get("names") or {}
-    for option, name in variable_names(config).items():
-        has_same_files = option in compared and compared[option].state == "same"
-        if names.get(option, name) != name and option in named and not has_same_files:
-            compared[option] = ComparedInput(named[option], "changed")
-    return list(compared.values())
+    @property
+    def differs(self) -> bool:
+        return self.state in ("changed", "upcoming")
 
 
-def compare_stored(
-    run_dir: Path, manifest: Mapping[str, Any], config: Mapping[str, Any], options: tuple[str, ...] = ("",)
-) -> Iterator[ComparedInput]:
-    """Compare a run's inputs without its command, from any working directory.
+@dataclass(frozen=True)
+class StoredInput:
+    """An input as the run in `run_dir` has read it."""
 
-    Args:
-        config: Its config.yaml.
-        options: Prefixes of the options whose inputs are compared.
-    """
-    for named, files in located_inputs(run_dir, manifest, options).values():
-        yield _compare(manifest, named, files)
-    for written, named in _located_old(run_dir, manifest, config):
-        if named.option.startswith(options):
-            yield _compare_old(run_dir, manifest, written, named)
+    run_dir: Path
+    manifest: Manifest
+    recorded: Input
+    files: Stamps
 
+    @cached_property
+    def located(self) -> Input | None:
+        """The input at its current path, which holds in any working directory; None if that is unknown."""
 
-def located_inputs(
-    run_dir: Path, manifest: Mapping[str, Any], options: tuple[str, ...] = ("",)
-) -> dict[str, RecordedInput]:
-    """`recorded_inputs`, at their current paths. options: prefixes of those that are wanted."""
+        def at(path: Path) -> Input:
+            return self.recorded._replace(path=str(path))
 
-    def locate(named: Input, files: Stamps) -> RecordedInput:
         def is_same(path: Path) -> bool:
-            return _compare(manifest, named._replace(path=str(path)), files).state == "same"
+            return self.state_of(at(path)) == "same"
 
         def exists(path: Path) -> bool:  # it may be a glob or a sheet
-            return os.path.exists(path) or bool(files_of(named._replace(path=str(path))))
+            return os.path.exists(path) or bool(files_of(at(path)))
 
-        place = find_input(run_dir, manifest, named.path, is_same, exists)
-        return RecordedInput(named._replace(path=str(place)), files)
+        return at(find_input(self.run_dir, self.manifest, self.recorded.path, is_same, exists))
 
-    recorded = recorded_inputs(run_dir, manifest)
-    return {option: locate(*record) for option, record in recorded.items() if option.startswith(options)}
+    def state_of(self, now: Input) -> State:
+        """Compare the content at a path with what the run has read."""
+        stamps = current_stamps(now, self.files)
+        is_gone = not stamps.keys() & self.files.keys()
+        if differs(now.kind, self.files, stamps) or (is_gone and _is_being_replaced(self.manifest, now)):
+            return "changed"
+        return "same" if len(stamps) >= len(self.files) else "missing"
 
+    def future_state_of(self, now: Input, upcoming: Upcoming) -> State:
+        """Return `state_of` as it will be when earlier stages have run."""
+        place = now.place.resolve()
+        owner = max(filter(place.is_relative_to, upcoming), default=None)  # the innermost one
+        if owner is None:
+            return self.state_of(now)
+        content = upcoming[owner]
+        state = self.state_of(now._replace(path=str(content / place.relative_to(owner)))) if content else "changed"
+        return "upcoming" if state == "changed" else state
 
-def _located_old(run_dir: Path, manifest: Mapping[str, Any], config: Mapping[str, Any]) -> Iterator[tuple[str, Input]]:
-    """For releases up to 0.4.0, which stored paths only as they were typed: each path, and the input as it is now."""
-    if "made_from" in manifest or not config:
-        return
-    typed = config.get("run_dir") or "/"
-    for named in named_inputs(config):
-        path = os.path.expanduser(named.path)
-        if named.kind == "base":
-            continue
-        if os.path.isabs(path):
-            yield named.path, named._replace(path=str(find_input(run_dir, manifest, path, Path.exists)))
-        elif not os.path.isabs(typed):  # otherwise the working directory is unknown
-            yield named.path, named._replace(path=os.path.normpath(run_dir.resolve() / os.path.relpath(path, typed)))
-
-
-def with_current_paths(
-    run_dir: Path, manifest: Mapping[str, Any], stored: Mapping[str, Any], request: Mapping[str, Any]
-) -> dict[str, Any]:
-    """A run's config with the request's path for each input that is in the same place or has the same content.
-
-    An input that the request does not name, and that is no longer at its stored path, gets the path where it is now.
-    """
-    result = copy.deepcopy(dict(stored))
-    if stored["stage"] != request["stage"]:
-        return result
-    requested = {named.option: named for named in named_inputs(request)}
-    located = {named.option: RecordedInput(named, {}) for _, named in _located_old(run_dir, manifest, stored)}
-    located |= located_inputs(run_dir, manifest)
-    for before in named_inputs(stored):
-        if before.option not in located or before.is_derived:
-            continue
-        recorded = located[before.option]
-        if now := requested.get(before.option):
-            if now.path != before.path and _is_same_input(manifest, recorded, now):
-                set_path(result, now)
-        elif files_of(recorded.input) and not (files_of(before) or isinstance(before.path, FromEnv)):
-            path = recorded.input.path
-            set_path(result, before._replace(path=path if os.path.isabs(before.path) else os.path.relpath(path)))
-    return result
-
-
-def _is_same_input(manifest: Mapping[str, Any], recorded: RecordedInput, now: Input) -> bool:
-    before, files = recorded
-    if before.place.resolve() == now.place.resolve():  # a change of its content is reported as such
-        return True
-    if now.kind == "data":
-        # The extension and a sheet's name decide how the same bytes are read, and the directory which images.
-        has_images = any(source.get("images_digest") for source in manifest.get("data") or [])
-        is_same_format = [Path(name).suffix for name in files] == [path.suffix for path in files_of(now).values()]
-        is_same_part = before.place.name.partition(":")[2] == now.place.name.partition(":")[2]
-        if not (is_same_format and is_same_part) or (has_images and files_of(before)):
+    def is_named_by(self, now: Input) -> bool:
+        """Return whether another path leads to the same place, or to the same content."""
+        before = self.located
+        if before is None:
             return False
-    # Another model may have the same sizes and times, as in an image with fixed timestamps.
-    digests = {name: {"digest": stamp["digest"]} for name, stamp in files.items()}
-    return bool(files) and _compare(manifest, now, digests).state == "same"
+        if before.place.resolve() == now.place.resolve():  # a change of its content is reported as such
+            return True
+        if now.kind == "data" and not self._is_read_alike(before, now):
+            return False
+        # Another model may have the same sizes and times, as in an image with fixed timestamps.
+        digests = {name: {"digest": stamp["digest"]} for name, stamp in self.files.items()}
+        return bool(digests) and replace(self, files=digests).state_of(now) == "same"
+
+    def reached_from_here(self, typed: Input) -> Input:
+        """Return the input as it was typed, unless that path now misses it. A variable is left to follow its input."""
+        own = self.located
+        if own is None or isinstance(typed.path, FromEnv) or own.place.resolve() == typed.place.resolve():
+            return typed
+        is_copy = typed.kind != "code" and self.is_named_by(typed)  # a copy of code may import other modules
+        if is_copy or not files_of(own):
+            return typed
+        return own if os.path.isabs(typed.path) else own._replace(path=os.path.relpath(own.path))
+
+    def _is_read_alike(self, before: Input, now: Input) -> bool:
+        """The extension and a sheet's name decide how the same bytes are read, and the directory which images."""
+        has_images = any(source.get("images_digest") for source in self.manifest.get("data", []))
+        is_same_format = [Path(name).suffix for name in self.files] == [path.suffix for path in files_of(now).values()]
+        is_same_part = before.place.name.partition(":")[2] == now.place.name.partition(":")[2]
+        return is_same_format and is_same_part and not (has_images and files_of(before))
+
+
+@dataclass(frozen=True)
+class EarlyInput(StoredInput):
+    """An input of a release up to 0.4.0, which stored paths as they were typed, and no `files`."""
+
+    typed_run_dir: str
+
+    @cached_property
+    def located(self) -> Input | None:
+        path = os.path.expanduser(self.recorded.path)
+        if self.recorded.kind == "base":
+            return None
+        if os.path.isabs(path):
+            return self.recorded._replace(path=str(find_input(self.run_dir, self.manifest, path, Path.exists)))
+        if os.path.isabs(self.typed_run_dir):  # the working directory is unknown
+            return None
+        place = self.run_dir.resolve() / os.path.relpath(path, self.typed_run_dir)
+        return self.recorded._replace(path=os.path.normpath(place))
+
+    def state_of(self, now: Input) -> State:
+        if old_inputs.has_changed(self.run_dir, self.manifest, self.recorded.path, now):
+            return "changed"
+        was_local = any(entry.get("run_dir") for entry in self.manifest.get("parents", []))  # or else a Hub id
+        return "missing" if was_local and not files_of(now) else "same"
 
 
 def set_path(config: dict[str, Any], named: Input) -> None:
@@ -160,21 +142,6 @@ def set_path(config: dict[str, Any], named: Input) -> None:
         section[name] = f"{named.path}:{function.function}"
     elif section[name]:
         section[name] = named.path
-
-
-def _compare(manifest: Mapping[str, Any], named: Input, recorded: Mapping[str, Any]) -> ComparedInput:
-    now = current_stamps(named, recorded)
-    is_gone = not now.keys() & recorded.keys()
-    if differs(named.kind, recorded, now) or (is_gone and _is_being_replaced(manifest, named)):
-        return ComparedInput(named, "changed")
-    return ComparedInput(named, "same" if len(now) >= len(recorded) else "missing")
-
-
-def _compare_old(run_dir: Path, manifest: Mapping[str, Any], written: str, named: Input) -> ComparedInput:
-    if old_inputs.has_changed(run_dir, manifest, written, named):
-        return ComparedInput(named, "changed")
-    was_local = any(entry.get("run_dir") for entry in manifest.get("parents") or [])  # otherwise it may be a Hub id
-    return ComparedInput(named, "missing" if was_local and not files_of(named) else "same")
 
 
 def _is_being_replaced(manifest: Mapping[str, Any], named: Input) -> bool:

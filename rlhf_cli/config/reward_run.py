@@ -1,0 +1,63 @@
+"""`reward.run`: give an evaluation the reward with which a stored run was trained."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.config.stored import mark_given
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.schema import STAGES, to_dict
+from rlhf_cli.schema.evaluation import EvaluationRewardConfig
+from rlhf_cli.schema.options import AUTO, collect, known_length
+from rlhf_cli.schema.upgrade import contains
+from rlhf_cli.store.manifest import with_derived_values
+from rlhf_cli.store.runs.stored_run import StoredRun
+
+
+def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> tuple[dict[str, Any], list[Problem]]:
+    """Replace `reward.run` by that run's options, and mark them as given. Raises ConfigError.
+
+    Returns:
+        The config, and a problem for each of the reward's files that differs from what the run has read.
+    """
+    run = StoredRun.open(Path(values["reward"]["run"]).expanduser()).intact()
+    stored = with_derived_values(run.located_config(), run.manifest) if run.has_config else {}
+    config: Any = collect(STAGES[stored["stage"]].config, stored)[0] if stored else None
+    if getattr(config, "selection", None) is None:
+        raise ConfigError(Problem("reward.run", f"{run.path} is not the directory of a PPO, GRPO or RAFT run"))
+    plan = config.scoring.for_evaluation
+    reward = {name: stored["reward"][name] for name in ("normalize", "clip", "rules")} | {
+        "sources": [source | {"held_out_only": False} for source in stored["reward"]["sources"]],
+        "moments": "running" if plan.is_running else "manifest",
+        "missing_eos": plan.missing_eos if plan.reads_length and plan.missing_eos != AUTO else "none",
+        "overlong_tokens": plan.overlong_tokens,
+    }
+    unset = to_dict(EvaluationRewardConfig())
+    if taken := [name for name in reward if values["reward"][name] != unset[name]]:
+        raise ConfigError([Problem(f"reward.{name}", "is set by reward.run; remove one of the two") for name in taken])
+    for name in reward:
+        mark_given(given, f"reward.{name}")
+    generation = dict(values["generation"])
+    key = "generation.max_new_tokens"  # the penalties depend on it, and so does a verifier's accuracy
+    if not contains(given, key.split(".")):
+        limit = stored["generation"]["max_new_tokens"]
+        lengths = run.manifest.get("lengths") or {}
+        generation["max_new_tokens"] = known_length(limit, lengths.get(key, limit))
+        mark_given(given, key)
+    sections = ["reward."]
+    if config.environment.is_enabled and not contains(given, ["environment"]):  # it may have a reward of its own
+        values = values | {"environment": stored["environment"]}
+        mark_given(given, "environment")
+        sections.append("environment.")
+    values = values | {"reward": values["reward"] | reward | {"run": None}, "generation": generation}
+    return values, _changed_inputs(run, stored, tuple(sections))
+
+
+def _changed_inputs(run: StoredRun, located: dict[str, Any], options: tuple[str, ...]) -> list[Problem]:
+    advice = "restore it, or set reward.sources instead of reward.run"
+    return [
+        Problem("reward.run", f"{named.path} differs from what {run.path} was trained with; {advice}")
+        for named, state in run.compare_inputs(located)
+        if state == "changed" and named.option.startswith(options)
+    ]

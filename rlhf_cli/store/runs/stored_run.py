@@ -1,0 +1,156 @@
+"""`StoredRun`: the result, the config and the inputs of a run directory, in today's form whichever release wrote it."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
+from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
+from rlhf_cli.files import read_yaml
+from rlhf_cli.runtime.inputs import files_of, named_inputs, recorded_inputs, variable_names
+from rlhf_cli.schema import STAGES
+from rlhf_cli.schema.options import filled
+from rlhf_cli.schema.upgrade import contains, upgraded
+from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts
+from rlhf_cli.store.manifest import missing_result, read_manifest
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
+
+
+@dataclass(frozen=True)
+class StoredRun:
+    """A run directory, which may be empty or absent. Each part is read once, so open it again after a change.
+
+    Attributes:
+        manifest: Empty if it is missing or corrupt, which does not keep a run from resuming.
+        damage: The error, if it is corrupt.
+    """
+
+    path: Path
+    manifest: Manifest
+    damage: ModelError | None = None
+
+    @staticmethod
+    def open(path: Path) -> StoredRun:
+        try:
+            return StoredRun(path, read_manifest(path))
+        except ModelError as error:
+            return StoredRun(path, {}, error)
+
+    def intact(self) -> StoredRun:
+        """Return this run, or raise ModelError if its manifest is corrupt."""
+        if self.damage:
+            raise self.damage
+        return self
+
+    # --- its result
+
+    @property
+    def has_config(self) -> bool:
+        return (self.path / RUN_CONFIG).is_file()
+
+    @property
+    def is_complete(self) -> bool:
+        return self.manifest.get("status") == "complete"
+
+    @cached_property
+    def missing_result(self) -> Path | None:
+        return missing_result(self.path, self.manifest)
+
+    @property
+    def has_result(self) -> bool:
+        return self.is_complete and self.missing_result is None
+
+    @property
+    def has_saved_work(self) -> bool:
+        return has_checkpoint(self.path) or has_iterations(self.path) or has_parts(self.path)
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether the run is bound to its config.
+
+        A first start that failed on its data or its model is not, so that the corrected command can take its place.
+        """
+        metrics = self.path / "metrics.jsonl"
+        has_metrics = metrics.is_file() and metrics.stat().st_size > 0
+        return self.has_config and (self.is_complete or has_metrics or self.has_saved_work)
+
+    # --- its config
+
+    @cached_property
+    def config(self) -> dict[str, Any]:
+        """Its config.yaml in today's schema, with paths as they were typed. Raises ConfigError if it is corrupt."""
+        try:
+            values = read_yaml(self.path / RUN_CONFIG)
+        except DataError:
+            values = None
+        if not isinstance(values, dict) or str(values.get("stage")) not in STAGES:
+            raise self._unreadable("is corrupt")
+        for key in self.manifest.get("dated_options", []):
+            if not contains(values, key.split(".")):  # it would get the value for earlier releases
+                raise self._unreadable(f"lacks {key}")
+        return with_reasoning_shown(self.path, upgraded(STAGES[values["stage"]].config, filled(values)))
+
+    def _unreadable(self, problem: str) -> ConfigError:
+        advice = "so the run cannot be resumed; restore the file, or use another run_dir"
+        return ConfigError(Problem("run_dir", f"{self.path / RUN_CONFIG} {problem}, {advice}"))
+
+    def located_config(self, command: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        """Return the config with paths that lead to the run's own inputs from this working directory.
+
+        Args:
+            command: A config of the same stage. Its paths are preferred where they name the same inputs.
+        """
+        result = copy.deepcopy(self.config)
+        if command and command["stage"] != result["stage"]:
+            return result
+        requested = {named.option: named for named in named_inputs(command)} if command else {}
+        accepts_edits = command is not None and command["resume"] == "edited"
+        for typed in named_inputs(self.config):
+            stored = self.inputs.get(typed.option)
+            if stored is None or typed.is_derived:
+                continue
+            if now := requested.get(typed.option):
+                if now.path != typed.path and stored.is_named_by(now):
+                    set_path(result, now)
+            elif not (accepts_edits and typed.kind == "code" and files_of(typed)):
+                own = stored.reached_from_here(typed)
+                if own != typed:
+                    set_path(result, own)
+        return result
+
+    # --- its inputs
+
+    @cached_property
+    def inputs(self) -> dict[str, StoredInput]:
+        """Its local inputs by option. Raises ModelError or ConfigError if their record is corrupt."""
+        if "made_from" in self.manifest or not self.has_config:
+            records = recorded_inputs(self.path, self.manifest)
+            return {option: StoredInput(self.path, self.manifest, *record) for option, record in records.items()}
+        run_dir = self.config["run_dir"] or "/"
+        named = named_inputs(self.config)
+        return {entry.option: EarlyInput(self.path, self.manifest, entry, {}, run_dir) for entry in named}
+
+    def input_states(self, options: tuple[str, ...] = ("",)) -> list[ComparedInput]:
+        """Compare the inputs with what is in their places now. `options` are prefixes of those that are wanted."""
+        wanted = [stored for option, stored in self.inputs.items() if option.startswith(options)]
+        return [ComparedInput(stored.located, stored.state_of(stored.located)) for stored in wanted if stored.located]
+
+    def compare_inputs(self, command: Mapping[str, Any], upcoming: Upcoming | None = None) -> list[ComparedInput]:
+        """Compare the inputs with those that a config names from this working directory."""
+        named = {entry.option: entry for entry in named_inputs(command)}
+        compared = {}
+        for option, stored in self.inputs.items():
+            if now := stored.located if stored.recorded.kind == "base" else named.get(option):  # no option names a base
+                compared[option] = ComparedInput(now, stored.future_state_of(now, upcoming or {}))
+        names = (self.manifest.get("made_from") or {}).get("names") or {}
+        for option, name in variable_names(command).items():
+            has_same_files = option in compared and compared[option].state == "same"
+            if names.get(option, name) != name and option in named and not has_same_files:
+                compared[option] = ComparedInput(named[option], "changed")
+        return list(compared.values())
