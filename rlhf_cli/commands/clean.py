@@ -10,8 +10,10 @@ from pathlib import Path
 from rlhf_cli.commands.status import format_size
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
 from rlhf_cli.report.runs import find_runs
-from rlhf_cli.store.cleaning import Cleaner, Verdict, shown
+from rlhf_cli.store.cleaning import Cleaner, Verdict
 from rlhf_cli.store.layout import CHECKPOINTS, REPLACED
+from rlhf_cli.store.needed import shown
+from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import current_place
 from rlhf_cli.wrapping import print_wrapped
 
@@ -38,7 +40,7 @@ def main(words: list[str]) -> int:
     roots = [place.resolve() for place in places]
     nearby = _nearby_runs(found)
     replaced = _set_aside_in({*roots, *(current_place(run).parent for run in nearby)})
-    cleaner = Cleaner({*nearby, *replaced}, arguments.delete)
+    cleaner = Cleaner([StoredRun.open(run).as_reader() for run in sorted({*nearby, *replaced})], arguments.delete)
     sizes: Counter[str] = Counter()
     exit_code = EXIT_DONE
     for run in dict.fromkeys([*found, *replaced]):

@@ -49,6 +49,7 @@ def prepare_checkpoints(paths: Sequence[str]) -> None:
                 first = next(iter(places))
                 tell(f"{first}: writing the model of this checkpoint into it, once{others}; loading PyTorch")
                 convert(missing, config_path)
+                tell("a checkpoint with a model stays until you delete it, whatever train.keep_checkpoints is")
     except (OSError, ConfigError, ModelError) as error:
         failed = next((path for path, place in places.items() if not has_model(place)), paths[-1])
         raise ModelError(f"the checkpoint {failed} cannot be used as a model: {error}") from None

@@ -28,8 +28,9 @@ from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.files import check_space, digest_file, digest_files, follow_umask, put_in_place, sync, write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
-from rlhf_cli.store.bases import carry_base, is_base
+from rlhf_cli.store.bases import carry_model
 from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX
+from rlhf_cli.store.needed import why_needed
 
 SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
 LOOP_STATE = "loop_state.json"
@@ -100,7 +101,8 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
                 write_json(aside / DIGESTS, {file: digest for found in everywhere for file, digest in found.items()})
                 for directory in {(aside / file).parent for file in files}:
                     sync(directory)
-                carry_base(final, aside)
+                if why_needed(final):
+                    carry_model(final, aside)
                 put_in_place(aside, final, final.with_name(OLD + final.name))
                 for path in superseded(run_dir, step, keep):
                     if path != final:
@@ -129,8 +131,8 @@ def newest_first(run_dir: Path) -> list[Path]:
 
 
 def removable(run_dir: Path) -> list[Path]:
-    """Return the checkpoints that no adapter has as its base, the newest first."""
-    return [path for path in newest_first(run_dir) if not is_base(path)]
+    """Return the checkpoints that nothing else needs, the newest first."""
+    return [path for path in newest_first(run_dir) if not why_needed(path)]
 
 
 def superseded(run_dir: Path, step: int, keep: int) -> list[Path]:

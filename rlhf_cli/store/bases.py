@@ -50,15 +50,8 @@ def adapters_of(owner: Path) -> list[Path]:
     return sorted(Path(os.fsdecode(mark.read_bytes())) for mark in (owner / ADAPTER_MARKS).glob("[!.]*"))
 
 
-def is_base(checkpoint: Path) -> bool:
-    """Return whether an adapter was trained on a checkpoint."""
-    return bool(adapters_of(checkpoint))
-
-
-def carry_base(checkpoint: Path, successor: Path) -> None:
-    """If a checkpoint is a base, copy its model and marks into the checkpoint of the same step that replaces it."""
-    if not is_base(checkpoint):
-        return
+def carry_model(checkpoint: Path, successor: Path) -> None:
+    """Copy a checkpoint's model and marks into the checkpoint of the same step that replaces it."""
     for path in (checkpoint / name for name in ("model", ADAPTER_MARKS, RUN_CONFIG, "train_rows.npy", MANIFEST)):
         if path.is_dir():
             shutil.copytree(path, successor / path.name, copy_function=link_or_copy)

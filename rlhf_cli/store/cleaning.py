@@ -8,12 +8,11 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.notices import stored_notices
-from rlhf_cli.store.bases import adapters_of
-from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, MODELS, RUN_CONFIG, has_model
+from rlhf_cli.store.layout import CHECKPOINTS, MODELS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest
-from rlhf_cli.store.versions import current_place, is_set_aside
+from rlhf_cli.store.needed import Reader, is_superseded, why_needed
+from rlhf_cli.store.versions import is_set_aside
 from rlhf_cli.stored_heads import read_object
 
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
@@ -33,14 +32,13 @@ class Cleaner:
     """Cleans runs one after another.
 
     Args:
-        known_runs: All runs that may have read the weights, including set-aside ones.
+        known_runs: All runs that may have read the weights. Of the set-aside ones, only adapters count.
         deletes: If False, the verdicts are the same, but nothing is changed.
     """
 
-    def __init__(self, known_runs: Iterable[Path], deletes: bool):
+    def __init__(self, known_runs: Iterable[Reader], deletes: bool):
         self._deletes = deletes
-        readers = (run for run in sorted(known_runs) if not is_set_aside(run) or _has_adapter(run))
-        self._records = {run: _records(run) for run in readers}
+        self._readers = [run for run in known_runs if not is_set_aside(run.run_dir) or _has_adapter(run.run_dir)]
 
     def clean(self, run: Path) -> Iterator[Verdict]:
         """Yield a verdict for each folder of weights. Raises RlhfError if the run is in use or corrupt."""
@@ -52,7 +50,8 @@ class Cleaner:
                 yield Verdict(run, kept_because="it is unfinished, or its result is missing")
                 return
             # The models stay or go together, so that a restored run is never partly cleaned.
-            reasons = self._checkpoint_reasons(run) | dict.fromkeys(models, self._why_keep_models(run, models))
+            why_models = next(filter(None, map(self._why_keep, models)), None)
+            reasons = self._checkpoint_reasons(run) | dict.fromkeys(models, why_models)
             for folder, reason in reasons.items():
                 files = [] if reason else _own_files(folder)
                 num_bytes = sum(file.stat().st_size for file in files)
@@ -64,51 +63,17 @@ class Cleaner:
         """Return why each folder in checkpoints/ is kept, or None if it is not."""
         folders = [folder for folder in sorted(run.glob(f"{CHECKPOINTS}/*")) if _own_files(folder)]
         best = [folder for folder in folders if folder.name.startswith("best_")]
-        reasons = {folder: self._why_keep_checkpoint(run, folder) for folder in folders if folder not in best}
+        reasons = {folder: self._why_keep(folder) for folder in folders if folder not in best}
         has_foreign_step = any(step not in folders for step in run.glob(f"{CHECKPOINTS}/step_*"))  # such as a link
         if has_foreign_step or any(reasons.values()):  # a kept checkpoint may need the best weights
             return reasons
-        return reasons | {folder: self._why_keep_checkpoint(run, folder) for folder in best}
+        return reasons | {folder: self._why_keep(folder) for folder in best}
 
-    def _why_keep_checkpoint(self, run: Path, folder: Path) -> str | None:
-        files = set(_own_files(folder))
-        lacks_model = any(notice.name == "model_not_saved" for notice in stored_notices(read_manifest(run)))
-        if lacks_model and not is_superseded(run):
-            return "the run could not save all of its models, so it may be their only copy"
-        if has_model(folder):
-            return _why_base(folder) or "it has been used as a model, so a run elsewhere may need it"
-        if any(path.resolve() in files for name in MODELS for path in (run / name).glob("*")):
-            return "the run's result links to it"
-        if foreign := _foreign_files(folder):
+    def _why_keep(self, folder: Path) -> str | None:
+        reason = why_needed(folder, self._readers)
+        if not reason and (foreign := _foreign_files(folder)):
             return f"{min(foreign).name} in it is not from rlhf"
-        return self._why_read(run, folder)
-
-    def _why_keep_models(self, run: Path, models: list[Path]) -> str | None:
-        if not is_superseded(run):
-            return f"{shown(current_place(run))}, which replaces it, has no finished result"
-        return _why_base(run) or next(filter(None, (self._why_read(run, folder) for folder in models)), None)
-
-    def _why_read(self, run: Path, folder: Path) -> str | None:
-        """Name another known run that has read these weights. Of the set-aside runs, only adapters count."""
-        pattern = _mentions(run, folder)
-        for other, records in self._records.items():
-            if other != run and pattern.search(records):
-                return f"{shown(other)} has read it"
-        return None
-
-
-def _why_base(owner: Path) -> str | None:
-    adapters = adapters_of(owner)
-    return f"it is the base of an adapter that was trained in {shown(adapters[0])}" if adapters else None
-
-
-def is_superseded(run: Path) -> bool:
-    """Return whether a run is set aside, and the run in its place has a finished result."""
-    return is_set_aside(run) and has_result(current_place(run))
-
-
-def shown(path: Path) -> Path:
-    return path.relative_to(Path.cwd()) if path.is_relative_to(Path.cwd()) else path
+        return reason
 
 
 def _has_adapter(run: Path) -> bool:
@@ -135,28 +100,6 @@ def _foreign_files(folder: Path) -> set[Path]:
     if not folder.name.startswith("step_"):
         return set()
     return {path for path in folder.rglob("*") if path.is_symlink() or not path.is_dir()} - {*_own_files(folder)}
-
-
-def _mentions(run: Path, folder: Path) -> re.Pattern[str]:
-    """Return a pattern for the names of these weights, and for their digests, which survive a move."""
-    is_result = folder.name == "model"
-    stamps = read_manifest(run).get("output_files") or {} if is_result else {}
-    digests = read_object(folder / "digests.json") | {name: stamp.get("digest") for name, stamp in stamps.items()}
-    texts = [str(digest) for name, digest in digests.items() if name.endswith(".safetensors")]
-    name = current_place(run).name
-    if not stamps:  # otherwise that path now leads to the model of the new run
-        texts.append(str(name / folder.relative_to(run)))
-    texts.append(str(folder.relative_to(run.parent)))
-    patterns = [*map(re.escape, texts)]
-    if is_result and not stamps:  # early releases recorded no digests, so the name of the run must do
-        patterns += [rf"(/|(path|ref|from): ){re.escape(each)}/?[\"'\n]" for each in (name, run.name)]
-    return re.compile("|".join(patterns))
-
-
-def _records(run: Path) -> str:
-    """The text in which a run names its inputs, even if it is corrupt or has not started."""
-    files = [run / name for name in (MANIFEST, RUN_CONFIG)]
-    return "".join(file.read_text(encoding="utf-8", errors="replace") for file in files if file.is_file())
 
 
 def _delete(folder: Path, files: list[Path]) -> None:

@@ -27,6 +27,12 @@ def write_run(run, status="complete", **more):
     return model, state
 
 
+def made_from(*digests):
+    """The record of a model that has been moved since."""
+    stamps = {f"{number}.safetensors": {"digest": digest} for number, digest in enumerate(digests)}
+    return {"inputs": [{"option": "model.path", "kind": "model", "path": "/old/place", "split": "", "files": stamps}]}
+
+
 def files(root):
     return {str(path.relative_to(root)) for path in root.rglob("*") if path.is_file() and path.name != ".lock"}
 
@@ -87,7 +93,7 @@ def test_weights_that_another_run_has_read_are_kept_after_a_move(tmp_path):
     _, state = write_run(tmp_path / "a")
     model, _ = write_run(tmp_path / ".replaced/a.1")
     write_run(tmp_path / "named")
-    write_run(tmp_path / "child", "interrupted", inputs={"/old/place": state, "/old/base": model})
+    write_run(tmp_path / "child", "interrupted", made_from=made_from(state, model))
     write_text(tmp_path / "child/config.yaml", f"stage: ppo\nmodel:\n  path: runs/named/{STEP}\n")
     assert not deleted(tmp_path, tmp_path / "a")
     assert all(name.startswith(".replaced/a.1/checkpoints/") for name in deleted(tmp_path))
@@ -112,7 +118,7 @@ def test_the_critic_that_a_branch_has_read_is_kept(tmp_path):
     write_run(tmp_path / "a")
     model, _ = write_run(tmp_path / ".replaced/a.1")
     write_text(tmp_path / ".replaced/a.1/critic/model.safetensors", "{}")
-    write_run(tmp_path / "branch", "interrupted", inputs={"runs/a": model})
+    write_run(tmp_path / "branch", "interrupted", made_from=made_from(model))
     assert all("/checkpoints/" in name for name in deleted(tmp_path))
 
 
@@ -184,7 +190,7 @@ def test_a_set_aside_run_keeps_its_unmarked_base_only_if_it_is_an_adapter(tmp_pa
     model, _ = write_run(tmp_path / ".replaced/a.1")
     write_run(tmp_path / "a")
     reader = tmp_path / ".replaced/b.1"
-    write_run(reader, inputs={"runs/a": model}, output_files={name: {}})
+    write_run(reader, made_from=made_from(model), output_files={name: {}})
     (reader / "model/model.safetensors").rename(reader / "model" / name)
     assert (".replaced/a.1/model/model.safetensors" not in deleted(tmp_path)) == is_kept
 
@@ -193,5 +199,5 @@ def test_the_base_of_an_adapter_that_left_no_mark_is_kept_in_the_default_layout(
     """Releases up to 0.6.0 left none."""
     model, _ = write_run(tmp_path / "runs/sft/.replaced/a.1")
     write_run(tmp_path / "runs/sft/a")
-    write_run(tmp_path / "runs/dpo/b", inputs={"runs/sft/a": model})
+    write_run(tmp_path / "runs/dpo/b", made_from=made_from(model))
     assert all("/checkpoints/" in name for name in deleted(tmp_path, tmp_path / "runs/sft"))

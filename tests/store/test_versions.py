@@ -254,3 +254,12 @@ def test_a_run_whose_weights_were_deleted_makes_them_again(project, is_cleaned, 
     Path("runs/a/model/model.safetensors").unlink()
     assert project.train("runs/a")
     assert (load("runs/a"), project.num_steps) == (weights, num_steps)
+
+
+@pytest.mark.parametrize("save_every", [0, 1])
+def test_further_training_keeps_the_checkpoint_that_is_another_runs_reference(project, save_every):
+    project.train("runs/b", save_every=save_every)
+    project.train("far/c", model="runs/b/checkpoints/step_00000002", fault="kill after a step")
+    project.extend("runs/b", 6)
+    assert project.command("run_dir=far/c")
+    assert [int(path.name[-1]) for path in sorted(Path("runs/b/checkpoints").iterdir())] == [2, *[5] * save_every, 6]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
-from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
+from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
 from rlhf_cli.files import read_yaml
 from rlhf_cli.runtime.inputs import files_of, named_inputs, recorded_inputs, variable_names
 from rlhf_cli.schema import STAGES
@@ -18,6 +19,7 @@ from rlhf_cli.schema.options import filled
 from rlhf_cli.schema.upgrade import contains, upgraded
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts
 from rlhf_cli.store.manifest import missing_result, read_manifest
+from rlhf_cli.store.needed import Reader
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.inputs import ComparedInput, EarlyInput, StoredInput, Upcoming, set_path
 
@@ -154,3 +156,17 @@ class StoredRun:
             if names.get(option, name) != name and option in named and not has_same_files:
                 compared[option] = ComparedInput(named[option], "changed")
         return list(compared.values())
+
+    def as_reader(self) -> Reader:
+        """Return what the run names as its inputs, even if one of its files is corrupt or it has not started."""
+        paths: list[str | None] = []
+        digests = []
+        with suppress(RlhfError, OSError):
+            paths += [named.path for named in named_inputs(self.config)]
+        with suppress(RlhfError, OSError):
+            paths += [stored.recorded.path for stored in self.inputs.values()]
+            digests += [stamp["digest"] for stored in self.inputs.values() for stamp in stored.files.values()]
+        # Releases up to 0.4.0 have these entries alone, and only they resolve links.
+        paths += [*(self.manifest.get("inputs") or {}), self.manifest.get("base_model")]
+        paths += [parent.get("run_dir") for parent in self.manifest.get("parents", [])]
+        return Reader(self.path, {Path(path) for path in paths if path}, set(digests))
