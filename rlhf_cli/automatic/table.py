@@ -61,6 +61,11 @@ def rules_of(stage: str, *phases: Phase) -> list[Rule]:
     return [rule for rule in RULES if stage in rule.stages.split() and (rule.phase in phases or not phases)]
 
 
+def composed_options(stage: str) -> list[str]:
+    """Return the options whose automatic values stand in config.yaml."""
+    return [key for rule in rules_of(stage, Phase.CONFIG) for key in rule.options]
+
+
 def help_of(stage: str, key: str, text: str) -> str:
     """Return an option's help, followed by the sentences of its rules."""
     sentences = [rule.options[key] for rule in rules_of(stage) if key in rule.options]

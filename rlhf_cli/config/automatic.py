@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -10,11 +9,11 @@ from typing import Any
 from rlhf_cli.automatic.block import Lines, as_typed, from_json, visible
 from rlhf_cli.automatic.composed import Chosen, read_chosen
 from rlhf_cli.automatic.facts import IS_GRPO, PARENT
-from rlhf_cli.automatic.optimization import MINI_BATCHES, PPO_EPOCHS, PPO_STEPS
+from rlhf_cli.automatic.optimization import PPO_STEPS
 from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZED
 from rlhf_cli.automatic.rule import Phase, is_automatic
-from rlhf_cli.automatic.table import rules_of
+from rlhf_cli.automatic.table import composed_options, rules_of
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.errors import ModelError
 from rlhf_cli.schema import STAGES, to_dict
@@ -23,29 +22,16 @@ from rlhf_cli.schema.options import Unset, collect
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 
-IsSet = Callable[[str], bool]
-EARLIER_STEPS = {PPO_EPOCHS: 4, MINI_BATCHES: 1}
 
+def choose(config: Any, fixed: set[str], is_grpo: bool, parent: Lines | None = None) -> tuple[dict[str, Any], Chosen]:
+    """Return the config's plain values with those of the rules, and the record of that choice.
 
-def composed_options(stage: str) -> list[str]:
-    return [key for rule in rules_of(stage, Phase.CONFIG) for key in rule.options]
-
-
-def redone_options(restored: dict[str, Any], run_dir: Path) -> list[str]:
-    """Return the options for which resume=redo takes the automatic values of the command, and not the stored ones."""
-    # No rule has chosen `manifest`, which the recipes of earlier releases set.
-    keys = [key for key in composed_options(restored["stage"]) if option_in(restored, key) != "manifest"]
-    has_earlier_steps = all(option_in(restored, key) == value for key, value in EARLIER_STEPS.items())
-    if has_earlier_steps and read_chosen(run_dir) is None:  # an upgrade alone must not replace a run
-        return [key for key in keys if key not in EARLIER_STEPS]
-    return keys
-
-
-def choose(config: Any, is_set: IsSet, is_grpo: bool, parent: Lines | None = None) -> tuple[dict[str, Any], Chosen]:
-    """Return the config's plain values with those of the rules, and the record of that choice."""
+    Args:
+        fixed: The options that are not left to the rules, unless their value is `auto`.
+    """
 
     def is_unset(key: str) -> bool:
-        return isinstance(attrgetter(key)(config), Unset) or not is_set(key)
+        return isinstance(attrgetter(key)(config), Unset) or key not in fixed
 
     resolver = Resolver(config, is_unset=is_unset)
     chosen = resolver.resolve(Phase.CONFIG, {IS_GRPO: lambda: is_grpo, PARENT: lambda: parent or {}})
@@ -56,50 +42,49 @@ def choose(config: Any, is_set: IsSet, is_grpo: bool, parent: Lines | None = Non
     return with_options(values, chosen), Chosen(resolver.record.lines, replaced, set_options, is_grpo)
 
 
-def choose_again(config: Any, earlier: Chosen, is_set: IsSet, parent: Path | None) -> tuple[dict[str, Any], Chosen]:
+def choose_again(config: Any, earlier: Chosen, fixed: set[str], parent: Path | None) -> tuple[dict[str, Any], Chosen]:
     """Take back an earlier choice, as far as the user has not set its options since, and choose for the config.
 
     Args:
         parent: The run that the config branches from.
     """
-    unchosen = {key: value for key, value in earlier.replaced.items() if not is_set(key)}
-    if parent and (earlier.is_grpo or any(map(is_set, PPO_STEPS.options))):
+    unchosen = {key: value for key, value in earlier.replaced.items() if key not in fixed}
+    if parent and (earlier.is_grpo or fixed & PPO_STEPS.options.keys()):
         # The rule no longer applies, so the schema's defaults would replace the values of the parent or of GRPO.
         unchosen = {key: value for key, value in unchosen.items() if key not in PPO_STEPS.options}
     config = collect(type(config), with_options(to_dict(config), unchosen))[0]
     lines = stored_lines(parent) if parent else {}
-    return choose(config, lambda key: is_set(key) or key in earlier.set_options, earlier.is_grpo, lines)
+    return choose(config, fixed | {*earlier.set_options}, earlier.is_grpo, lines)
 
 
 def choose_for_branch(
-    config: Any, requested: Any, is_set: IsSet, is_grpo: bool, origin: Origin, parent: Path
+    config: Any, requested: Any, fixed: set[str], is_grpo: bool, origin: Origin, parent: Path
 ) -> tuple[dict[str, Any], Chosen]:
     """`config` has the parent's values, and `requested` has the defaults in their place."""
     if earlier := read_chosen(parent):
         earlier = earlier._replace(is_grpo=is_grpo) if "method" in origin.groups else earlier
-        return choose_again(config, earlier, is_set, parent)
+        return choose_again(config, earlier, fixed, parent)
     # Without a record, the values of a parent count as set if it had a learned reward, or if they are not the default.
     stored = StoredRun.open(parent).config
     sources = collect(type(config), stored)[0].reward.sources if stored["stage"] == config.stage else []
-    has_chosen = any(source.is_model and source.weight for source in sources)
+    options = STAGES[config.stage].options
+    if any(source.is_model and source.weight for source in sources):
+        return choose(config, set(options), is_grpo)
+    defaults = {key: 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested) for key in options}
+    changed = {key for key, default in defaults.items() if attrgetter(key)(config) != default}
+    return choose(config, fixed | changed | {*PPO_STEPS.options}, is_grpo)
 
-    def was_set(key: str) -> bool:
-        default = 0.0 if key == KL_COEF and is_grpo else attrgetter(key)(requested)
-        return has_chosen or key in PPO_STEPS.options or is_set(key) or attrgetter(key)(config) != default
 
-    return choose(config, was_set, is_grpo)
-
-
-def choose_for_repeat(config: Any, origin: Origin, is_overridden: IsSet) -> tuple[dict[str, Any], Chosen] | None:
+def choose_for_repeat(config: Any, origin: Origin, fixed: set[str]) -> tuple[dict[str, Any], Chosen] | None:
     """For conf=RUN/config.yaml with another KL coefficient, which is on the scale that the run has shown.
 
     Returns:
         None for any other command. The stored config then sets every option.
     """
     earlier = read_chosen(origin.repeated) if origin.repeated else None
-    if earlier is None or KL_COEF not in composed_options(config.stage) or not is_overridden(KL_COEF):
+    if earlier is None or KL_COEF not in composed_options(config.stage) or KL_COEF not in fixed:
         return None
-    return choose_again(config, earlier, is_overridden, origin.repeated)
+    return choose_again(config, earlier, fixed, origin.repeated)
 
 
 def stored_lines(run_dir: Path) -> Lines:
@@ -112,7 +97,7 @@ def stored_lines(run_dir: Path) -> Lines:
         return lines
 
 
-def without_shown_values(values: dict[str, Any], run_dir: Path, is_set: IsSet) -> dict[str, Any]:
+def without_shown_values(values: dict[str, Any], run_dir: Path, fixed: set[str]) -> dict[str, Any]:
     """Leave an option automatic if the user has typed the value that the resumed training run shows for it."""
     stored = StoredRun.open(run_dir).config
     stage = values["stage"]
@@ -124,7 +109,7 @@ def without_shown_values(values: dict[str, Any], run_dir: Path, is_set: IsSet) -
         same = [key for key, value in line.values.items() if as_typed(option_in(values, key)) == as_typed(value)]
         if KL_COEF in line.values:  # its number has a meaning only together with the reward's scale
             scale = [key for key in NORMALIZED if key not in line.values]
-            if len(same) == len(line.values) and is_set(KL_COEF) and not any(map(is_set, scale)):
+            if len(same) == len(line.values) and KL_COEF in fixed and fixed.isdisjoint(scale):
                 kept += [*same, *scale]
         elif name not in per_start:
             kept += [key for key in same if is_automatic(key, option_in(stored, key))]

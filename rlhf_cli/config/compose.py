@@ -17,6 +17,8 @@ from typing import Any, NamedTuple
 from rlhf_cli.automatic.block import as_arguments
 from rlhf_cli.automatic.composed import Chosen, PlannedCommand, read_chosen
 from rlhf_cli.automatic.rewards import is_grpo_preset
+from rlhf_cli.automatic.table import composed_options
+from rlhf_cli.compat.old_choices import possibly_chosen
 from rlhf_cli.compat.recipe_lag import without_recipe_lag
 from rlhf_cli.config import automatic
 from rlhf_cli.config.choices import Origin, started_at
@@ -25,7 +27,8 @@ from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import misplaced_value
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, split_unknown, unknown_options
 from rlhf_cli.config.merge import Merged, Sources
-from rlhf_cli.config.request import Request, is_set_by_user, merge_with_defaults, read_request
+from rlhf_cli.config.provenance import Provenance, Source
+from rlhf_cli.config.request import Request, merge_with_defaults, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import assigned, restore
@@ -84,7 +87,8 @@ class Composed(NamedTuple):
         notes: For the user, about hidden presets, and stored values that replace today's defaults.
         spelling: The user's names for options.
         fresh: Composes the same request without the values of the stored run, or with those of `stored_run`.
-        sources: Where the values came from; None for a config from Python.
+        provenance: The source of each value.
+        sources: The file or argument that sets each value; None for a config from Python.
         resumed: The run whose stored values it has.
         restores: The set-aside run that matches the request, and is to be moved back.
         ignored: Warnings about the settings of a DeepSpeed file that are not applied.
@@ -100,6 +104,7 @@ class Composed(NamedTuple):
     notes: list[str]
     spelling: Spelling
     fresh: Callable[..., Composed]
+    provenance: Provenance
     sources: Sources | None = None
     resumed: Path | None = None
     restores: Path | None = None
@@ -126,6 +131,7 @@ class _Draft(NamedTuple):
     unmet: list[Problem]
     origin: Origin
     notes: list[str]
+    provenance: Provenance
     stale: Sequence[Problem] = ()
 
 
@@ -186,6 +192,7 @@ def compose_stage(
         notes=draft.notes,
         spelling=spelling,
         fresh=partial(compose_stage, stage_name, list(words), run_dir, now=now, resumes=False),
+        provenance=draft.provenance,
         sources=draft.merged.sources,
         resumed=resumed,
         ignored=request.ignored,
@@ -198,7 +205,8 @@ def _new_draft(request: Request, spelling: Spelling, merged: Merged, time: datet
     config, unfit, unmet = _typed(spelling, merged, request)
     unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
     origin = request.origin._replace(time=time if merged.uses_time else None)
-    return _Draft(request, spelling, merged, config, unfit, unmet, origin, request.notes)
+    provenance = Provenance.of_layers(merged.sources, origin)
+    return _Draft(request, spelling, merged, config, unfit, unmet, origin, request.notes, provenance)
 
 
 def _with_stored_lists(draft: _Draft, run_dir: Path, now: datetime) -> _Draft:
@@ -233,14 +241,14 @@ def _with_named_runs(draft: _Draft) -> _Draft:
 def _with_automatic_and_stored_values(draft: _Draft, resumed: Path | None, source_run: Path | None) -> _Draft:
     """Fill in the options that the user did not set. `source_run` is the resumed run, or else a branch's parent."""
     origin = draft.origin
-    sources = draft.merged.sources
-    values, chosen, notes = _choose(draft.config, draft.request._replace(origin=origin), sources, draft.spelling)
+    values, chosen, notes = _choose(draft)
+    provenance = draft.provenance.with_changes(to_dict(draft.config), values, Source.STORED)  # of a branch's parent
+    provenance = provenance.with_source(chosen.replaced, Source.RULE)
     if resumed:
-        is_set = partial(is_set_by_user, sources=sources, origin=origin)
-        values, notes = _resume(values, origin, resumed, draft.spelling, is_set)
+        values, provenance, notes = _resume(values, provenance, origin, resumed, draft.spelling)
         notes += changes_since(resumed, origin.deepspeed_file, values)
     origin = origin._replace(chosen=read_chosen(resumed) if resumed and draft.config.resume != "redo" else chosen)
-    draft = draft._replace(origin=origin, notes=draft.notes + notes)
+    draft = draft._replace(origin=origin, notes=draft.notes + notes, provenance=provenance)
     if not source_run and not chosen.replaced:
         return draft
     config, unfit, unmet = collect(type(draft.config), values)
@@ -268,41 +276,35 @@ def _as_shown(draft: _Draft, problems: list[Problem]) -> list[Problem]:
     return draft.spelling.applied(_with_place(problem, draft.merged.sources) for problem in problems)
 
 
-def _choose(
-    config: Any, request: Request, sources: Sources, spelling: Spelling
-) -> tuple[dict[str, Any], Chosen, list[str]]:
+def _choose(draft: _Draft) -> tuple[dict[str, Any], Chosen, list[str]]:
     """Return the values of a new run or a branch, the automatic ones among them, and notes for the user."""
-    origin = request.origin
-    is_set = partial(is_set_by_user, sources=sources, origin=origin)
-    is_grpo = any(is_grpo_preset(layer.values, layer.file.is_shipped) for layer in request.layers if layer.file)
+    config = draft.config
+    origin = draft.origin
+    fixed = draft.provenance.options_from(Source.USER, Source.RECIPE, Source.STORED)
+    is_grpo = any(is_grpo_preset(layer.values, layer.file.is_shipped) for layer in draft.request.layers if layer.file)
     if parent := _continued_run(config):
-        inherited, notes = restore(to_dict(config), origin, parent, spelling.shown, is_branch=True)
+        inherited, notes = restore(to_dict(config), origin, parent, draft.spelling.shown, is_branch=True)
         branch = collect(type(config), inherited)[0]
-        values, chosen = automatic.choose_for_branch(branch, config, is_set, is_grpo, origin, parent)
-        options = {key: option_in(values, key) for key in automatic.composed_options(config.stage)}
+        values, chosen = automatic.choose_for_branch(branch, config, fixed, is_grpo, origin, parent)
+        options = {key: option_in(values, key) for key in composed_options(config.stage)}
         if changed := {key: value for key, value in options.items() if value != option_in(inherited, key)}:
             notes.append(f"{parent}: the branch has other automatic values: {as_arguments(changed)}")
         return reset_unread(type(config), values, origin.given), chosen, notes
-    repeated = automatic.choose_for_repeat(config, origin, partial(_is_overridden, sources, origin))
-    return *(repeated or automatic.choose(config, is_set, is_grpo)), []
-
-
-def _is_overridden(sources: Sources, origin: Origin, key: str) -> bool:
-    """Like `is_set_by_user`, but the config.yaml of a repeated run does not count."""
-    layer = sources.layer(key)
-    is_stored = layer is not None and layer.file is not None and layer.file.path.parent == origin.repeated
-    return is_set_by_user(key, sources, origin) and not is_stored
+    repeated = automatic.choose_for_repeat(config, origin, draft.provenance.commanded)
+    return *(repeated or automatic.choose(config, fixed, is_grpo)), []
 
 
 def _resume(
-    fresh: dict[str, Any], origin: Origin, run_dir: Path, spelling: Spelling, is_set: Callable[[str], bool]
-) -> tuple[dict[str, Any], list[str]]:
-    """Like `restore`. With resume=redo, the automatic values of the command replace the stored ones."""
+    fresh: dict[str, Any], provenance: Provenance, origin: Origin, run_dir: Path, spelling: Spelling
+) -> tuple[dict[str, Any], Provenance, list[str]]:
+    """Like `restore`. With resume=redo, a value that a rule chooses, or chose for the stored run, is the command's."""
     values, notes = restore(fresh, origin, run_dir, spelling.shown)
-    if fresh["resume"] == "redo" and values["defaults_of"] != "0.5.0":  # that release chose none
-        keys = automatic.redone_options(values, run_dir)
-        values = with_options(values, {key: option_in(fresh, key) for key in keys})
-    return automatic.without_shown_values(values, run_dir, is_set), notes
+    if fresh["resume"] == "redo":
+        earlier = read_chosen(run_dir)
+        ruled = [*provenance.options_from(Source.RULE), *earlier.replaced] if earlier else possibly_chosen(values)
+        values = with_options(values, {key: option_in(fresh, key) for key in ruled if key in provenance.by_option})
+    values = automatic.without_shown_values(values, run_dir, provenance.commanded)
+    return values, provenance.with_changes(fresh, values, Source.STORED), notes
 
 
 def _typed(spelling: Spelling, merged: Merged, request: Request) -> tuple[Any, list[Problem], list[Problem]]:
@@ -386,34 +388,27 @@ def compose_edited(
     edited, unmet, sweep_notes = _with_sweep_runs(edited, unmet)
     notes = [*notes, *sweep_notes]
     resumed = _resumed_run(edited, None) if resumes else stored_run
-    is_edited = partial(_is_edited, config, source)
-    if not unfit and resumed:
-        values, more_notes = restore(to_dict(edited), origin, resumed, spelling.shown)
-        edited, unfit, unmet = collect(schema, automatic.without_shown_values(values, resumed, is_edited))
-        notes = more_notes or notes
-    elif not unfit and origin.chosen is not None:
-        repeated = automatic.choose_for_repeat(edited, origin, is_edited)
-        values, chosen = repeated or automatic.choose_again(edited, origin.chosen, is_edited, _continued_run(edited))
-        origin = origin._replace(chosen=chosen)
+    provenance = _edited_provenance(stage_name, config, source)
+    if not unfit and (not resumed or edited.resume == "redo"):
+        values, origin, provenance = _choose_for_edits(edited, origin, provenance)
         edited, unfit, unmet = collect(schema, values)
-    fresh = partial(compose_edited, stage_name, config, source, resumes=False)
-    unfit = spelling.applied(unfit)
-    unmet = spelling.applied(unmet)
-    notes = notes if resumes or stored_run else []
-    ignored = source.ignored if source else ()
+    if not unfit and resumed:
+        values, provenance, more_notes = _resume(to_dict(edited), provenance, origin, resumed, spelling)
+        edited, unfit, unmet = collect(schema, values)
+        notes = more_notes or notes
     return Composed(
-        edited,
-        to_dict(edited),
-        None,
-        unfit,
-        unmet,
-        origin,
-        notes,
-        spelling,
-        fresh,
-        None,
-        resumed,
-        ignored=ignored,
+        config=edited,
+        values=to_dict(edited),
+        recipe=None,
+        problems=spelling.applied(unfit),
+        unmet=spelling.applied(unmet),
+        origin=origin,
+        notes=notes if resumes or stored_run else [],
+        spelling=spelling,
+        fresh=partial(compose_edited, stage_name, config, source, resumes=False),
+        provenance=provenance,
+        resumed=resumed,
+        ignored=source.ignored if source else (),
         stale=stale,
     )
 
@@ -432,14 +427,20 @@ def _reject_late_edits(config: Any, source: Composed | None) -> None:
         raise ConfigError(Problem("deepspeed.json", f"{advice}, which reads the file"))
 
 
-def _is_edited(config: Any, source: Composed | None, key: str) -> bool:
-    """Return whether a program has passed an option to compose() or assigned it, if only its old value."""
-    if source is not None and source.sources is not None and _is_overridden(source.sources, source.origin, key):
-        return True
-    section, _, name = key.rpartition(".")
-    if section and attrgetter(section)(config).is_assigned(name):
-        return True
-    return source is None or option_in(to_dict(config), key) != option_in(source.values, key)
+def _edited_provenance(stage_name: str, config: Any, source: Composed | None) -> Provenance:
+    if source is None:
+        return Provenance(dict.fromkeys(STAGES[stage_name].options, Source.USER))
+    return source.provenance.with_changes(source.values, to_dict(config), Source.USER).with_assignments(config)
+
+
+def _choose_for_edits(config: Any, origin: Origin, provenance: Provenance) -> tuple[dict[str, Any], Origin, Provenance]:
+    """Apply the rules again to a config from compose(), which a program may have edited since."""
+    if origin.chosen is None:
+        return to_dict(config), origin, provenance
+    fixed = provenance.commanded
+    repeated = automatic.choose_for_repeat(config, origin, fixed)
+    values, chosen = repeated or automatic.choose_again(config, origin.chosen, fixed, _continued_run(config))
+    return values, origin._replace(chosen=chosen), provenance.with_source(chosen.replaced, Source.RULE)
 
 
 def _with_sweep_runs(config: Any, unmet: list[Problem]) -> tuple[Any, list[Problem], list[str]]:

@@ -18,7 +18,7 @@ from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.deepspeed_file import expand_file
 from rlhf_cli.config.defaults_list import DefaultsList, defaults_list
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer, file_layers, listed_stages
-from rlhf_cli.config.merge import Merged, Sources, merge, serves_several_stages
+from rlhf_cli.config.merge import Merged, merge, serves_several_stages
 from rlhf_cli.config.owners import option_owners, with_owners_named
 from rlhf_cli.config.recipes import find_recipe
 from rlhf_cli.config.search_path import SUFFIXES, ConfigFile, SearchPath
@@ -266,14 +266,3 @@ def _old_values(layer: Layer, old: old_defaults.OldDefaults) -> dict[str, Any]:
     name = f"{layer.file.path.parent.name}/{layer.file.path.stem}"
     is_applied = layer.is_preset or layer.file.is_recipe
     return {key: value for names, key, value in old.files if is_applied and name in names.split()}
-
-
-def is_set_by_user(key: str, sources: Sources, origin: Origin) -> bool:
-    """Whether the user, a recipe or a preset that the user chose sets an option. `rlhf grpo` is no such choice."""
-    layer = sources.layer(key)
-    if layer is None or layer.values == {key: None}:  # ~key or key=null
-        return False
-    if layer.is_preset and layer.file is None:  # an earlier release's default
-        return False
-    preset = layer.preset_name
-    return preset != "method/grpo" and (preset != "reward/sum" or "reward" in origin.groups)

@@ -7,10 +7,12 @@ import json
 import yaml
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.provenance import Source
 from rlhf_cli.config.request import read_request
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import EXIT_DONE, ConfigError, visible
 from rlhf_cli.schema import STAGES, flatten, public
+from rlhf_cli.schema.effects import is_among
 
 
 def show_config(stage: str, words: list[str]) -> int:
@@ -36,16 +38,16 @@ def show_sources(stage: str, words: list[str]) -> int:
     lines.append("files, each overriding those above it:")
     lines += [f"  {path} (as {package})" if package else f"  {path}" for path, package in files]
     lines.append("values:")
-    unstored = dict(flatten(composed.fresh().values))
+    stored = composed.provenance.options_from(Source.STORED)
     shown = dict(flatten(public(composed.values)))
     chosen = composed.origin.chosen.lines.values() if composed.origin.chosen else ()
     reasons = {key: line.reason for line in chosen for key, value in line.values.items() if shown[key] == value}
-    for key, value in flatten(composed.values):
+    for key in shown:
         layer = composed.sources.layer(key)
         source = composed.sources.place(key) or ("command line" if layer and not layer.is_preset else "default")
         if key in reasons:
             source = f"automatic: {reasons[key]}"
-        elif key not in unstored or unstored[key] != value:
+        elif is_among(key, stored):
             source = "the stored run"
         setting = f"{aliased(STAGES[stage], key)}: {json.dumps(shown[key], ensure_ascii=False)}"
         lines.append(f"  {setting:<56}  # {source}")

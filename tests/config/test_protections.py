@@ -188,3 +188,10 @@ def test_a_branch_that_clips_normalized_rewards_shows_the_normalized_coefficient
     branch = compose_stage("ppo", [f"ppo.continue_from={stored_run(tmp_path, 'ppo', MODEL)}", "reward.clip=3"])
     line = resolved(branch.config, composed=branch.origin.chosen.lines).block()["kl_coef"]
     assert line.values == {"ppo.kl_coef": 0.05, "reward.normalize": True, "reward.moments": "initial"}
+
+
+def test_an_assigned_coefficient_means_the_same_in_a_used_directory(tmp_path):
+    """0.05 is also the stored run's coefficient, but on the normalized scale."""
+    config = api.compose("ppo", [*INPUTS, MODEL, f"run_dir={stored_run(tmp_path, 'ppo', MODEL)}", "resume=redo"])
+    config.ppo.kl_coef = 0.05
+    assert protections(compose_edited("ppo", config, config._composed).config) == (64, None, 0.05)
