@@ -389,6 +389,8 @@ def compose_edited(
     notes = [*notes, *sweep_notes]
     resumed = _resumed_run(edited, None) if resumes else stored_run
     provenance = _edited_provenance(stage_name, config, source)
+    if not (unfit or resumes):
+        edited, unfit, unmet = collect(schema, _without_stored_values(to_dict(edited), source, provenance))
     if not unfit and (not resumed or edited.resume == "redo"):
         values, origin, provenance = _choose_for_edits(edited, origin, provenance)
         edited, unfit, unmet = collect(schema, values)
@@ -431,6 +433,17 @@ def _edited_provenance(stage_name: str, config: Any, source: Composed | None) ->
     if source is None:
         return Provenance(dict.fromkeys(STAGES[stage_name].options, Source.USER))
     return source.provenance.with_changes(source.values, to_dict(config), Source.USER).with_assignments(config)
+
+
+def _without_stored_values(values: dict[str, Any], source: Composed | None, provenance: Provenance) -> dict[str, Any]:
+    """Take back what compose() has filled in from the run in the directory."""
+    if source is None or source.resumed is None:
+        return values
+    fresh = source.fresh().values
+    filled = [
+        key for key in provenance.options_from(Source.STORED) if option_in(source.values, key) != option_in(fresh, key)
+    ]
+    return with_options(values, {key: option_in(fresh, key) for key in filled})
 
 
 def _choose_for_edits(config: Any, origin: Origin, provenance: Provenance) -> tuple[dict[str, Any], Origin, Provenance]:

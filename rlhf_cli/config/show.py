@@ -47,7 +47,7 @@ def show_sources(stage: str, words: list[str]) -> int:
         source = composed.sources.place(key) or ("command line" if layer and not layer.is_preset else "default")
         if key in reasons:
             source = f"automatic: {reasons[key]}"
-        elif is_among(key, stored):
+        elif is_among(key, stored) and source != "command line":
             source = "the stored run"
         setting = f"{aliased(STAGES[stage], key)}: {json.dumps(shown[key], ensure_ascii=False)}"
         lines.append(f"  {setting:<56}  # {source}")

@@ -434,3 +434,11 @@ def test_the_reward_of_a_run_is_rejected_if_it_is_no_longer_there(other_project,
     if is_deleted:
         Path("../project/reward.py").unlink()
     assert "tools.py differs" in rlhf("evaluate", *words, "run_dir=runs/again", exit_code=2)
+
+
+def test_redo_from_python_takes_nothing_from_the_run_that_it_replaces(rlhf):
+    rlhf("sft")
+    stored = Path("runs/sft/config.yaml")
+    stored.write_text(stored.read_text().replace("max_grad_norm: 1.0", "max_grad_norm: 0.5"))  # an earlier default
+    api.sft(api.compose("sft", [*COMMANDS["sft"][1:], "run_dir=runs/sft", "resume=redo", "train.seed=1"]))
+    assert (replaced(), read_yaml(stored)["optim"]["max_grad_norm"]) == (["sft.1"], 1.0)
