@@ -69,18 +69,22 @@ PARENT = Fact("the automatic values of a branch's parent")  # its choices, by th
 
 # --- from files
 
-CONTEXT = Fact("the shortest context length of the models", (*POLICY, *OTHER_MODELS))
+CONTEXT = Fact("the shortest context length of the models", (*POLICY, *OTHER_MODELS), stored_as="context_length")
 IS_MEASURED = Fact("whether the length limit is `measured`", ("generation.max_new_tokens",))
-LACKS_MOMENTS = Fact("whether a lone reward model lacks stored statistics", ("reward.sources", *EPISODES))
-TEMPLATE = Fact("the model's chat template", (*POLICY, "data.template"))  # its name
-WIDTH = Fact("the model's hidden size", POLICY)
-CRITIC = Fact("the critic's initial model", (*POLICY, *OTHER_MODELS))  # a `CriticStart`
-NUM_ROWS = Fact("the number of training rows", ("data",))  # with the repeats of a mixture
+LACKS_MOMENTS = Fact(
+    "whether a lone reward model lacks stored statistics",
+    ("reward.sources", *EPISODES),
+    stored_as="lacks_reward_statistics",
+)
+TEMPLATE = Fact("the model's chat template", (*POLICY, "data.template"), stored_as="template")  # its name
+WIDTH = Fact("the model's hidden size", POLICY, stored_as="hidden_size")
+CRITIC = Fact("the critic's initial model", (*POLICY, *OTHER_MODELS), stored_as="critic")  # a `CriticStart`
+NUM_ROWS = Fact("the number of training rows", ("data",), stored_as="num_rows")  # with the repeats of a mixture
 LONGEST_ROW = Fact("the longest row", ("data",))
 
 # --- from the hardware
 
-NUM_RANKS = Fact("the number of ranks")
+NUM_RANKS = Fact("the number of ranks", stored_as="num_ranks")
 DEVICE_DTYPE = Fact("the device")  # the name of its usual precision
 MEMORY_PLAN = Fact("the estimated memory and speed")  # the `Choice` of plan/search.py
 

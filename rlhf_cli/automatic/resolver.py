@@ -5,12 +5,12 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from operator import attrgetter
 from typing import Any
 
 from rlhf_cli.automatic.block import Lines, from_json, to_json, visible
-from rlhf_cli.automatic.facts import IS_MEASURED
+from rlhf_cli.automatic.facts import IS_MEASURED, NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.automatic.rule import Choice, Fact, Facts, Inputs, NotMeasured, Phase, Rule, is_automatic
 from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.schema import to_dict
@@ -25,19 +25,21 @@ class Record:
 
     Attributes:
         values: By `Rule.stored_in`, and then by option.
+        measurements: The facts as they were first read, by `Fact.stored_as`.
     """
 
     values: dict[str, dict[str, Any]] = field(default_factory=lambda: {"derived": {}, "lengths": {}})
     lines: Lines = field(default_factory=dict)
+    measurements: dict[str, Any] = field(default_factory=dict)
 
     @staticmethod
     def of(manifest: Mapping[str, Any]) -> Record:
         values = {entry: dict(manifest.get(entry) or {}) for entry in Record().values}
-        return Record(values, from_json(manifest.get("automatic")))
+        return Record(values, from_json(manifest.get("automatic")), dict(manifest.get("measurements") or {}))
 
     @property
     def manifest_entries(self) -> dict[str, Any]:
-        return {**self.values, "automatic": to_json(self.lines)}
+        return {**self.values, "automatic": to_json(self.lines), "measurements": self.measurements}
 
     def values_of(self, rule: Rule) -> dict[str, Any]:
         stored = self.values[rule.stored_in] if rule.stored_in else {}
@@ -127,12 +129,24 @@ class Resolver:
         Args:
             facts: Each is computed at most once, when a rule of this or a later phase reads it.
         """
-        self._facts |= {fact: cache(supply) for fact, supply in facts.items()}
+        self._facts |= {fact: cache(partial(self._measure, fact, supply)) for fact, supply in facts.items()}
         self._done.add(phase)
         applied: dict[str, Any] = {}
         for rule in rules_of(self.config.stage, phase):
             applied |= self._apply(rule, self._choose(rule))
         return applied
+
+    def _measure(self, fact: Fact, supply: Callable[[], Any]) -> Any:
+        value = supply()
+        if fact.stored_as:
+            self.record.measurements.setdefault(fact.stored_as, value)
+        return value
+
+    def measure_sizes(self) -> None:
+        """Record the sizes that no rule has read because its options were set. A later command may omit those."""
+        for fact in (WIDTH, NUM_ROWS, NUM_RANKS):
+            if fact in self._facts:
+                self._facts[fact]()
 
     def block(self) -> Lines:
         """Return the lines to show. Those of the phases to come have their values unless they need a measurement."""

@@ -35,11 +35,13 @@ class Fact(NamedTuple):
     Attributes:
         options: The options and sections on which it depends, so that a branch can tell whether it has changed.
         of_config: Computes it from the config. Otherwise the caller of a phase supplies it.
+        stored_as: Its key among the manifest's `measurements`, if a run keeps it.
     """
 
     name: str
     options: tuple[str, ...] = ()
     of_config: Callable[[Any], Any] | None = None
+    stored_as: str | None = None
 
 
 Facts = Mapping[Fact, Callable[[], Any]]

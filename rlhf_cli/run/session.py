@@ -96,6 +96,7 @@ class Run(Generic[ConfigT]):
         if phase in (Phase.START, Phase.DATA):  # these facts come from files, which one rank reads for all
             facts = {fact: partial(from_main, supply) for fact, supply in facts.items()}
         self.config = frozen(apply_phase(self.automatic, phase, planned or self.config, facts))
+        self.automatic.measure_sizes()
         self.update_manifest(**self.automatic.record.manifest_entries)
         if phase not in (Phase.START, Phase.DATA):
             self._show_new_values()

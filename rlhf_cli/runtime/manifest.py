@@ -71,6 +71,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
         "lengths": old.get("lengths", {}),
         "derived": old.get("derived", {}),
         "automatic": old.get("automatic", []),
+        "measurements": old.get("measurements", {}),
         "template": None,
         "parents": parent_runs,
         "inputs": inputs(config, parent_runs),

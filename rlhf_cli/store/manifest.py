@@ -25,6 +25,7 @@ MANIFEST_TYPES = {
     "commits": dict,
     "started_by": str,
     "derived": dict,
+    "measurements": dict,
     "memory_plan": dict,
     "made_from": dict,
     "output_files": dict,
