@@ -1,0 +1,131 @@
+"""Change a run directory before the ranks start: set it aside, restore an earlier version, and take it."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from datetime import datetime, timezone
+from pathlib import Path
+from typing import Any, TextIO
+
+import yaml
+
+from rlhf_cli.errors import ConfigError, Problem, tell
+from rlhf_cli.files import write_text
+from rlhf_cli.notices import notify
+from rlhf_cli.schema import STAGES, written
+from rlhf_cli.schema.edits import option_in
+from rlhf_cli.schema.effects import length_options
+from rlhf_cli.store.bases import unmark_base
+from rlhf_cli.store.layout import MANIFEST, OUT_OF_MEMORY
+from rlhf_cli.store.lock import lock
+from rlhf_cli.store.manifest import update_manifest, utc_now
+from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.store.versions import keep_result, next_aside_path
+
+
+def default_run_dir(stage: str, recipe: str | None) -> Path:
+    """runs/<stage>/<recipe>-<UTC time>."""
+    stamp = datetime.now(timezone.utc).strftime("%Y%m%d-%H%M%S")
+    return Path("runs") / stage / (f"{recipe}-{stamp}" if recipe else stamp)
+
+
+def refusal(message: str) -> ConfigError:
+    return ConfigError(Problem("run_dir", message))
+
+
+def set_aside(run: StoredRun) -> Path:
+    """Move a run to .replaced/NAME.N beside it, and return that path. Raises ConfigError."""
+    place = run.path.resolve()  # a link stays, and leads to the new run
+    aside = next_aside_path(place)
+    with _rejecting(f"{run.path} cannot be moved to {aside}"), _lock_unchanged(run):
+        aside.parent.mkdir(exist_ok=True)
+        place.rename(aside)
+        place.mkdir(exist_ok=True)
+    return aside
+
+
+def restore(version: StoredRun, current: StoredRun) -> Path | None:
+    """Move a set-aside run back, and return where the run in its place went, if any. Raises ConfigError."""
+    place = current.path.resolve()
+    aside = next_aside_path(place)
+    with _rejecting(f"{version.path} cannot be moved back to {current.path}"), _lock_unchanged(version):
+        update_manifest(version.path, restored=utc_now())
+        if not any(place.glob("*")):
+            version.path.rename(place)
+            return None
+        with _lock_unchanged(current):
+            place.rename(aside)
+            version.path.rename(place)
+    return aside
+
+
+def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
+    """Take a run directory, write its config.yaml, and return its lock. Raises ConfigError."""
+    with writing_to(run.path):
+        run.path.mkdir(parents=True, exist_ok=True)
+        held = _lock_unchanged(run)
+        if run.damage:
+            (run.path / MANIFEST).rename(run.path / f"{MANIFEST}.damaged")
+        if is_new:  # what a start that never reached a step has left would be in the way
+            unmark_base(run.manifest)
+            for name in ("tokenizer", "checkpoints", "tensorboard"):
+                shutil.rmtree(run.path / name, ignore_errors=True)
+            for name in (MANIFEST, OUT_OF_MEMORY):
+                (run.path / name).unlink(missing_ok=True)
+        elif run.manifest:
+            _reopen(run, values)
+        freeze(run.path, values)
+        return held
+
+
+def _reopen(run: StoredRun, values: dict[str, Any]) -> None:
+    """Prepare a run for more work. If it is extended, keep its finished result and record its length so far."""
+    before = {key: option_in(run.config, key) for key in length_options(STAGES[values["stage"]].config)}
+    raised = [key for key, length in before.items() if option_in(values, key) != length]
+    if raised and run.has_result:
+        try:
+            tell(f"{run.path}: its finished result is kept in {keep_result(run.path)}")
+        except OSError as error:
+            consequence = "the extension overwrites its model when it finishes"
+            notify("write_failed", f"no copy of {run.path} could be kept ({error}); {consequence}")
+    if raised:
+        lengths = run.manifest["extended_from"]
+        update_manifest(run.path, extended_from=lengths | {key: [*lengths.get(key, []), before[key]] for key in raised})
+    if run.is_complete:  # were this left to the ranks, an early end would leave it complete
+        update_manifest(run.path, status="running")
+
+
+def freeze(run_dir: Path, values: dict[str, Any]) -> Path:
+    """Write config.yaml, complete or not at all, with references for what comes from the environment. Returns its
+    path."""
+    path = run_dir / "config.yaml"
+    write_text(path, yaml.safe_dump(written(values), sort_keys=False, allow_unicode=True))
+    return path
+
+
+def _lock_unchanged(run: StoredRun) -> TextIO:
+    """Lock a run. Raises ConfigError if it is in use, or if another process has changed it since it was opened."""
+    held = lock(run.path)
+    now = StoredRun.open(run.path)
+    has_moved = not os.path.samestat(os.fstat(held.fileno()), (run.path / ".lock").stat())
+    is_other = any(now.manifest.get(key) != run.manifest.get(key) for key in ("started", "status", "config_digest"))
+    if has_moved or is_other or now.has_result != run.has_result:
+        held.close()
+        raise refusal(f"{run.path} has just been changed by another rlhf process; run the command again")
+    return held
+
+
+def writing_to(run_dir: Path) -> AbstractContextManager[None]:
+    """Turn a failure to write into the rejection of a run directory."""
+    return _rejecting(f"{run_dir} cannot be written to", "free some space or use another directory")
+
+
+@contextmanager
+def _rejecting(problem: str, advice: str = "use another run_dir") -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise refusal(f"{problem} ({error}); {advice}") from None
