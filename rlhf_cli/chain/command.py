@@ -14,7 +14,6 @@ from rlhf_cli.config.layers import not_a_stage
 from rlhf_cli.config.request import owners_in
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError, tell, tell_error
 from rlhf_cli.launch import job
-from rlhf_cli.launch.layout import layout
 from rlhf_cli.schema import STAGES
 from rlhf_cli.stage_prefix import naming_stages
 
@@ -62,7 +61,7 @@ def dry_run(stages: list[str], words: list[str]) -> int:
     """Check all stages, and plan those that would run. Returns the exit code."""
     links = check_chain(stages, words, weights_needed=False)
     _show_states(links, with_reasons=True)
-    return _plan([*stages, *words]) if any(link.will_run for link in links) else EXIT_DONE
+    return _plan([*stages, *words]) if any(link.plan.starts_ranks for link in links) else EXIT_DONE
 
 
 def _plan(arguments: list[str]) -> int:
@@ -73,16 +72,11 @@ def _plan(arguments: list[str]) -> int:
 
 def _is_first_node(stage: str, words: list[str]) -> bool:
     """Return False on a node that follows node 0, which may be moving runs while a check would read them."""
-    return layout(getattr(compose_stage(stage, words, resumes=False).config, "launch", None)).node == 0
+    return not job.is_follower(compose_stage(stage, words, resumes=False).config)
 
 
 def _show_states(links: Sequence[Link], with_reasons: bool = False) -> None:
     width = max(len(link.stage) for link in links)
     for link in links:
-        line = f"{link.stage:<{width}}  {link.run_dir} ({link.state})"
-        if not with_reasons:
-            tell(line)
-            continue
-        if link.state == "changed":
-            line += " would be moved aside and replaced:"
-        tell("\n  - ".join([line, *link.notes]))
+        text = job.describe(link.plan) if with_reasons else f"{link.run_dir} ({link.plan.state})"
+        tell(f"{link.stage:<{width}}  {text}")

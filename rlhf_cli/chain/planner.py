@@ -32,7 +32,7 @@ from rlhf_cli.store.runs.inputs import set_path
 def main(arguments: list[str]) -> int:
     """Plan each stage that would run, until one fails. Returns the exit code."""
     stages, words = split_stages(arguments)
-    links = [link for link in check_chain(stages, words, weights_needed=False) if link.will_run]
+    links = [link for link in check_chain(stages, words, weights_needed=False) if link.is_pending]
     with TemporaryDirectory(prefix="stand-in-") as scratch:
         stand_ins = {link.run_dir: Path(scratch, link.stage) for link in links}
         for link in links:
@@ -48,11 +48,12 @@ def main(arguments: list[str]) -> int:
 
 def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) -> None:
     """Print a stage's dry run and, if a later stage awaits its result, write a stand-in for it."""
+    composed = link.plan.command
     tell(f"\n--- {link.stage}")
     notices.install(notices.Handler())
-    for note in link.composed.notes:
+    for note in composed.notes:
         tell(with_stage(note))
-    for warning in link.composed.ignored:
+    for warning in composed.ignored:
         notices.notify("ignored_option", warning)
     if link.reward_from:
         tell(f"its options and files are checked; the rest needs the reward of {link.reward_from}")
@@ -61,15 +62,15 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
     if config is None:
         return
     if problems := job.request_problems(config, weights_needed=False):
-        raise ConfigError(link.composed.spelling.applied(problems))
-    for problem in request_warnings(config, link.composed.origin.given):
+        raise ConfigError(composed.spelling.applied(problems))
+    for problem in request_warnings(config, composed.origin.given):
         notices.notify("ignored_option", str(problem))
-    warn_of_copied_config(link.composed.values, link.composed.origin.given, link.composed.origin.repeated)
+    warn_of_copied_config(link.plan.values, composed.origin.given, composed.origin.repeated)
     stage = STAGES[link.stage]
     if link.awaited and not stage.trains:  # their dry runs may load weights
         tell("its options and files are checked; the rest needs trained weights")
     else:
-        with planning(link.composed.planned):
+        with planning(composed.planned):
             plan_stage(stage.module, config, sum(layout(getattr(config, "launch", None)).ranks))
         sys.stdout.flush()
     if is_awaited:
@@ -78,7 +79,7 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
 
 def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
     """Return the stage's config with stand-ins for its untrained inputs, or None if one of these has no stand-in."""
-    values = copy.deepcopy(link.composed.values)
+    values = copy.deepcopy(link.plan.values)
     for named in named_inputs(values):
         for run_dir, stand_in in stand_ins.items():
             if named.is_derived or stand_in.name not in link.awaited or not is_within(named.path, [run_dir]):
@@ -89,4 +90,4 @@ def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
                 return None
             tell(f"{named.path} has yet to be trained; {path} stands in, without weights")
             set_path(values, named._replace(path=str(path)))
-    return collect(type(link.composed.config), values)[0]
+    return collect(type(link.plan.command.config), values)[0]

@@ -1,4 +1,4 @@
-"""Apply the rules of `Phase.CONFIG` to a new run or a branch, and recognize values that a resumed run has shown."""
+"""Apply the rules of `Phase.CONFIG` to a new run or a branch."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.automatic.block import Lines, as_typed, from_json, visible
+from rlhf_cli.automatic.block import Lines, from_json
 from rlhf_cli.automatic.composed import Chosen, read_chosen
 from rlhf_cli.automatic.facts import IS_GRPO, PARENT
 from rlhf_cli.automatic.optimization import PPO_STEPS
 from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZED
-from rlhf_cli.automatic.rule import Phase, is_automatic
+from rlhf_cli.automatic.rewards import KL_COEF
+from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.automatic.table import composed_options, rules_of
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.errors import ModelError
@@ -95,22 +95,3 @@ def stored_lines(run_dir: Path) -> Lines:
         return lines | from_json(read_manifest(run_dir).get("automatic"))
     except ModelError:
         return lines
-
-
-def without_shown_values(values: dict[str, Any], run_dir: Path, fixed: set[str]) -> dict[str, Any]:
-    """Leave an option automatic if the user has typed the value that the resumed training run shows for it."""
-    stored = StoredRun.open(run_dir).config
-    stage = values["stage"]
-    if stored["stage"] != stage or not STAGES[stage].trains:
-        return values
-    per_start = {rule.name for rule in rules_of(stage, Phase.PLAN)}
-    kept = []
-    for name, line in visible(stored_lines(run_dir)).items():
-        same = [key for key, value in line.values.items() if as_typed(option_in(values, key)) == as_typed(value)]
-        if KL_COEF in line.values:  # its number has a meaning only together with the reward's scale
-            scale = [key for key in NORMALIZED if key not in line.values]
-            if len(same) == len(line.values) and KL_COEF in fixed and fixed.isdisjoint(scale):
-                kept += [*same, *scale]
-        elif name not in per_start:
-            kept += [key for key in same if is_automatic(key, option_in(stored, key))]
-    return with_options(values, {key: option_in(stored, key) for key in kept})

@@ -44,13 +44,10 @@ class Origin(NamedTuple):
     deepspeed_file: Path | None = None
 
 
-def record_choices(run_dir: Path, origin: Origin | None, is_new: bool) -> None:
+def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:
     """Remember the recipe and groups of a run, to tell a changed recipe file from the choice of another recipe."""
     path = run_dir / CHOICES
-    if origin is None:
-        if is_new:
-            path.unlink(missing_ok=True)
-    elif is_new:
+    if is_new:
         choices = {"command": origin.command, "line": origin.line, "recipe": origin.recipe, "groups": origin.groups}
         time = origin.time and origin.time.isoformat()
         rest = {"given": _given_options(origin), "time": time, "automatic": origin.chosen and origin.chosen.to_json()}

@@ -90,7 +90,6 @@ class Composed(NamedTuple):
         provenance: The source of each value.
         sources: The file or argument that sets each value; None for a config from Python.
         resumed: The run whose stored values it has.
-        restores: The set-aside run that matches the request, and is to be moved back.
         ignored: Warnings about the settings of a DeepSpeed file that are not applied.
         stale: Problems with the files of `reward.run`, which matter only if the stage has work to do.
     """
@@ -107,13 +106,28 @@ class Composed(NamedTuple):
     provenance: Provenance
     sources: Sources | None = None
     resumed: Path | None = None
-    restores: Path | None = None
     ignored: tuple[str, ...] = ()
     stale: Sequence[Problem] = ()
 
     @property
     def planned(self) -> PlannedCommand:
         return PlannedCommand(read_chosen(self.resumed) if self.resumed else self.origin.chosen, self.resumed)
+
+    # The rest of the store's `Command`.
+
+    @property
+    def commanded(self) -> set[str]:
+        return self.provenance.commanded
+
+    @property
+    def is_valid(self) -> bool:
+        return not (self.problems or self.unmet)
+
+    def spelled(self, key: str) -> str:
+        return self.spelling.shown(key)
+
+    def over(self, run_dir: Path | None) -> Composed:
+        return self.fresh(stored_run=run_dir)
 
 
 class _Draft(NamedTuple):
@@ -303,7 +317,6 @@ def _resume(
         earlier = read_chosen(run_dir)
         ruled = [*provenance.options_from(Source.RULE), *earlier.replaced] if earlier else possibly_chosen(values)
         values = with_options(values, {key: option_in(fresh, key) for key in ruled if key in provenance.by_option})
-    values = automatic.without_shown_values(values, run_dir, provenance.commanded)
     return values, provenance.with_changes(fresh, values, Source.STORED), notes
 
 

@@ -1,7 +1,7 @@
 """The settings that a run started with, and how they fill in whatever a later command leaves unset.
 
 Defaults, groups and shipped recipes change between releases, so a resumed run takes its values from its config.yaml.
-Only what the user sets is compared with them (`config/run_dir.py`).
+Only what the user sets is compared with them (`store/runs/differences.py`).
 """
 
 from __future__ import annotations

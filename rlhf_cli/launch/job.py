@@ -1,4 +1,4 @@
-"""One run of a stage, from the words of a command line to an exit code: compose, check, freeze, launch."""
+"""One run of a stage, from the words of a command line to an exit code: compose, plan, check, launch."""
 
 from __future__ import annotations
 
@@ -7,30 +7,34 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import notices
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import check_request
-from rlhf_cli.config.choices import Origin, record_choices
+from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.ignored import request_warnings
-from rlhf_cli.config.redo import aside_path, restore_version, restoring, restoring_extension, set_aside
-from rlhf_cli.config.run_dir import OutdatedRun, RunStatus, acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
 from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
-from rlhf_cli.schema import LaunchConfig, to_dict
+from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.directory import acquire, default_run_dir, freeze, refusal, restore, set_aside, writing_to
+from rlhf_cli.store.runs.plan import OutdatedRun, StartPlan, Step, plan_start
 from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.store.versions import next_aside_path
+
+Plan = StartPlan[Composed]
 
 
 class Outcome(NamedTuple):
@@ -52,83 +56,44 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
 
 def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
     """Check a composed config and run it to its end."""
-    composed = _to_run(composed, run_dir)
-    config = _announced(composed, run_dir)
-    if composed.restores:
-        _restore(composed, composed.restores, run_dir or _named_run_dir(config, composed.recipe))
-    return start(config, composed.recipe, run_dir, composed.origin, composed.spelling.shown)
+    if run_dir is None:
+        require_common_run_dir(composed)
+    if is_follower(composed.config):
+        return _follow(composed, run_dir or Path(composed.config.run_dir).expanduser())
+    plan = plan_for(composed, run_dir)
+    _announce(plan)
+    return _execute(plan)
 
 
-def _announced(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
-    """Check a request. Print its notes, its unused options and, for conf=RUN/config.yaml, the changed inputs."""
-    notices.install(notices.Handler())  # a sweep or a notebook starts many runs
-    for note in composed.notes:
-        tell(with_stage(note))
-    config = _checked(composed, run_dir, weights_needed)
-    for problem in (*composed.ignored, *request_warnings(config, composed.origin.given)):
-        if state_of(composed, run_dir) != "finished":  # its inputs may have been cleaned since
-            notices.notify("ignored_option", str(problem))
-    warn_of_copied_config(composed.values, composed.origin.given, composed.origin.repeated)
-    if (original := composed.origin.repeated) is not None:
-        with suppress(ModelError):  # without a readable manifest, there is nothing to compare with
-            for named, state in StoredRun.open(original).compare_inputs(composed.values):
-                if state == "changed":
-                    notices.notify("changed_input", f"{named.option}: {named.path} differs from what {original} read")
-    return config
+def plan_for(composed: Composed, run_dir: Path | None = None) -> Plan:
+    """Plan a command in its run directory, or in `run_dir`."""
+    config = composed.config
+    if run_dir is None and config.run_dir:
+        run_dir = Path(config.run_dir).expanduser()
+    return plan_start(composed, run_dir or default_run_dir(config.stage, composed.recipe))
 
 
 def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
     """The typed config, or ConfigError with every problem of the request together."""
-    return _checked(_to_run(composed, None), None, weights_needed)
+    plan = plan_for(composed)
+    check_command(plan, weights_needed)
+    return plan.command.config
 
 
-def _to_run(composed: Composed, run_dir: Path | None) -> Composed:
-    """Return the request without the values of a run that it replaces, and with those of one that it restores."""
-    where = run_dir or _named_run_dir(composed.config, composed.recipe)
-    if composed.config.resume != "redo":
-        return restoring_extension(composed, where) or composed
-    state = state_of(composed, run_dir)
-    if state not in ("new", "changed"):
-        return composed
-    if request := restoring(composed, where):
-        return request
-    return composed.fresh() if state == "changed" else composed
+def check_command(plan: Plan, weights_needed: bool = True, pending: Sequence[Path] = ()) -> None:
+    """Raise ConfigError with all problems of a plan's options and files.
 
-
-def _restore(composed: Composed, version: Path, run_dir: Path) -> None:
-    """Move a set-aside run back. Where several nodes run the command, the others wait until the first has done so."""
-    if layout(_launch(composed.config)).node == 0:
-        if aside := restore_version(run_dir, version, composed.values):
-            tell(f"{run_dir}: moved to {aside}")
-        tell(f"{run_dir}: restored from {version}, which has the same options and inputs")
+    Args:
+        pending: Directories that earlier stages have yet to write.
+    """
+    composed = plan.command
+    if composed.is_valid and isinstance(plan.error, OutdatedRun):  # which explains a missing input
+        raise plan.error
+    if composed.is_valid and not plan.starts_ranks:  # so its inputs may be gone
         return
-    seconds = min(composed.config.launch.timeout, SAME_COMMAND_JOIN_SECONDS)
-    deadline = time.monotonic() + seconds
-    while _inode(version) is not None:
-        if time.monotonic() > deadline:
-            wrong = f"node 0 did not restore {version} within {seconds:g} s"
-            raise ConfigError(Problem("run_dir", f"{wrong}; run the same command on all nodes, with the same files"))
-        time.sleep(POLL_SECONDS)
-
-
-def state_of(composed: Composed, run_dir: Path | None) -> str | None:
-    """The state of the request's run directory; None if `start` will reject it. Raises OutdatedRun."""
-    where = run_dir or _named_run_dir(composed.config, composed.recipe)
-    try:
-        return run_status(where, composed.values, composed.config.resume, composed.spelling.shown).state
-    except OutdatedRun:
-        raise
-    except ConfigError:
-        return None
-
-
-def _checked(composed: Composed, run_dir: Path | None, weights_needed: bool = True) -> Any:
-    problems = [*composed.stale, *request_problems(composed.config, weights_needed=weights_needed)]
-    if problems and not (composed.problems or composed.unmet) and state_of(composed, run_dir) == "finished":
-        return composed.config  # nothing is started, so its inputs may be gone
-    if composed.problems or composed.unmet or problems:
+    problems = [*composed.stale, *request_problems(composed.config, weights_needed=weights_needed, pending=pending)]
+    if problems or not composed.is_valid:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))
-    return composed.config
 
 
 def request_problems(config: Any, *, weights_needed: bool = True, pending: Sequence[Path] = ()) -> list[Problem]:
@@ -136,75 +101,118 @@ def request_problems(config: Any, *, weights_needed: bool = True, pending: Seque
     return list(check_request(config, sum(layout(_launch(config)).ranks), visible_gpus() > 0, weights_needed, pending))
 
 
-def start(
-    config: Any,
-    recipe: str | None = None,
-    run_dir: Path | None = None,
-    origin: Origin | None = None,
-    spelled: Callable[[str], str] = str,
-) -> Outcome:
-    """Freeze a checked config and start its ranks; a finished run of the same config is left alone.
+def _announce(plan: Plan, weights_needed: bool = True) -> None:
+    """Check a plan. Print its command's notes, its unused options and, for conf=RUN/config.yaml, the changed inputs."""
+    composed = plan.command
+    notices.install(notices.Handler())  # a sweep or a notebook starts many runs
+    for note in composed.notes:
+        tell(with_stage(note))
+    check_command(plan, weights_needed)
+    if plan.error:
+        raise plan.error
+    if plan.starts_ranks:  # the inputs of a finished run may have been cleaned since
+        for problem in (*composed.ignored, *request_warnings(composed.config, composed.origin.given)):
+            notices.notify("ignored_option", str(problem))
+    warn_of_copied_config(composed.values, composed.origin.given, composed.origin.repeated)
+    if (original := composed.origin.repeated) is not None:
+        with suppress(ModelError, ConfigError):  # without a readable record, there is nothing to compare with
+            for named, state in StoredRun.open(original).compare_inputs(composed.values):
+                if state == "changed":
+                    notices.notify("changed_input", f"{named.option}: {named.path} differs from what {original} read")
 
-    Where the same command runs on several machines, the first one does this, and the others follow it.
-    spelled: the name of an option in messages.
-    """
-    plan = layout(_launch(config))
-    follows, ranks = plan.node > 0, sum(plan.ranks)
-    if plan.same_command and not (run_dir or config.run_dir):
-        raise ConfigError(Problem("run_dir", "is required when several nodes run the same command"))
-    where = run_dir or _named_run_dir(config, recipe)
-    values = to_dict(config) | {"run_dir": str(where)}
-    if follows:
-        found = _status_after_first_node(where, values, config, spelled)
-    else:
-        found = run_status(where, values, config.resume, spelled)
-    while found.state == "changed":
-        if aside := set_aside(where, values):
-            tell("\n  - ".join([f"{where}: moved to {aside}, and runs again:", *found.notes]))
-        found = run_status(where, values, config.resume, spelled)
-    if found.state == "finished":
-        for note in found.notes:
-            tell(f"{where}: {note}")
-        tell(f"{where}: finished already, nothing to do (set another {with_stage('run_dir=')} to run it again)")
-        return Outcome(EXIT_DONE, where)
-    if follows:
-        where.mkdir(parents=True, exist_ok=True)
-        held = lock(where, plan.node)
-    else:
-        held = acquire(where, found.state, values, origin)
+
+def _execute(plan: Plan) -> Outcome:
+    """Move the directories that a plan calls for, freeze its config and start its ranks."""
+    where = plan.run.path
+    config = plan.command.config
+    if plan.restored:
+        if aside := restore(plan.restored.run, plan.run):
+            tell(f"{where}: moved to {aside}")
+        _tell_reasons(plan)
+        plan = replace(plan.restored, run=StoredRun.open(where), values=plan.values)
+    elif plan.step is Step.REDO:
+        tell("\n  - ".join([f"{where}: moved to {set_aside(plan.run)}, and runs again:", *plan.reasons]))
+        plan = replace(plan, step=Step.START, run=StoredRun(where, {}), reasons=())
+    if plan.step is Step.REUSE:
+        return _reuse(plan)
+    is_new = plan.step is Step.START
+    with acquire(plan.run, plan.values, is_new):
+        with writing_to(where):
+            record_choices(where, plan.command.origin, is_new)
         notices.hand_over(where)
+        _tell_reasons(plan)
+        ranks = sum(layout(_launch(config)).ranks)
         processes = "1 process" if ranks == 1 else f"{ranks} processes"
-        for note in [*found.notes, f"{found.state} run, {processes}; loading PyTorch"]:
-            tell(f"{where}: {note}")
-    with held:
-        try:
-            result = run_job(where, _launch(config))
-            return Outcome(_settle(where, result, follows), where, result.signals)
-        except OSError as error:  # ranks were started, so that it is no longer the request
-            raise RunFailed(unforeseen(error)) from error
+        tell(f"{where}: {plan.state} run, {processes}; loading PyTorch")
+        return _run_ranks(where, config, follows=False)
 
 
-def _status_after_first_node(
-    run_dir: Path, values: dict[str, Any], config: Any, spelled: Callable[[str], str]
-) -> RunStatus:
-    """`run_status` on the other nodes, which wait until the first one has set a changed run aside."""
-    resume = "auto" if config.resume == "never" else config.resume
-    seconds = min(config.launch.timeout, SAME_COMMAND_JOIN_SECONDS)
+def _tell_reasons(plan: Plan) -> None:
+    for reason in plan.reasons:
+        tell(f"{plan.run.path}: {reason}")
+
+
+def _reuse(plan: Plan) -> Outcome:
+    _tell_reasons(plan)
+    tell(f"{plan.run.path}: finished already, nothing to do (set another {with_stage('run_dir=')} to run it again)")
+    return Outcome(EXIT_DONE, plan.run.path)
+
+
+def _run_ranks(run_dir: Path, config: Any, follows: bool) -> Outcome:
+    try:
+        result = run_job(run_dir, _launch(config))
+        return Outcome(_settle(run_dir, result, follows), run_dir, result.signals)
+    except OSError as error:  # ranks were started, so that it is no longer the request
+        raise RunFailed(unforeseen(error)) from error
+
+
+# --- where the same command runs on several nodes, the first one executes the plan
+
+
+def is_follower(config: Any) -> bool:
+    return layout(_launch(config)).node > 0
+
+
+def require_common_run_dir(composed: Composed) -> None:
+    """Raise ConfigError if each node would choose a directory of its own."""
+    if layout(_launch(composed.config)).same_command and not composed.config.run_dir:
+        raise refusal("is required when several nodes run the same command")
+
+
+def _follow(composed: Composed, run_dir: Path) -> Outcome:
+    config = composed.config
+    if config.resume == "never":  # the first node may have started the run already
+        composed = composed._replace(values=composed.values | {"resume": "auto"})
+    plan = _plan_after_first_node(composed, run_dir)
+    _announce(plan)
+    if plan.step is Step.REUSE:
+        return _reuse(plan)
+    run_dir.mkdir(parents=True, exist_ok=True)
+    with lock(run_dir, layout(_launch(config)).node):
+        return _run_ranks(run_dir, plan.command.config, follows=True)
+
+
+def _plan_after_first_node(composed: Composed, run_dir: Path) -> Plan:
+    """Wait until no directory is left to move, and return the plan from there."""
+    seconds = min((_launch(composed.config) or LaunchConfig()).timeout, SAME_COMMAND_JOIN_SECONDS)
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         directory = _inode(run_dir)
         try:
-            found = run_status(run_dir, values, resume, spelled)
-        except (ConfigError, OSError):
-            if resume != "redo" or directory == _inode(run_dir):
+            plan = plan_start(composed, run_dir)
+        except OSError:
+            if directory == _inode(run_dir):
                 raise
-            continue  # it was moved while it was read
-        if resume != "redo" or (found.state != "changed" and directory == _inode(run_dir)):
-            return found
-        while directory == _inode(run_dir) and time.monotonic() < deadline:
+        if directory != _inode(run_dir):  # it was moved while it was read
+            continue
+        if plan.step not in (Step.REDO, Step.RESTORE):
+            return plan
+        check_command(plan)  # or the first node will never move it
+        composed = plan.command
+        while time.monotonic() < deadline and _inode(run_dir) in (directory, None):
             time.sleep(POLL_SECONDS)
-    wrong = f"{run_dir} has changed, but node 0 did not set it aside within {seconds:g} s"
-    raise ConfigError(Problem("run_dir", f"{wrong}; run the same command on all nodes, with the same files"))
+    wrong = f"node 0 did not set {run_dir} aside or restore it within {seconds:g} s"
+    raise refusal(f"{wrong}; run the same command on all nodes, with the same files")
 
 
 def _inode(directory: Path) -> int | None:
@@ -214,27 +222,33 @@ def _inode(directory: Path) -> int | None:
     return None
 
 
+# --- a dry run
+
+
 def dry_run(stage: str, words: list[str]) -> int:
     """Check everything, open the data and the model, estimate steps and memory; start and write nothing."""
-    composed = _to_run(compose_stage(stage, words), None)
-    config = _announced(composed, None, weights_needed=False)
-    where = _named_run_dir(config, composed.recipe)
-    values = composed.values | {"run_dir": str(where)}
-    found = run_status(composed.restores or where, values, config.resume, composed.spelling.shown)
-    tell(f"run_dir: {where} ({found.state})")
-    if composed.restores:
-        aside_path(where, values)  # raises if the run in its place cannot be moved
-        tell(f"{where} would be restored from {composed.restores}, which has the same options and inputs")
-    if found.state == "changed":
-        tell("\n  - ".join([f"{where} would be moved to {aside_path(where, values)}, and run again:", *found.notes]))
-    if found.state == "finished" and (found.notes or request_problems(config, weights_needed=False)):
-        tell("\n  - ".join([f"{where} would be left as it is", *found.notes]))
+    plan = plan_for(compose_stage(stage, words))
+    _announce(plan, weights_needed=False)
+    tell(f"run_dir: {describe(plan)}")
+    composed = plan.command
+    if not plan.starts_ranks and (plan.reasons or request_problems(composed.config, weights_needed=False)):
+        tell("nothing would be started")
         return EXIT_DONE
     with tempfile.TemporaryDirectory() as scratch:
         record_choices(Path(scratch), composed.origin._replace(chosen=composed.planned.chosen), is_new=True)
-        rank = [sys.executable, "-m", "rlhf_cli.launch.worker", str(freeze(Path(scratch), values))]
-        command = [*rank, "--dry-run", str(sum(layout(_launch(config)).ranks)), str(composed.resumed or "")]
+        rank = [sys.executable, "-m", "rlhf_cli.launch.worker", str(freeze(Path(scratch), plan.values))]
+        command = [*rank, "--dry-run", str(sum(layout(_launch(composed.config)).ranks)), str(composed.resumed or "")]
         return subprocess.run(command, env={**os.environ, "TOKENIZERS_PARALLELISM": "true"}, check=False).returncode
+
+
+def describe(plan: Plan) -> str:
+    """Return a plan with its reasons, as dry runs print it."""
+    head = f"{plan.run.path} ({plan.state})"
+    if plan.step is Step.REDO:
+        head += f" would be moved to {next_aside_path(plan.run.path)}, and run again:"
+    if plan.restored:
+        return "\n  - ".join([f"{head} would be {plan.reasons[0]}", *plan.restored.reasons])
+    return "\n  - ".join([head, *plan.reasons])
 
 
 def _launch(config: Any) -> LaunchConfig | None:
@@ -242,12 +256,8 @@ def _launch(config: Any) -> LaunchConfig | None:
     return getattr(config, "launch", None)
 
 
-def _named_run_dir(config: Any, recipe: str | None) -> Path:
-    return Path(config.run_dir).expanduser() if config.run_dir else default_run_dir(config.stage, recipe)
-
-
 def _settle(run_dir: Path, result: JobResult, follows: bool) -> int:
-    """Let the manifest tell how the run ended where no rank could; returns the exit code. follows: see `start`."""
+    """Let the manifest tell how the run ended where no rank could; returns the exit code."""
     status = read_manifest(run_dir).get("status")
     if status == "complete" and result.failure is None:
         return EXIT_DONE  # a stop that came after the last step stopped nothing

@@ -146,11 +146,7 @@ def _environment(variables: dict[str, str]) -> Iterator[None]:
 
 def _check(plan: Plan, run: Run) -> int:
     """Reject an outdated run. A finished one may no longer need its inputs."""
-    composed = run.composed
-    if composed.problems or composed.unmet or not _is_finished(run):
-        job.checked(composed)
-    else:
-        job.state_of(composed, run.run_dir)  # raises OutdatedRun
+    job.check_command(job.plan_for(run.composed, run.run_dir))
     if not plan.has_run_dir and layout(_launch(run)).same_command:
         raise ConfigError(Problem("run_dir", "is required when several nodes run the same command"))
     return EXIT_DONE

@@ -55,6 +55,8 @@ from rlhf_cli.schema.edits import frozen, with_options
 from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.comparison import require_resumable
+from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.user_code.pinned import pin
 
 ConfigT = TypeVar("ConfigT", bound=StageConfig, covariant=True, default=StageConfig)
@@ -273,6 +275,7 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
     if ranks.is_main:
         display = Display(process.terminal, config.logging.progress, command_name(config), config.logging.verbose)
         DownloadBar.terminal = process.terminal if config.logging.progress != "none" else None
+        require_resumable(StoredRun.open(run_dir), to_dict(config))
         manifest.begin(run_dir, to_dict(config), ranks.world_size)
         if isinstance(config, RlConfig) and config.models.continued_run is not None:
             inherit_commits(run_dir, Path(config.models.continued_run).expanduser())

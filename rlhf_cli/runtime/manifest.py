@@ -43,7 +43,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     """Write the manifest of a new or resumed run, with the status `running` and the time of its first start.
 
     Raises:
-        CheckpointError: An input of a resumed run has changed since the run was started.
+        CheckpointError: See `accept_code_edits`.
     """
     old = read_manifest(run_dir)
     parent_runs = parents(config)
@@ -58,7 +58,7 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     earlier = recorded_inputs(run_dir, old) if keeps_inputs else {}
     records = record_inputs(config, earlier)
     names = variable_names(config) | (resumed.get("made_from") or {}).get("names", {})
-    edits = _accept_code_edits(run_dir, config, old, records, is_resumed)
+    edits = accept_code_edits(run_dir, config, old, records, is_resumed)
 
     manifest: Manifest = {
         "schema_version": resumed.get("schema_version", SCHEMA_VERSION),
@@ -102,15 +102,13 @@ def begin(run_dir: Path, config: dict[str, Any], world_size: int) -> Manifest:
     manifest |= _history(old)
     if "fitted_head" in resumed:  # a reward model's verdict reads it
         manifest["fitted_head"] = resumed["fitted_head"]
-    if is_resumed:
-        _check_same_inputs(run_dir, old, _without_edited_inputs(manifest, edits))
     write_json(run_dir / MANIFEST, manifest)
     if base := _local_lora_base(config):
         mark_base(base, run_dir, manifest)
     return manifest
 
 
-def _accept_code_edits(
+def accept_code_edits(
     run_dir: Path, config: dict[str, Any], old: Manifest, records: dict[str, RecordedInput], is_resumed: bool
 ) -> list[dict[str, Any]]:
     """Return the new entries of `code_changes`. A run that starts over has none, and gets a notice instead.
@@ -132,11 +130,6 @@ def _accept_code_edits(
         advice = "set resume=edited to continue with the new code, or resume=redo to start over; or restore it"
         raise CheckpointError(f"{problem}; {advice}")
     return edits
-
-
-def _without_edited_inputs(manifest: Manifest, edits: list[dict[str, Any]]) -> Manifest:
-    edited = {edit["path"] for edit in edits}
-    return manifest | {"inputs": {path: digest for path, digest in manifest["inputs"].items() if path not in edited}}
 
 
 def _started_by(run_dir: Path, config: dict[str, Any], old: Manifest, is_resumed: bool) -> str | None:
@@ -326,39 +319,17 @@ def _adapter_base_digest(adapter: Artifact) -> str | None:
     return digest
 
 
+def reads_model_again(config: dict[str, Any]) -> bool:
+    """Return whether a run needs its initial model when it resumes: for frozen weights, or as the reference."""
+    mode = config.get("model", {}).get("trainable", {}).get("mode", "all")
+    return bool(config.get("lora", {}).get("enabled") or mode != "all" or STAGES[config["stage"]].config.HAS_REFERENCE)
+
+
 def _base_digest(config: dict[str, Any], found: list[dict[str, str]]) -> str | None:
-    """Digest of the model whose frozen weights a run needs again when it goes on, or when its adapter is merged, or
-    that is the reference of a policy; None where all weights are trained and nothing is compared with them."""
-    settings = config.get("model", {})
-    path = settings.get("path")
-    frozen = config.get("lora", {}).get("enabled") or settings.get("trainable", {}).get("mode", "all") != "all"
-    if not path or not (frozen or STAGES[config["stage"]].config.HAS_REFERENCE):
+    """Digest of the initial model, if the run or the merge of its adapter reads it again."""
+    path = config.get("model", {}).get("path")
+    if not path or not reads_model_again(config):
         return None
     directory = Path(path).expanduser()
     of_runs = {entry["run_dir"]: entry["digest"] for entry in found}
     return of_runs.get(str(directory.resolve())) or (digest_tree(directory) if directory.is_dir() else None)
-
-
-def _check_same_inputs(run_dir: Path, stored: Manifest, current: Manifest) -> None:
-    """Raise CheckpointError if a resumed run would read other content than before, from the same path or another."""
-    if "inputs" not in stored:  # nothing to compare them with
-        current = current | {"inputs": {}}
-    before = _digests(stored)
-    now = _digests(current)
-    for name, digest in now.items():
-        if digest and before.get(name) not in (None, digest):
-            problem = f"{name} has changed since {run_dir} was started from it"
-            raise CheckpointError(f"{problem}; restore it, or use another run_dir, or set resume=redo to start over")
-    # A relative path leads elsewhere from another working directory, or after the project was moved.
-    missing = [name for name, digest in before.items() if digest and name not in now and digest not in now.values()]
-    added = [name for name, digest in now.items() if digest and name not in before and digest not in before.values()]
-    if missing and added:
-        problem = f"{' and '.join(added)} differs from {' and '.join(missing)}, which {run_dir} was started from"
-        raise CheckpointError(f"{problem}; resume from the same working directory, or use another run_dir")
-
-
-def _digests(manifest: Manifest) -> dict[str, str | None]:
-    """What a run was made from, in words -> its digest."""
-    found = {f"the model in {manifest.get('base_model')}": manifest.get("base_digest")}
-    found |= {f"the model in {entry.get('run_dir')}": entry["digest"] for entry in manifest.get("parents") or []}
-    return found | (manifest.get("inputs") or {})

@@ -18,7 +18,6 @@ pytest.importorskip("uvicorn", reason="pip install 'rlhf-cli[annotate]'")
 from rlhf_cli.annotate.results import write_results
 from rlhf_cli.annotate.study import Item, Showing, ShownResponse, Study, plan
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import CheckpointError, DataError
@@ -31,6 +30,7 @@ from rlhf_cli.stages.annotate import read_items
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import rows
 from tests.support.stage_cases import write_rows
+from tests.support.stored_runs import accepted_plan
 from tests.support.studies import ask, item, judge_all, judgement, make_study, served
 
 RATED = {"ratings": {"quality": 3}}
@@ -303,6 +303,6 @@ def test_raters_can_be_added(tmp_path: Path) -> None:
     (tmp_path / "judgements.jsonl").touch()
     (tmp_path / "comparisons.jsonl").touch()
     (tmp_path / "manifest.json").write_text('{"status": "complete", "output": {"path": "comparisons.jsonl"}}')
-    assert run_status(tmp_path, values, "auto").state == "finished"
+    assert accepted_plan(tmp_path, values, "auto").state == "finished"
     more = [*words, "annotate.raters=[me,bob]", "annotate.flags=[odd]", "annotate.port=1"]
-    assert run_status(tmp_path, compose_stage("annotate", more).values, "auto").state == "unfinished"
+    assert accepted_plan(tmp_path, compose_stage("annotate", more).values, "auto").state == "unfinished"

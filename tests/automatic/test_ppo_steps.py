@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli import api
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import acquire
+from tests.support.stored_runs import take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "reward.sources=[{type:math}]"]
 
@@ -22,7 +22,7 @@ def compose(arguments):
 
 def store(run_dir, arguments):
     started = compose(f"{arguments} run_dir={run_dir}")
-    acquire(run_dir, "new", started.values, started.origin).close()
+    take_directory(run_dir, "new", started.values, started.origin).close()
     (run_dir / "checkpoints/step_00000001").mkdir(parents=True)
 
 

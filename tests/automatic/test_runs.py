@@ -16,13 +16,13 @@ from rlhf_cli.automatic.table import RULES
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.report.settings import automatic_values
 from rlhf_cli.runtime.output import metrics
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.plan import plan_start
 from tests.support.automatic import command_for, rule_id
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.rl_cases import function
@@ -146,7 +146,8 @@ def test_typing_a_shown_line_leaves_a_finished_run_as_it_is(trained, command):
     cases += [("redo", typed_line(run_dir, name)) for name in lines_of(run_dir) if "kl" in name or "penalty" in name]
     for resume, typed in cases:
         composed = compose_stage(command[0], trained.words(*command, *typed, f"run_dir={run_dir}", f"resume={resume}"))
-        assert run_status(run_dir, composed.values, resume) == ("finished", []), typed
+        plan = plan_start(composed, run_dir)
+        assert (plan.state, plan.reasons, plan.error) == ("finished", [], None), typed
 
 
 def test_the_shown_critic_is_accepted_with_running_normalization(trained):

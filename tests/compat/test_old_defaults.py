@@ -11,12 +11,13 @@ import yaml
 from rlhf_cli import api
 from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import acquire, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.schema.effects import is_among, neutral_options
 from rlhf_cli.schema.upgrade import upgraded
+from rlhf_cli.store.runs.plan import Step
 from tests.releases import FOLDER
+from tests.support.stored_runs import accepted_plan, take_directory
 
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))
 RELEASED_0_6 = json.loads(lzma.decompress((FOLDER / "0.6.0.settings.xz").read_bytes()))
@@ -102,12 +103,12 @@ def test_a_run_of_0_6_0_does_not_become_outdated(tmp_path, command, resume):
     stored = copy.deepcopy(RELEASED_0_6[command if words else f"{command} {REWARD}"])
     stored["reward"]["sources"] = (RELEASED if words else RELEASED_0_6)[f"ppo {REWARD}"]["reward"]["sources"]
     words += [REWARD, f"run_dir={tmp_path}", f"resume={resume}"]
-    acquire(tmp_path, "new", stored, compose_stage(stage, words).origin._replace(chosen=None)).close()
+    take_directory(tmp_path, "new", stored, compose_stage(stage, words).origin._replace(chosen=None)).close()
     (tmp_path / "manifest.json").write_text('{"started_by": "0.6.0"}')
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     for more in [], ["defaults_of=0.6.0"]:
         composed = compose_stage(stage, [*words, *more])
-        assert run_status(tmp_path, composed.values, resume) == ("unfinished", [])
+        assert accepted_plan(tmp_path, composed.values, resume).step is Step.RESUME
         assert not with_its_release(composed.config, {"started_by": "0.6.0"}).release_rules.scales_truncation_margin
 
 

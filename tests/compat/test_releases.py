@@ -21,7 +21,6 @@ from rlhf_cli.analysis.stored import evaluation_files, read_responses, training_
 from rlhf_cli.browse.index import Index
 from rlhf_cli.browse.page import Pages
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.reward.shaping import Tier
@@ -38,6 +37,7 @@ from tests.releases import RELEASES, interface, judge, read_json, rewind, unpack
 from tests.support.quick_rank import be_quick_rank
 from tests.support.same_runs import timeless
 from tests.support.sampled_scores import be_rank_with_sampled_scores
+from tests.support.stored_runs import accepted_plan
 
 UNNUMBERED = ("0.1.0", "0.2.0", "0.3.0")  # all of them stored "0.1.0" as their version
 IN_EVERY_RELEASE = ("sft", "ppo", "raft")
@@ -167,7 +167,7 @@ def test_finished_runs_accept_their_command_and_their_config(release, stored):
             composed = compose_stage(stage, words)
             assert composed.problems + composed.unmet == [], name
             state = "unfinished" if stage == "export" else "finished"  # an export always checks its files again
-            assert run_status(run_dir, composed.values, "auto").state == state, name
+            assert accepted_plan(run_dir, composed.values, "auto").state == state, name
 
 
 @pytest.mark.parametrize("release", RELEASES)

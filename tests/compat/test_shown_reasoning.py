@@ -7,14 +7,15 @@ import pytest
 
 from rlhf_cli import __version__
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.launch.job import _announced
+from rlhf_cli.launch.job import _announce, plan_for
 from rlhf_cli.report.conditions import reward_sources
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.releases import read_json, unpack
+from tests.support.stored_runs import accepted_plan
 
 RUN = Path("runs/ppo")
 
@@ -40,7 +41,7 @@ def test_every_use_of_a_stored_reward_shows_the_reasoning(command):
         ("evaluate", [f"reward.run={RUN}"]),
     ):
         assert shown(compose_stage(stage, words).values) == [True, False], words
-    assert run_status(RUN, compose_stage("ppo", [*command, "resume=redo"]).values, "redo").state == "finished"
+    assert accepted_plan(RUN, compose_stage("ppo", [*command, "resume=redo"]).values, "redo").state == "finished"
 
 
 @pytest.mark.parametrize("show_reasoning", [True, False])
@@ -59,11 +60,11 @@ def test_a_config_outside_its_run_warns_that_it_hides_the_reasoning(place, tmp_p
     unpack("0.6.0", tmp_path)
     monkeypatch.chdir(tmp_path)
     file = shutil.copy(RUN / "config.yaml", place) if place else RUN / "config.yaml"
-    _announced(compose_stage("ppo", [f"conf={file}", "run_dir=new"]), None)
+    _announce(plan_for(compose_stage("ppo", [f"conf={file}", "run_dir=new"])))
     assert ("reward.sources[0].show_reasoning" in capsys.readouterr().err) is bool(place)
 
 
 def test_a_command_that_set_the_ignored_option_is_told_what_to_do(command):
     words = [word.replace("reward.sources=[{", "reward.sources=[{show_reasoning: false, ") for word in command]
     with pytest.raises(ConfigError, match=r"show_reasoning: releases before 0\.7\.0.*Remove the option"):
-        run_status(RUN, compose_stage("ppo", words).values, "auto")
+        accepted_plan(RUN, compose_stage("ppo", words).values, "auto")

@@ -4,9 +4,9 @@ import pytest
 
 from rlhf_cli import api
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import acquire
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import flatten
+from tests.support.stored_runs import take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "reward.sources=[{type:math}]", "optim.lr=0.125"]
 INPUTS.append("data.validation_split_percentage=5")
@@ -25,7 +25,7 @@ def start(stage, words, tmp_path):
     composed = compose_stage(stage, words)
     assert not composed.problems + composed.unmet
     run_dir = tmp_path / composed.config.run_dir
-    acquire(run_dir, "new", composed.values, composed.origin).close()
+    take_directory(run_dir, "new", composed.values, composed.origin).close()
     (run_dir / "checkpoints/step_00000001").mkdir(parents=True)
     return composed
 

@@ -14,11 +14,11 @@ from rlhf_cli.commands.help import ALL, command_help, default_text
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import SWITCHES, Composed, compose_stage
 from rlhf_cli.config.recipes import conf_dir, default_choices, options, recipes
-from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
 from rlhf_cli.schema.options import variables
+from rlhf_cli.store.runs.directory import freeze
 
 
 def sft(*words: str) -> Composed:

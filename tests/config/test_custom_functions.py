@@ -5,7 +5,6 @@ import pytest
 from rlhf_cli.commands.help import completions
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import CheckpointError, ConfigError
 from rlhf_cli.files import write_json
 from rlhf_cli.plan.rl.sources import reference_placement
@@ -15,7 +14,9 @@ from rlhf_cli.run.commands import command_name
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.output.plots import make_charts
+from rlhf_cli.store.runs.directory import freeze
 from tests.support.report_cases import make_run
+from tests.support.stored_runs import accepted_plan
 
 OPTIONS = [("grpo", "grpo.advantage"), ("grpo", "grpo.loss"), ("dpo", "dpo.loss")]
 
@@ -97,9 +98,9 @@ def test_a_keyword_argument_of_null_cannot_be_added_on_resume(tmp_path):
     words = ["dpo.loss=mine.py:mine", "dpo.loss_kwargs.weight=2"]
     freeze(tmp_path, compose_stage("dpo", words).values)
     (tmp_path / "checkpoints" / "step_00000001").mkdir(parents=True)
-    assert run_status(tmp_path, compose_stage("dpo", words).values, "auto").state == "unfinished"
+    assert accepted_plan(tmp_path, compose_stage("dpo", words).values, "auto").state == "unfinished"
     with pytest.raises(ConfigError, match=r"dpo\.loss_kwargs\.cap: was 'unset' in this run, now None"):
-        run_status(tmp_path, compose_stage("dpo", [*words, "dpo.loss_kwargs.cap=null"]).values, "auto")
+        accepted_plan(tmp_path, compose_stage("dpo", [*words, "dpo.loss_kwargs.cap=null"]).values, "auto")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,6 @@ from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.hints.flags import explain
 from rlhf_cli.config.owners import option_owners
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.plan.overrides import unset_options
@@ -21,6 +20,7 @@ from rlhf_cli.schema import STAGES, DeepspeedConfig, OptimConfig, flatten
 from rlhf_cli.stage_prefix import with_stage
 from tests.support.ppo_models import write_policy_run
 from tests.support.stage_cases import words, words_from, write_dialogues
+from tests.support.stored_runs import accepted_plan
 from tests.support.tiny_models import tiny_model
 
 RUN = "tests.support.stage_cases:run_sft"
@@ -258,4 +258,4 @@ def test_a_run_equals_one_with_options_and_notices_an_edited_file(train, tmp_pat
     assert edited.config.deepspeed.json == ZERO
     assert "stage: 3 -> 2" in str(edited.notes)
     with pytest.raises(ConfigError, match="max_grad_norm"):
-        run_status(run_dir, compose(content | {"gradient_clipping": 0.2}, again).values, "auto", str)
+        accepted_plan(run_dir, compose(content | {"gradient_clipping": 0.2}, again).values, "auto")

@@ -16,9 +16,9 @@ from omegaconf import OmegaConf
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import conf_dir, recipes
-from rlhf_cli.config.run_dir import acquire, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, flatten
+from tests.support.stored_runs import accepted_plan, take_directory
 
 # Integer options that no shipped preset sets, by the package of the files that may hold them.
 KEYS = {
@@ -255,7 +255,7 @@ def test_only_options_of_a_listed_stage_are_skipped(project, text, key):
 def start(*words, **options):
     composed = compose_stage("sft", [*words, "run_dir=run"], **options)
     run_dir = Path.cwd() / "run"
-    acquire(run_dir, "new", composed.values, composed.origin).close()
+    take_directory(run_dir, "new", composed.values, composed.origin).close()
     (run_dir / "checkpoints" / "step_00000001").mkdir(parents=True)
     return run_dir
 
@@ -274,7 +274,7 @@ def test_a_choice_that_unsets_an_option_is_another_config(project, words):
     run_dir = start("conf=mine.yaml")
     assert values("sft", "run_dir=run")["train.seed"] == 3
     with pytest.raises(ConfigError, match=r"train\.seed: was 3"):
-        run_status(run_dir, compose_stage("sft", ["conf=mine.yaml", "run_dir=run", *words]).values, "auto")
+        accepted_plan(run_dir, compose_stage("sft", ["conf=mine.yaml", "run_dir=run", *words]).values, "auto")
 
 
 def test_info_shows_where_each_value_came_from(project, capsys):
@@ -313,7 +313,7 @@ def test_another_preset_is_another_config_however_it_is_included(project, first,
     run_dir = start("conf=mine.yaml")
     project(mine=second)
     with pytest.raises(ConfigError, match=r"lora\.enabled: was"):
-        run_status(run_dir, compose_stage("sft", ["conf=mine.yaml", "run_dir=run"]).values, "auto")
+        accepted_plan(run_dir, compose_stage("sft", ["conf=mine.yaml", "run_dir=run"]).values, "auto")
 
 
 def test_deleting_gives_the_value_of_the_stages_presets(project):

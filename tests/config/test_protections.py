@@ -7,10 +7,10 @@ import pytest
 from rlhf_cli import api
 from rlhf_cli.automatic.block import format_block
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import acquire, run_status
 from rlhf_cli.store.manifest import update_manifest
 from tests.support import ROOT
 from tests.support.automatic import resolved
+from tests.support.stored_runs import accepted_plan, take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
 MODEL = "reward.sources=[{path:org/rm}]"
@@ -75,7 +75,7 @@ def test_a_coefficient_on_another_scale_than_the_default_is_pointed_out():
 @pytest.mark.parametrize(("before", "now"), [(["ppo.kl_coef=0"], []), ([], ["ppo.kl_coef=0.04"]), ([], [])])
 def test_a_repeated_command_chooses_as_a_new_one(tmp_path, before, now):
     started = compose_stage("grpo", [*INPUTS, MODEL, *before, f"run_dir={tmp_path}"])
-    acquire(tmp_path, "new", started.values, started.origin).close()
+    take_directory(tmp_path, "new", started.values, started.origin).close()
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     again = compose_stage("grpo", [*INPUTS, MODEL, *now, f"run_dir={tmp_path}", "resume=redo"])
     assert again.values == again.fresh().values
@@ -104,12 +104,12 @@ def test_a_program_gets_the_choice_for_its_edited_config():
 @pytest.mark.parametrize("words", [[], ["ppo.kl_coef=0.1"]])
 def test_a_stored_run_keeps_its_choice(tmp_path, words):
     started = compose_stage("grpo", [*INPUTS, MODEL, *words, f"run_dir={tmp_path}"])
-    acquire(tmp_path, "new", started.values, started.origin).close()
+    take_directory(tmp_path, "new", started.values, started.origin).close()
     (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
     for again in [*INPUTS, MODEL], [f"conf={tmp_path}"]:
         resumed = compose_stage("grpo", [*again, f"run_dir={tmp_path}"])
         assert (resumed.values, shown(resumed)) == (started.values, shown(started))
-        assert run_status(tmp_path, resumed.values, "auto").state == "unfinished"
+        assert accepted_plan(tmp_path, resumed.values, "auto").state == "unfinished"
     assert protections(api.compose("grpo", [f"conf={tmp_path}"])) == protections(started.config)
 
 
@@ -124,12 +124,12 @@ def test_a_stored_run_keeps_its_choice(tmp_path, words):
 def test_a_branch_is_protected_from_a_learned_reward_that_its_parent_lacked(tmp_path, before, expected):
     parent = tmp_path / "parent"
     started = compose_stage("grpo", [*INPUTS, *before, f"run_dir={parent}"])
-    acquire(parent, "new", started.values, started.origin).close()
+    take_directory(parent, "new", started.values, started.origin).close()
     (parent / "checkpoints/step_00000001").mkdir(parents=True)
     words = [f"ppo.continue_from={parent}", MODEL, f"run_dir={tmp_path}/branch"]
     branch = compose_stage("grpo", words)
     assert protections(branch.config) == expected
-    acquire(tmp_path / "branch", "new", branch.values, branch.origin).close()
+    take_directory(tmp_path / "branch", "new", branch.values, branch.origin).close()
     (tmp_path / "branch/checkpoints/step_00000001").mkdir(parents=True)
     for resume in ("auto", "redo"):
         assert protections(compose_stage("grpo", [*words, f"resume={resume}"]).config) == expected
@@ -138,7 +138,7 @@ def test_a_branch_is_protected_from_a_learned_reward_that_its_parent_lacked(tmp_
 def stored_run(run_dir, stage, *words):
     """A run whose first rewards had a standard deviation of 4."""
     started = compose_stage(stage, [*INPUTS, *words, f"run_dir={run_dir}"])
-    acquire(run_dir, "new", started.values, started.origin).close()
+    take_directory(run_dir, "new", started.values, started.origin).close()
     (run_dir / "checkpoints/step_00000001").mkdir(parents=True)
     update_manifest(run_dir, **resolved(started.config, composed=started.origin.chosen.lines).record.manifest_entries)
     return run_dir

@@ -14,7 +14,6 @@ import yaml
 from safetensors import SafetensorError
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import acquire, default_run_dir, freeze, run_status
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
@@ -25,7 +24,9 @@ from rlhf_cli.schema import STAGES, PpoConfig, ScoreConfig, SftConfig, build, to
 from rlhf_cli.schema.effects import CALL_OPTIONS, length_options, neutral_options
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.directory import default_run_dir, freeze
 from tests.support import ROOT
+from tests.support.stored_runs import accepted_plan, take_directory
 
 GIVEN = {"model": {"path": "m"}, "data": {"path": "d"}, "optim": {"lr": 2e-5}, "train": {"epochs": 1}}
 VALUES = to_dict(build(SftConfig, GIVEN))
@@ -43,8 +44,8 @@ def changed(**options: Any) -> dict[str, Any]:
 def told(run_dir: Path, values: Any, resume: str = "auto") -> str:
     """The state of a run directory and what is said of it, or the error."""
     try:
-        state, notes = run_status(run_dir, values, resume)
-        return ": ".join([state, *notes])
+        plan = accepted_plan(run_dir, values, resume)
+        return ": ".join([plan.state, *plan.reasons])
     except ConfigError as error:
         return str(error)
 
@@ -99,7 +100,7 @@ def test_new_until_a_step_was_reached(tmp_path: Path) -> None:
     assert told(tmp_path, changed(train__seed=9)).startswith("new"), "a corrected config may take its place"
     for left in ("tokenizer", "checkpoints"):
         (tmp_path / "partial" / left).mkdir(parents=True)
-    acquire(tmp_path / "partial", "new", VALUES).close()
+    take_directory(tmp_path / "partial", "new", VALUES).close()
     assert {path.name for path in (tmp_path / "partial").iterdir()} == {".lock", "config.yaml"}
     assert "already holds a run" in told(tmp_path, VALUES, "never")
 
@@ -114,10 +115,11 @@ def test_a_run_that_grows_is_unfinished_however_early_it_ends(
 ) -> None:
     """By Ctrl-C before a rank has begun; by a reward function that calls exit(0)."""
     grown = changed(**TWICE)
+    monkeypatch.setattr(job, "request_problems", lambda *_, **__: [])
     for ended, exit_code, status in (130, 130, "interrupted"), (0, 1, "failed"):
         run_dir = begun(tmp_path, "complete", checkpoint=True)
         monkeypatch.setattr(job, "run_job", lambda *_, code=ended: JobResult(code))
-        assert job.start(build(SftConfig, grown), run_dir=run_dir).exit_code == exit_code
+        assert job.run("sft", [f"run_dir={run_dir}", "train.epochs=2"]).exit_code == exit_code
         assert (read_manifest(run_dir)["status"], told(run_dir, grown)) == (status, "unfinished")
         shown = capsys.readouterr().err
         assert ("before the run was finished" in shown) == (ended == 0)
@@ -178,10 +180,10 @@ def test_a_foreign_directory_is_left_alone(tmp_path: Path) -> None:
 
 def test_a_directory_is_for_one_process(tmp_path: Path) -> None:
     run_dir, values = tmp_path / "run", {"stage": "sft"}
-    held = acquire(run_dir, "new", values)
+    held = take_directory(run_dir, "new", values)
     assert (run_dir / "config.yaml").read_text() == "stage: sft\n"
     with pytest.raises(ConfigError, match="in use by another"):
-        acquire(run_dir, "new", values)
+        take_directory(run_dir, "new", values)
     # The same machine twice: the second one would stop the first one's job with its own.
     (tmp_path / "rows.jsonl").write_text('{"text": "a"}\n')
     words = [f"run_dir={tmp_path}/one", f"data.path={tmp_path}/rows.jsonl", "model.path=org/name", "launch.nodes=2"]
@@ -189,9 +191,9 @@ def test_a_directory_is_for_one_process(tmp_path: Path) -> None:
     with lock(tmp_path / "one", 1), pytest.raises(ConfigError, match="in use by another rlhf"):
         job.run("sft", [*words, "launch.node_rank=1", "launch.num_processes=1"])
     held.close()
-    acquire(run_dir, "unfinished", values).close()
+    take_directory(run_dir, "unfinished", values).close()
     with pytest.raises(ConfigError, match=r"run_dir: .*config.yaml/run cannot be written to \(.*Not a directory"):
-        acquire(run_dir / "config.yaml" / "run", "new", values)
+        take_directory(run_dir / "config.yaml" / "run", "new", values)
 
 
 @pytest.mark.parametrize("number", [errno.ENOLCK, errno.EIO])
@@ -202,9 +204,9 @@ def test_a_file_system_without_locks(number: int, tmp_path: Path, monkeypatch: p
     monkeypatch.setattr(fcntl, "flock", flock)
     if number == errno.EIO:  # anything else is what it was
         with pytest.raises(ConfigError, match=r"run_dir: .*cannot be written to \(.*Input/output error"):
-            acquire(tmp_path, "new", VALUES)
+            take_directory(tmp_path, "new", VALUES)
         return
-    acquire(tmp_path, "new", VALUES).close()
+    take_directory(tmp_path, "new", VALUES).close()
     said = f"warning: {tmp_path} cannot be locked ({os.strerror(number)})"
     assert capsys.readouterr().err.startswith(said)
 
@@ -225,7 +227,7 @@ def test_a_damaged_manifest_is_named_and_blocks_no_resume(tmp_path: Path, text: 
     with pytest.raises(ModelError, match=r"manifest\.json is corrupt \("):
         read_manifest(run_dir)
     assert told(run_dir, VALUES).startswith("unfinished: manifest.json is corrupt")
-    acquire(run_dir, "unfinished", VALUES).close()
+    take_directory(run_dir, "unfinished", VALUES).close()
     assert read_manifest(run_dir) == {}
     assert (run_dir / "manifest.json.damaged").read_text() == text
 

@@ -13,10 +13,10 @@ from rlhf_cli import api
 from rlhf_cli.config import recipes
 from rlhf_cli.config.choices import CHOICES
 from rlhf_cli.config.compose import compose_edited, compose_stage
-from rlhf_cli.config.run_dir import acquire, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema.options import opt, section
 from rlhf_cli.schema.upgrade import upgraded
+from tests.support.stored_runs import accepted_plan, take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]
 REWARD = "reward.sources=[{type: http, url: 'http://localhost/score'}]"
@@ -39,15 +39,15 @@ def edit_shipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ca
 def start(run_dir: Path, stage: str, *words: str) -> None:
     composed = compose_stage(stage, [*words, f"run_dir={run_dir}"])
     assert not composed.problems + composed.unmet
-    acquire(run_dir, "new", composed.values, composed.origin).close()
+    take_directory(run_dir, "new", composed.values, composed.origin).close()
     (run_dir / "checkpoints" / "step_00000001").mkdir(parents=True)
 
 
 def resume(run_dir: Path, stage: str, *words: str) -> Any:
     composed = compose_stage(stage, [*words, f"run_dir={run_dir}"])
     assert not composed.problems + composed.unmet
-    assert run_status(run_dir, composed.values, "auto").state == "unfinished"
-    acquire(run_dir, "unfinished", composed.values, composed.origin).close()
+    assert accepted_plan(run_dir, composed.values, "auto").state == "unfinished"
+    take_directory(run_dir, "unfinished", composed.values, composed.origin).close()
     return composed
 
 
@@ -113,7 +113,7 @@ def test_a_clearly_different_choice_is_rejected_without_a_record(tmp_path, other
     start(tmp_path, "sft", *INPUTS)
     (tmp_path / CHOICES).unlink()
     with pytest.raises(ConfigError, match=key):
-        run_status(tmp_path, compose_stage("sft", [*INPUTS, other, f"run_dir={tmp_path}"]).values, "auto")
+        accepted_plan(tmp_path, compose_stage("sft", [*INPUTS, other, f"run_dir={tmp_path}"]).values, "auto")
 
 
 def test_an_edit_of_the_users_own_recipe_is_rejected(tmp_path):

@@ -15,7 +15,6 @@ import yaml
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.launch import worker
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
@@ -29,6 +28,7 @@ from rlhf_cli.runtime.output import metrics as flops
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
+from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT, simulated_gpu
 from tests.support.image_runs import Runs as ImageRuns
 from tests.support.ranks import fork_context

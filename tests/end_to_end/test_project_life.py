@@ -15,7 +15,6 @@ import torch
 from rlhf_cli import cli
 from rlhf_cli.artifacts import find, find_readable
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ModelError
 from rlhf_cli.export.checkpoints import prepare_checkpoint
 from rlhf_cli.files import digest_tree, write_json, write_rows
@@ -30,6 +29,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.schema import ReadModelConfig
 from rlhf_cli.store.manifest import read_manifest
 from tests.releases import RELEASES, read_json, rewind, unpack
+from tests.support.stored_runs import accepted_plan
 
 REWARD = """import os, signal, threading
 from life_scale import SCALE
@@ -195,7 +195,7 @@ def moved_command(release, name):
 def test_a_moved_project_of_a_release_is_finished_and_loads(release, moved):
     def state(name):
         stage, *words = moved_command(release, name)
-        return run_status(moved / name, compose_stage(stage, [*words, "resume=redo"]).values, "redo").state
+        return accepted_plan(moved / name, compose_stage(stage, [*words, "resume=redo"]).values, "redo").state
 
     names = {"rm", "merge", "ppo", "evaluate"} & read_json(release, "commands.json").keys()
     assert {name: state(name) for name in names} == dict.fromkeys(names, "finished")

@@ -19,7 +19,6 @@ import pytest
 from rlhf_cli import api, cli, errors, files
 from rlhf_cli.commands import status
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
@@ -34,7 +33,7 @@ from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.releases import RELEASES, read_json, unpack
-from tests.support.stored_runs import force_status
+from tests.support.stored_runs import accepted_plan, force_status
 
 REWARD = "reward.sources=[{type: function, path: reward.py, function: f}]"
 TOOLS = "environment.tools=[{path: tools.py, function: f}]"
@@ -353,7 +352,7 @@ def test_an_export_with_one_changed_and_one_deleted_input_is_not_left_as_finishe
     Path("adapter/adapter_model.safetensors").write_text("changed")
     shutil.rmtree("base")
     values = compose_stage("export", ["run_dir=runs/export"]).values
-    assert run_status(Path("runs/export"), values, "auto").state == "unfinished"
+    assert accepted_plan(Path("runs/export"), values, "auto").state == "unfinished"
 
 
 def test_a_path_is_compared_by_its_content(rlhf):

@@ -11,7 +11,6 @@ import yaml
 
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.config.show import show_config
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import write_json
@@ -21,6 +20,7 @@ from rlhf_cli.launch.sweep_plan import plan_sweep
 from rlhf_cli.runtime.output.next_commands import without_next_commands
 from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.schema.bare_paths import with_quoted_paths
+from rlhf_cli.store.runs.directory import freeze
 
 INPUTS = ["model.path=org/name", "data.path=rows.jsonl"]
 

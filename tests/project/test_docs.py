@@ -18,7 +18,6 @@ from rlhf_cli.commands.help import command_help
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import examples as shown_on_help_page
-from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.data.parse.formats import to_training
 from rlhf_cli.data.prepare.text import parsed_rows, text_examples
 from rlhf_cli.data.read.sources import open_sources
@@ -28,6 +27,7 @@ from rlhf_cli.data.rows import images_in
 from rlhf_cli.errors import DataError
 from rlhf_cli.launch.sweep import split
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
+from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT
 
 DOCS = ROOT / "docs"

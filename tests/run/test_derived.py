@@ -15,7 +15,6 @@ from rlhf_cli.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_edited, compose_stage
 from rlhf_cli.config.recipes import recipes
-from rlhf_cli.config.run_dir import freeze, run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.plan.overrides import with_micro_batch
 from rlhf_cli.plan.supervised import dry_run, with_rows_per_pass
@@ -23,8 +22,10 @@ from rlhf_cli.report.runs import read_run
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import STAGES, flatten, to_dict
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.directory import freeze
 from tests.support import automatic
 from tests.support.stage_cases import write_pairs
+from tests.support.stored_runs import accepted_plan
 
 RUN = "tests.support.stage_cases:run_sft"
 KEYS = ("train.global_batch_size", "train.epochs", "optim.lr")
@@ -198,7 +199,7 @@ def test_a_run_stores_its_choice_and_keeps_it_when_it_grows(train, words, capsys
 
     def status(*more):
         values = compose_stage("sft", [f"run_dir={run_dir}", *more]).values
-        return run_status(run_dir, values, "auto").state
+        return accepted_plan(run_dir, values, "auto").state
 
     assert status() == status(*(f"{key}={value}" for key, value in derived.items())) == "finished"
     assert status("train.epochs=9") == "unfinished"

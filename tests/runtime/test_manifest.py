@@ -18,7 +18,15 @@ from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
 from rlhf_cli.schema.options import FromEnv
+from rlhf_cli.store.runs.comparison import require_resumable
+from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.reward_models import write_run
+
+
+def start(run_dir, values):
+    """Do what rank 0 does first."""
+    require_resumable(StoredRun.open(run_dir), values)
+    return manifest.begin(run_dir, values, 1)
 
 
 @pytest.mark.parametrize(
@@ -32,13 +40,13 @@ def test_a_run_does_not_go_on_over_another_base(tmp_path: Path, settings: dict[s
 
     def begin(weights: str) -> Any:
         (base / "model.safetensors").write_text(weights)
-        return manifest.begin(run_dir, values, 1)["base_digest"]
+        return start(run_dir, values)["base_digest"]
 
     begun, again = begin("one"), begin("two")  # nothing was trained yet, so another base is as good
     assert (begun is not None) == (again != begun) == needed
     (run_dir / "checkpoints" / "step_00000001").mkdir(parents=True)
     assert begin("two") == again
-    told = pytest.raises(CheckpointError, match=f"the model in {base} has changed since .* was started from it")
+    told = pytest.raises(CheckpointError, match=f"{base} has changed since .* was started from it")
     with told if needed else nullcontext():  # a checkpoint has all weights that are trained: these may be all
         begin("three")
 
@@ -85,9 +93,9 @@ def test_models_and_files_must_stay_what_they_were(tmp_path: Path) -> None:
     policy, rm, ref, critic = (model_at(tmp_path / name) for name in ("policy", "rm", "ref", "critic"))
     run, run_dir, code = model_at(tmp_path / "run", run=True), tmp_path / "ppo", tmp_path / "reward.py"
     code.write_text("one")
-    sources = [{"path": str(path)} for path in (rm, code, "some/hub_id", run)]
+    sources = [{"path": str(path)} for path in (rm, "some/hub_id", run)] + [{"type": "function", "path": str(code)}]
     values = ppo_config(policy, sources, ref=str(ref), critic=str(critic))
-    begun = manifest.begin(run_dir, values, 1)
+    begun = start(run_dir, values)
     models = {str(path): digest_tree(path) for path in (critic, ref, rm)}
     assert begun["inputs"] == models | {str(code): digest_file(code)}
     assert begun["base_digest"] == digest_tree(policy)
@@ -98,12 +106,14 @@ def test_models_and_files_must_stay_what_they_were(tmp_path: Path) -> None:
         file.write_bytes(b"other")
         for _ in range(2):
             with pytest.raises(CheckpointError, match=f"{named} has changed since {run_dir} was started from it"):
-                manifest.begin(run_dir, values, 1)
+                start(run_dir, values)
         file.write_bytes(before)
-    manifest.begin(run_dir, values, 1)
+    start(run_dir, values)
     code.write_text("two")
-    write_json(run_dir / "manifest.json", {name: value for name, value in begun.items() if name != "inputs"})
-    manifest.begin(run_dir, values, 1)  # an older version's manifest does not tell what its inputs were
+    write_json(
+        run_dir / "manifest.json", {name: value for name, value in begun.items() if name not in ("inputs", "made_from")}
+    )
+    start(run_dir, values)  # an older version's manifest does not tell what its inputs were
 
 
 def test_the_commit_is_that_of_this_checkout_only(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -137,17 +147,17 @@ def test_trackers_and_digest_know_no_secret(tmp_path: Path, monkeypatch: pytest.
 def test_relative_paths_must_lead_to_the_same_content_from_another_directory(tmp_path, monkeypatch, changed):
     run_dir = tmp_path / "ppo"
     (run_dir / "checkpoints" / "step_00000001").mkdir(parents=True)
-    values = ppo_config(Path("some/hub_id"), [{"path": "rm"}, {"path": "reward.py"}])
+    values = ppo_config(Path("some/hub_id"), [{"path": "rm"}, {"type": "function", "path": "reward.py"}])
     for folder in (tmp_path / "first", tmp_path / "second"):
         model_at(folder / "rm", run=True)
         (folder / "reward.py").write_text("one")
     monkeypatch.chdir(tmp_path / "first")
-    manifest.begin(run_dir, values, 1)
+    start(run_dir, values)
     monkeypatch.chdir(tmp_path / "second")
     if changed is None:
-        assert list(manifest.begin(run_dir, values, 1)["inputs"]) == [str(tmp_path / "second" / "reward.py")]
+        assert list(start(run_dir, values)["inputs"]) == [str(tmp_path / "second" / "reward.py")]
         return
     Path(changed).write_text("two")
     name = changed.split("/")[0]
-    with pytest.raises(CheckpointError, match=f"second/{name} differs from .*first/{name}, which {run_dir} was"):
-        manifest.begin(run_dir, values, 1)
+    with pytest.raises(CheckpointError, match=f"{name} has changed since {run_dir} was"):
+        start(run_dir, values)

@@ -14,7 +14,6 @@ import pytest
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.ignored import request_warnings
-from rlhf_cli.config.run_dir import OutdatedRun, run_status
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.rl.evaluation.record import apply_floor
@@ -26,8 +25,10 @@ from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import summarise, to_rows
 from rlhf_cli.stages.evaluate.stage import record_scores
 from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.runs.plan import OutdatedRun
 from tests.support.report_cases import make_run
 from tests.support.rl_cases import Runs, function, rows
+from tests.support.stored_runs import accepted_plan
 
 
 def write_models(ranks, paths, config):
@@ -61,7 +62,7 @@ def test_checkpoints_are_evaluated_once_and_tracked(run_on_ranks, tmp_path, monk
 
     assert evaluate(plain)["written"] == 20
     request = compose_stage("evaluate", [*words, f"run_dir={run_dir}"])
-    assert run_status(run_dir, request.values, "redo").state == "unfinished"
+    assert accepted_plan(run_dir, request.values, "redo").state == "unfinished"
     assert not check_request(request.config, 1, False, True)
     assert conversions == [["step_00000001", "step_00000002"]]
     found = evaluate(words)
@@ -77,11 +78,11 @@ def test_checkpoints_are_evaluated_once_and_tracked(run_on_ranks, tmp_path, monk
 
     assert not Outdated().reasons(run_dir)
     shutil.rmtree(names[0])
-    assert run_status(run_dir, request.values, "redo").state == "finished"
+    assert accepted_plan(run_dir, request.values, "redo").state == "finished"
     shutil.copytree(names[1], trained / "checkpoints/step_00000004")
-    assert run_status(run_dir, request.values, "redo").state == "changed"
+    assert accepted_plan(run_dir, request.values, "redo").state == "changed"
     with pytest.raises(OutdatedRun, match="checkpoints"):
-        run_status(run_dir, request.values, "auto")
+        accepted_plan(run_dir, request.values, "auto")
 
 
 def trained_run(place, stage, metrics, states):

@@ -14,7 +14,6 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.data.parse.formats import parse_row
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.sources import open_source, read_rows
@@ -36,7 +35,7 @@ from tests.support.report_cases import cells, texts
 from tests.support.reward_models import write_decoder, write_policy, write_run
 from tests.support.rl_cases import Runs, rows
 from tests.support.stage_cases import write_rows
-from tests.support.stored_runs import force_status
+from tests.support.stored_runs import accepted_plan, force_status
 
 RUN = "tests.support.response_runs:run"
 TALK = [{"role": "system", "content": "s"}, {"role": "user", "content": "why?"}]
@@ -259,7 +258,7 @@ def tokens_of(run_dir: Path, texts: list[str]) -> list[list[int]]:
 
 def told(run_dir: Path, overrides: list[str]) -> str:
     """What the next start finds in the run directory."""
-    return run_status(run_dir, compose_stage("evaluate", [*overrides, f"run_dir={run_dir}"]).values, "auto").state
+    return accepted_plan(run_dir, compose_stage("evaluate", [*overrides, f"run_dir={run_dir}"]).values, "auto").state
 
 
 WARNS_ON_LAST_RANK = """

@@ -10,11 +10,11 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.chain.check import check_chain
-from rlhf_cli.config.run_dir import OutdatedRun
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch import job
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.runs.plan import OutdatedRun
 from rlhf_cli.store.versions import set_aside_versions
 from tests.support.stand_in_project import FAILURES, KILLS, Failed, load, stand_in_project
 
@@ -213,7 +213,7 @@ def test_a_failed_extension_resumes_after_the_shorter_run_was_restored(project):
     project.train("runs/a")
     with pytest.raises(ConfigError, match=r"a\.2.*ppo.num_iterations=6"):
         project.extend("runs/a", 8)
-    assert check_chain(["grpo"], ["run_dir=runs/a", "ppo.num_iterations=6"])[0].state == "set aside"
+    assert check_chain(["grpo"], ["run_dir=runs/a", "ppo.num_iterations=6"])[0].plan.state == "set aside"
     assert project.extend("runs/a", 6)
     assert load("runs/a").steps == project.num_steps == 6
 

@@ -18,7 +18,6 @@ from unittest import mock
 import torch
 from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeConfig
 
-from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.plan import choice
@@ -41,6 +40,7 @@ from rlhf_cli.stages.ppo import rollout as ppo_rollout
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
+from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised import text as language_model
 from rlhf_cli.supervised.responses import ResponseReader

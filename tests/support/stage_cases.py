@@ -16,7 +16,6 @@ from unittest import mock
 import torch
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import freeze
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rl import loop
@@ -28,6 +27,7 @@ from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.raft import algorithm as raft
 from rlhf_cli.stages.rm import objective as rm
+from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.supervised import train as trainer
 from tests.support.probe_sizes import small_probes
 from tests.support.ranks import CURRENT_TEST

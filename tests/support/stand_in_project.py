@@ -1,4 +1,4 @@
-"""Run real commands in this process, with ranks that train three numbers through the real `Checkpointer`.
+"""Run real commands in this process, with ranks that train four numbers through the real `Checkpointer`.
 
 The weights tell how they were made, so that a test can check a model without the store's own digests.
 """
@@ -20,6 +20,8 @@ from safetensors.torch import load_file, save_file
 
 from rlhf_cli import cli, files
 from rlhf_cli.artifacts import find_readable
+from rlhf_cli.automatic.facts import CONTEXT
+from rlhf_cli.automatic.resolver import Record
 from rlhf_cli.config import compose
 from rlhf_cli.errors import EXIT_DONE
 from rlhf_cli.export import checkpoints
@@ -33,11 +35,14 @@ from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import PpoConfig, from_file, to_dict
-from rlhf_cli.store.manifest import finished_manifest, read_manifest
+from rlhf_cli.store.manifest import finished_manifest, read_manifest, update_manifest
 from rlhf_cli.store.runs import stored_run
+from rlhf_cli.store.runs.comparison import require_resumable
+from tests.support.automatic import resolved
 from tests.support.stand_in_run import State, only_rank
 
 COMMAND = ["data.path=prompts.jsonl", "reward.sources=[{type: rouge}]", "train.keep_checkpoints=2"]
+CONTEXT_LENGTH = 2048
 STATE_FILE = "state-00000-000.safetensors"
 OUTPUT = {"kind": "policy", "task": "causal_lm", "path": "model", "format": "hf"}
 KILLS = ("kill at the start", "kill after a step", "kill after the model", "kill when complete")
@@ -45,11 +50,12 @@ FAILURES = ("fail at the start", "fail after a step", "fail after the model")
 
 
 class Weights(NamedTuple):
-    """A model. `origin` is the `checksum` of the one that it started from."""
+    """A model. `origin` is the `checksum` of the one that it started from, and `prompt_limit` an automatic value."""
 
     seed: int
     steps: int
     origin: int
+    prompt_limit: int = 0
 
     @property
     def checksum(self):
@@ -99,6 +105,7 @@ class Project:
 
     def __init__(self):
         self.num_steps = 0
+        self.num_jobs = 0
         self.fault = None
         write_model(Path("base"), Weights(0, 0, 0))
         write_rows(Path("prompts.jsonl"), [{"prompt": "a"}])
@@ -122,6 +129,7 @@ class Project:
         return cli.main(["clean", str(folder), "--delete"])
 
     def run_job(self, run_dir, launch):
+        self.num_jobs += 1
         with suppress(Failed):
             self._rank(run_dir)
         return JobResult(EXIT_DONE)  # the command takes ranks that end before the run is complete for failed
@@ -135,10 +143,14 @@ class Project:
     def _rank(self, run_dir):
         self._reach("at the start")
         config = from_file(PpoConfig, run_dir / "config.yaml")
+        require_resumable(stored_run.StoredRun.open(run_dir), to_dict(config))
         manifest.begin(run_dir, to_dict(config), 1)
         start = find_readable(config.ppo.continue_from or config.model.path).path
         base = os.path.realpath(start) if config.lora.enabled else None
-        values = torch.tensor(Weights(config.train.seed, 0, weights_in(start).checksum))
+        automatic = resolved(config, {CONTEXT: CONTEXT_LENGTH}, resumed=Record.of(read_manifest(run_dir)))
+        update_manifest(run_dir, **automatic.record.manifest_entries)
+        prompt_limit = automatic.config.data.max_prompt_length
+        values = torch.tensor(Weights(config.train.seed, 0, weights_in(start).checksum, prompt_limit))
         part = CheckpointPart(
             write=lambda folder: save_file({"weight": values, "moments": -values}, folder / STATE_FILE),
             read=lambda folder: values.copy_(torch.tensor(weights_in(folder))),

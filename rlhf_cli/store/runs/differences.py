@@ -2,59 +2,139 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-from rlhf_cli.automatic.block import repeated_values
+from rlhf_cli.automatic.afresh import resolve_afresh
+from rlhf_cli.automatic.block import Lines, as_typed, repeated_values, visible
+from rlhf_cli.automatic.resolver import Record
+from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
+from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.compat.shown_reasoning import explain_conflict
-from rlhf_cli.schema import STAGES, PpoMethodConfig, flatten, public
+from rlhf_cli.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict
+from rlhf_cli.schema.edits import option_in, with_options
 from rlhf_cli.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
 from rlhf_cli.schema.options import AUTO, collect
 from rlhf_cli.schema.stages.ppo import LAG_CAP
 from rlhf_cli.store.manifest import (
     with_derived_values,
 )
-from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 
-def compare_options(
-    run_dir: Path, stored: dict[str, Any], new: dict[str, Any], manifest: Manifest, spelled: Callable[[str], str]
-) -> tuple[dict[str, str], list[str]]:
-    """(option -> a note for the user, for each allowed change; a line for each other option that differs).
+class Differences(NamedTuple):
+    """How a command differs from a stored run.
 
-    Texts are compared as they are with the variables of now: a new token in one of them is no other config. Paths are
-    compared by their content.
+    Attributes:
+        changes: By option, a note for each one that calls for more work.
+        conflicts: A line for each option that differs although it may not.
+        values: The command's config. An automatic value that it only spells differently is as the run has stored it.
     """
-    before = _compared(with_derived_values(StoredRun.open(run_dir).located_config(new), manifest))
-    after = _compared(with_derived_values(new, manifest))
-    for options in (before, after):
-        options["defaults_of"] = release_of_defaults(options["defaults_of"], manifest)
-    before |= repeated_values(before, after, manifest)
-    stage = STAGES[new["stage"]]
-    neutral = neutral_options(collect(stage.config, new)[0])
-    problems: list[str] = []
-    notes = {}
+
+    changes: dict[str, str]
+    conflicts: list[str]
+    values: dict[str, Any]
+
+
+def compare_options(
+    run: StoredRun, values: dict[str, Any], commanded: Collection[str], spelled: Callable[[str], str]
+) -> Differences:
+    """Compare values rather than spellings: paths by their content, and automatic options by what they stand for.
+
+    Texts are compared as they are with the variables of now, so that a new token in one of them is no other config.
+
+    Args:
+        commanded: The options that the command sets itself.
+        spelled: The name of an option in messages.
+    """
+    stage = STAGES[values["stage"]]
+    config = collect(stage.config, values)[0]
+    before, after = _meanings(run, values, config, commanded)
+    neutral = neutral_options(config)
+    conflicts: list[str] = []
+    changes = {}
     for key in sorted(before.keys() | after.keys()):
         absent = "unset" if "_kwargs." in key else None  # None is not the default of a user's function
-        was, now = before.get(key, absent), after.get(key, absent)
+        was = before.get(key, absent)
+        now = after.get(key, absent)
         if was == now or is_among(key, neutral) or (not was and not now and {} in (was, now)):
             continue
         name = spelled(key)
-        if (
-            key in length_options(stage.config)
-            and isinstance(was, int | float)
-            and isinstance(now, int | float)
-            and now > was
-        ):
-            notes[name] = f"{name} is increased from {was} to {now}"
+        if key in length_options(stage.config) and _is_higher(was, now):
+            changes[name] = f"{name} is increased from {was} to {now}"
         elif key.startswith(stage.may_change):
-            notes[key] = f"{key} has changed; {stage.change_note}"
+            changes[key] = f"{key} has changed; {stage.change_note}"
         else:
-            problems += _describe_change(name, was, now, run_dir)
-    return notes, problems
+            conflicts += _describe_change(name, was, now, run.path)
+    same = [key for key in _lasting_automatic_options(stage) if before.get(key) == after.get(key)]
+    return Differences(changes, conflicts, with_options(values, {key: option_in(run.config, key) for key in same}))
+
+
+def _is_higher(was: object, now: object) -> bool:
+    return isinstance(was, int | float) and isinstance(now, int | float) and now > was
+
+
+def _lasting_automatic_options(stage: StageInfo) -> list[str]:
+    """Return the options that rules choose once for a whole training run."""
+    rules = [rule for rule in rules_of(stage.stage) if rule.phase is not Phase.PLAN] if stage.trains else []
+    return [key for rule in rules for key in rule.options]
+
+
+def _meanings(
+    run: StoredRun, values: dict[str, Any], config: Any, commanded: Collection[str]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the run's options and the command's by full key, in forms that are equal if they train alike."""
+    stored = run.located_config(values)
+    before = _compared(with_derived_values(stored, run.manifest))
+    after = _compared(with_derived_values(values, run.manifest))
+    for options in (before, after):
+        options["defaults_of"] = release_of_defaults(options["defaults_of"], run.manifest)
+    if stored["stage"] != values["stage"]:
+        return before, after
+    record = Record.of(run.manifest)
+    shown = repeated_values(dict(flatten(stored)), after, run.manifest)
+    shown.pop(KL_COEF, None)  # its number has a meaning only together with the reward's scale
+    before |= shown | _repeated_penalty(record.lines, after, commanded)
+    if values["resume"] == "redo":  # any other command leaves what it does not set to the run
+        for key, (was, now) in _chosen_differently(stored, config, record).items():
+            before[key] = now if as_typed(was) == as_typed(now) else was
+            after[key] = now
+    return before, after
+
+
+def _repeated_penalty(lines: Lines, after: dict[str, Any], commanded: Collection[str]) -> dict[str, Any]:
+    """Return the command's KL penalty and reward scale, if it types the penalty that a normalized run has shown.
+
+    That turns the automatic normalization off. The line names the scale unless training is the same without it.
+    """
+    shown = next((line.values for line in visible(lines).values() if KL_COEF in line.values), {})
+    was_normalized = NORMALIZATION.name in lines and lines[NORMALIZATION.name].values == NORMALIZED
+    scale = [key for key in NORMALIZED if key not in shown]
+    is_typed = KL_COEF in commanded and all(as_typed(after[key]) == as_typed(value) for key, value in shown.items())
+    if shown and was_normalized and is_typed and not any(key in commanded for key in scale):
+        return {key: after[key] for key in (*shown, *scale)}
+    return {}
+
+
+def _chosen_differently(stored: dict[str, Any], config: Any, record: Record) -> dict[str, tuple[Any, Any]]:
+    """Return the run's value and the command's, for the options that the rules would choose otherwise for the command.
+
+    The run's own config is resolved too, so that a rule that has changed since its release makes no difference.
+    """
+    own = resolve_afresh(collect(type(config), stored)[0], record)
+    used = record.values["lengths"] | record.values["derived"]
+    limits = [key for rule in rules_of(config.stage) if rule.stored_in == "lengths" for key in rule.options]
+    values = to_dict(config)
+    found = {}
+    for key, value in resolve_afresh(config, record).items():
+        was = option_in(stored, key)
+        # A typed length limit also decides how long rows are treated, so no automatic one stands for it.
+        if value != own.get(key) and (key not in limits or was == option_in(values, key)):
+            found[key] = (used.get(key, was), value)
+    return found
 
 
 def _describe_change(name: str, was: Any, now: Any, run_dir: Path) -> Iterator[str]:

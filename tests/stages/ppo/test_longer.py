@@ -8,7 +8,6 @@ import pytest
 from rlhf_cli.cli import main
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.config.run_dir import run_status
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.runtime.checkpoint import saved_state
@@ -17,6 +16,7 @@ from rlhf_cli.stages.ppo.branch import branch_state
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3
 from tests.support.rl_cases import Runs, equal, function, lines, rows, run, said, weights
+from tests.support.stored_runs import accepted_plan
 
 PEAK = """
 def peak(completions, trainer_state, **columns):
@@ -126,14 +126,14 @@ def test_a_branch_takes_the_settings_of_its_parent(ppo, tmp_path, capsys):
     resumed = compose_stage("ppo", [f"run_dir={parent}", "reward.sources.0.timeout=7"])
     assert (resumed.problems, resumed.config.reward.sources[0].timeout) == ([], 7)
     with pytest.raises(ConfigError, match="weight"):
-        run_status(parent, compose_stage("ppo", [f"run_dir={parent}", "reward.sources.0.weight=2"]).values, "auto")
-    assert run_status(parent, resumed.values, "auto").state == "finished"
+        accepted_plan(parent, compose_stage("ppo", [f"run_dir={parent}", "reward.sources.0.weight=2"]).values, "auto")
+    assert accepted_plan(parent, resumed.values, "auto").state == "finished"
 
     split = "data.validation_split_percentage=25"
     ppo.run(branch, *options, f"ppo.continue_from={parent}", split)
     assert lines(branch)[0]["objective/kl"] != 0, "the reference is not the branch's first policy"
     assert f"evaluation rows were trained on in {parent}" in said(branch)
-    assert run_status(branch, composed("resume=redo", split).values, "redo").state == "finished"
+    assert accepted_plan(branch, composed("resume=redo", split).values, "redo").state == "finished"
     shutil.rmtree(parent / "critic")
     assert rejected() == ["ppo.continue_from"]
 

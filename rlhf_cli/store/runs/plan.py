@@ -1,0 +1,281 @@
+"""`plan_start`: what a command does with its run directory. A run executes the plan; dry runs and chains print it."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import Any, Generic, TypeVar
+
+from rlhf_cli.compat.release import started_before
+from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
+from rlhf_cli.runtime.inputs import named_inputs
+from rlhf_cli.schema import STAGES, flatten
+from rlhf_cli.store.decision import Action, Fact, decide
+from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, PARTS, PARTS_VERSION, PARTS_VERSION_FILE, has_checkpoint
+from rlhf_cli.store.manifest import MANIFEST_VERSION
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.comparison import Command, Comparison, compare, require_resumable
+from rlhf_cli.store.runs.directory import refusal
+from rlhf_cli.store.runs.inputs import Upcoming
+from rlhf_cli.store.runs.stored_run import StoredRun
+from rlhf_cli.store.versions import other_lengths, set_aside_versions
+
+CommandT = TypeVar("CommandT", bound=Command)
+# A directory with only these is empty. Another node may have been first, and a new volume has lost+found.
+HARMLESS = ("logs", "lost+found")
+
+
+class Step(Enum):
+    START = auto()
+    RESUME = auto()
+    EXTEND = auto()
+    REUSE = auto()
+    RESTORE = auto()  # move a set-aside run back, and then resume or reuse it
+    REDO = auto()  # set the run aside, and then start
+    REFUSE = auto()
+
+
+STATES = {
+    Step.START: "new",
+    Step.RESUME: "unfinished",
+    Step.EXTEND: "unfinished",
+    Step.REUSE: "finished",
+    Step.RESTORE: "set aside",
+    Step.REDO: "changed",
+    Step.REFUSE: "rejected",
+}
+
+
+class OutdatedRun(ConfigError):
+    """The inputs of a finished run have changed."""
+
+
+@dataclass(frozen=True)
+class StartPlan(Generic[CommandT]):
+    """A decision with its reasons.
+
+    Attributes:
+        command: Without the stored values of a run that it replaces, and with those of one that it restores.
+        values: The config to run with.
+        error: That of `Step.REFUSE`.
+        restored: For `Step.RESTORE`, the plan for the set-aside run.
+        keeps_content: Its result will equal the one that later stages may have read.
+    """
+
+    step: Step
+    run: StoredRun
+    command: CommandT
+    values: dict[str, Any]
+    reasons: Sequence[str] = ()
+    error: ConfigError | None = None
+    restored: StartPlan[CommandT] | None = None
+    keeps_content: bool = False
+
+    @property
+    def state(self) -> str:
+        """The word for the run in messages."""
+        return STATES[self.step]
+
+    @property
+    def starts_ranks(self) -> bool:
+        return (self.restored or self).step is not Step.REUSE
+
+    @property
+    def upcoming(self) -> Upcoming:
+        """What later stages will find in its directory, where that differs from now."""
+        place = self.run.path.resolve()
+        if self.step is Step.REFUSE or self.keeps_content:
+            return {}
+        if self.step in (Step.START, Step.REDO):
+            return {place: None}
+        plan = self.restored or self
+        source = plan.run.path.resolve()
+        return {place: source if plan.keeps_content else None, place / CHECKPOINTS: source / CHECKPOINTS}
+
+
+def plan_start(command: CommandT, run_dir: Path, earlier: Sequence[StartPlan[CommandT]] = ()) -> StartPlan[CommandT]:
+    """Decide what a command does, without changing anything.
+
+    Args:
+        earlier: The plans of the stages that run before it.
+    """
+    upcoming = {place: content for plan in earlier for place, content in plan.upcoming.items()}
+    start = StartPlan(Step.START, StoredRun.open(run_dir), command, command.values)
+    try:
+        plan = _plan_in_place(start, upcoming)
+        if command.values["resume"] == "redo" and plan.step in (Step.START, Step.REDO):
+            plan = _restoring(start, upcoming) or plan
+        if plan.step is Step.REDO:
+            fresh = command.over(None)
+            plan = replace(plan, command=fresh, values=fresh.values)
+        if plan.step in (Step.REDO, Step.RESTORE):
+            _require_movable(run_dir, plan.values)
+    except ConfigError as error:
+        return replace(start, step=Step.REFUSE, error=error)
+    return replace(plan, values=plan.values | {"run_dir": str(run_dir)})
+
+
+def _plan_in_place(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[CommandT]:
+    """Return the plan for the run of `start`. Raises ConfigError if the command is rejected."""
+    run = start.run
+    _require_usable(run, start.values["resume"])
+    if not run.has_progress:
+        reasons = ["an earlier start never reached a step; starting over"] if run.has_config else []
+        return replace(start, reasons=reasons, keeps_content=_is_repeatable(start.values, upcoming))
+    found = compare(run, start.command, upcoming)
+    action = decide(found.facts)
+    if action is Action.REJECT_EXTENSION:
+        return _restoring_extension(start, found, upcoming)
+    step, reasons = _explain(action, found, run)
+    if step in (Step.RESUME, Step.EXTEND):
+        try:
+            require_resumable(run, found.options.values, upcoming)
+        except CheckpointError as error:
+            raise refusal(str(error)) from None
+    is_recreated = run.is_complete and step is not Step.REDO and not found.facts & (Fact.CHANGES | Fact.OUTDATED)
+    return StartPlan(
+        step, run, start.command, found.options.values, reasons, keeps_content=step is Step.REUSE or is_recreated
+    )
+
+
+def _is_repeatable(values: dict[str, Any], upcoming: Upcoming) -> bool:
+    """Return whether a new run would give what a deleted one gave. Training on GPUs is not bitwise repeatable."""
+    if STAGES[values["stage"]].trains:
+        return False
+    return not any(named.place.resolve().is_relative_to(place) for place in upcoming for named in named_inputs(values))
+
+
+def _explain(action: Action, found: Comparison, run: StoredRun) -> tuple[Step, list[str]]:
+    """Return the step of an action with its reasons, or raise its rejection."""
+    notes = list(found.options.changes.values())
+    if run.damage:
+        notes.append(f"{MANIFEST} is corrupt; it is renamed to {MANIFEST}.damaged and written again")
+    missing = f"{run.missing_result} is missing"
+    resuming = Step.EXTEND if found.increases else Step.RESUME
+    match action:
+        case Action.LEAVE | Action.LEAVE_OUTDATED:
+            return Step.REUSE, [f"outdated, but kept: {reason}" for reason in found.outdated]
+        case Action.RESUME:
+            return resuming, notes
+        case Action.REPEAT:
+            return Step.RESUME, [*notes, str(STAGES[run.config["stage"]].repeat_note)]
+        case Action.REPLACE:
+            return Step.REDO, [*found.options.conflicts, *found.increases, *found.outdated] or [missing]
+        case Action.RECREATE:
+            return Step.START, [f"finished, but {missing}; creating it again"]
+        case Action.RECREATE_FROM_CHECKPOINT:
+            return resuming, [*notes, f"finished, but {missing}; creating it again from the last checkpoint"]
+        case Action.REJECT_CONFIG:
+            raise _other_config(run.path, found)
+        case Action.REJECT_OUTDATED:
+            raise _outdated(run.path, found)
+    assert action is Action.REJECT_LOST
+    lost = f"{run.path} is finished, but {missing}, and no checkpoint was kept to recreate it"
+    raise refusal(f"{lost}; restore it, or set resume=redo to train it again")
+
+
+# --- set-aside runs
+
+
+def _restoring(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[CommandT] | None:
+    """Return the plan that restores a matching set-aside run, if there is one. It prefers finished, then newer runs."""
+    versions = [StoredRun.open(path) for path in set_aside_versions(start.run.path)]
+    finished = [version for version in versions if version.has_result]
+    resumable = [version for version in versions if not version.is_complete and version.has_saved_work]
+    for version in [*finished, *resumable]:
+        with suppress(RlhfError, OSError):  # it is corrupt, or another node has just moved it
+            # Earlier releases did not record which options were set, so their values could hide an omitted option.
+            command = start.command.over(None if started_before(version.path, "0.5.0") else version.path)
+            if command.is_valid and (plan := _if_matching(start.run, version, command, upcoming)):
+                return plan
+    return None
+
+
+def _restoring_extension(start: StartPlan[CommandT], found: Comparison, upcoming: Upcoming) -> StartPlan[CommandT]:
+    """Restore the same extension, if it was set aside with the run's checkpoints. Raises ConfigError otherwise."""
+    run_dir = start.run.path
+    spelled = start.command.spelled
+    versions = [StoredRun.open(path) for path in other_lengths(run_dir) if has_checkpoint(path)]
+    for version in versions:
+        with suppress(RlhfError, OSError):
+            if plan := _if_matching(start.run, version, start.command, upcoming):
+                return plan
+    reason = f"{run_dir} is finished and kept no checkpoint (no fixed train.save_every, or `rlhf clean`);"
+    if versions:
+        raised = versions[0].manifest.get("extended_from", {})
+        lengths = " ".join(f"{spelled(key)}={value}" for key, value in flatten(versions[0].config) if key in raised)
+        reason = (
+            f"its checkpoints were set aside with an extension, in {versions[0].path}; resume that with {lengths}, or"
+        )
+    option = spelled(STAGES[start.values["stage"]].branch_option or "model.path")
+    tip = f"start from its model in another run_dir: {option}={run_dir}"
+    raise ConfigError(Problem(", ".join(found.options.changes), f"cannot be increased: {reason} {tip}"))
+
+
+def _if_matching(
+    current: StoredRun, version: StoredRun, command: CommandT, upcoming: Upcoming
+) -> StartPlan[CommandT] | None:
+    """Return the plan that restores a version, if it has the command's options and inputs."""
+    differences = Fact.OTHER_STAGE | Fact.CONFLICTS | Fact.CHANGES | Fact.OUTDATED | Fact.LOST
+    if version.damage or compare(version, command, upcoming).facts & differences:
+        return None
+    restored = _plan_in_place(StartPlan(Step.START, version, command, command.values), upcoming)
+    reason = f"restored from {version.path}, which has the same options and inputs"
+    return StartPlan(Step.RESTORE, current, command, restored.values, [reason], restored=restored)
+
+
+# --- rejections
+
+
+def _require_usable(run: StoredRun, resume: str) -> None:
+    if run.path.exists() and not run.path.is_dir():
+        raise refusal(f"{run.path} is a file")
+    if not run.has_config:
+        if foreign := sorted(path.name for path in run.path.glob("[!.]*") if path.name not in HARMLESS):
+            raise refusal(f"{run.path} is not empty ({', '.join(foreign[:3])} ...) and holds no run; use another one")
+    elif resume == "never":
+        raise refusal(f"{run.path} already holds a run; set resume=auto to resume it, or use another run_dir")
+    else:
+        _reject_newer_formats(run.path, run.manifest)
+
+
+def _reject_newer_formats(run_dir: Path, manifest: Manifest) -> None:
+    """A run that a later release wrote must not be changed by one that does not know its formats."""
+    versions = {MANIFEST: (manifest.get("schema_version"), MANIFEST_VERSION)}
+    with suppress(OSError, ValueError, AttributeError):
+        stored = json.loads((run_dir / PARTS / PARTS_VERSION_FILE).read_text(encoding="utf-8"))
+        versions[PARTS] = (stored.get("version"), PARTS_VERSION)
+    for name, (version, supported) in versions.items():
+        if isinstance(version, int) and version > supported:
+            problem = f"{run_dir / name} has format version {version}, but this release reads up to {supported}"
+            raise refusal(f"{problem}; upgrade rlhf, or use another run_dir")
+
+
+def _require_movable(run_dir: Path, values: dict[str, Any]) -> None:
+    needed = {"the working directory": Path.cwd()} | {named.option: named.place for named in named_inputs(values)}
+    for name, path in needed.items():
+        if path.resolve().is_relative_to(run_dir.resolve()):
+            raise refusal(f"{run_dir} cannot be set aside, because {name} is in it ({path}); use another run_dir")
+    if os.path.ismount(run_dir.resolve()):
+        raise refusal(f"{run_dir} cannot be set aside, because it is a mount point; use a folder in it as run_dir")
+
+
+def _outdated(run_dir: Path, found: Comparison) -> OutdatedRun:
+    head = f"{run_dir} is finished, but outdated. Set resume=redo to set it aside and run it again"
+    keep = "resume=keep to accept it as it is"
+    if found.facts & (Fact.CHANGES | Fact.LOST):
+        keep = "restore its inputs (resume=edited accepts edited code)"
+    return OutdatedRun(Problem("run_dir", "\n  - ".join([f"{head}, or {keep}:", *found.outdated])))
+
+
+def _other_config(run_dir: Path, found: Comparison) -> ConfigError:
+    redo = "" if Fact.OTHER_STAGE in found.facts else "set resume=redo to replace it, "
+    advice = f"{redo}use another run_dir, or leave these options unset to keep their values:"
+    return refusal(
+        "\n  - ".join([f"{run_dir} holds a run with a different config; {advice}", *found.options.conflicts])
+    )
