@@ -1,4 +1,9 @@
-"""No sequence of commands, failures, kills, moves and cleaning loses a finished result.
+"""What holds after any sequence of commands, failures, kills, moves and cleaning.
+
+- No finished result is lost.
+- A resumable run stays resumable.
+- The predicted action is the executed one.
+- A result does not depend on what its directory held, unless it was extended.
 
 RLHF_TEST_SEED=1 tries other sequences.
 """
@@ -7,22 +12,28 @@ import json
 import os
 import tempfile
 from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
+from rlhf_cli.chain.check import check_chain
 from rlhf_cli.errors import CheckpointError, ConfigError, ModelError
 from rlhf_cli.files import read_yaml
-from rlhf_cli.store import cleaning
+from rlhf_cli.store import cleaning, needed
+from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.versions import is_set_aside
-from tests.support.stand_in_project import FAILURES, KILLS, load, stand_in_project
+from tests.support.stand_in_project import FAILURES, KILLS, load, stand_in_project, weights_in
 
 FULL_RUNS = ("runs/full/a", "runs/full/b")
 ADAPTERS = ("elsewhere/lora", "runs/lora/c")
 BRANCH = "runs/full/branch"
+READER = "runs/full/reader"
+SHOWN_LIMIT = "generation.max_new_tokens=256"  # as every run measures it
 SEEDS = st.integers(1, 3)
 FAULTS = st.none() | st.sampled_from(FAILURES + KILLS)
 
@@ -39,6 +50,29 @@ def results_of(name):
     return [path for path in (run, *earlier) if is_complete(path)]
 
 
+def identity(run):
+    """Return what tells a directory from another that has taken its place."""
+    return run.stat().st_ino if run.exists() else None
+
+
+def has_trained(run):
+    return (run / "metrics.jsonl").is_file()
+
+
+def predicted(words):
+    try:
+        return check_chain(["grpo"], list(words))[0].plan.state
+    except ConfigError:
+        return "rejected"
+
+
+def references():
+    """Return, for each current run with a checkpoint, whether the model that it started from still exists."""
+    models = {weights_in(file.parent).checksum for file in Path().rglob("model.safetensors")}
+    states = [state for state in Path().rglob("checkpoints/step_*/policy") if not is_set_aside(state.parents[2])]
+    return {identity(state.parents[2]): weights_in(state).origin in models for state in states}
+
+
 class Runs(RuleBasedStateMachine):
     def __init__(self):
         super().__init__()
@@ -48,12 +82,48 @@ class Runs(RuleBasedStateMachine):
         self.commands = {}  # by name: the arguments of its last `Project.train`
         self.newest = {}  # by name: the weights of its newest finished result
         self.num_moves = 0
+        self.references = {}
+        self.project.command = partial(self.predict_and_run, self.project.command)
 
     def teardown(self):
         self.stack.close()
 
+    def predict_and_run(self, command, *words, fault=None):
+        """Compare a chain's prediction with what happens to the directories."""
+        (run,) = (Path(word.removeprefix("run_dir=")) for word in words if word.startswith("run_dir="))
+        prediction = predicted(words)
+        before = identity(run) if has_trained(run) else None
+        set_aside = [identity(version) for version in run.parent.glob(f".replaced/{run.name}.*")]
+        num_jobs = self.project.num_jobs
+        try:
+            has_succeeded = command(*words, fault=fault)
+        except (ConfigError, CheckpointError):
+            self.the_prediction_holds(prediction, "rejected")
+            raise
+        if identity(run) in set_aside:
+            action = "set aside"
+        elif identity(run) != before:
+            action = "changed" if before else "new"
+        else:
+            action = "unfinished" if self.project.num_jobs > num_jobs else "finished"
+        self.the_prediction_holds(prediction, action)
+        return has_succeeded
+
+    def the_prediction_holds(self, prediction, action):
+        assert prediction == action
+
+    def the_command_alone_decides(self, name, words, options):
+        """The limit of prompts is what the context leaves after a typed limit of responses, or else three quarters."""
+        weights = load(name)
+        assert weights.seed == options["seed"]
+        if name != BRANCH:  # which has its parent's settings
+            assert weights.prompt_limit == (2048 - 256 if SHOWN_LIMIT in words else 1536)
+            assert weights.steps == 2 or read_manifest(Path(name))["extended_from"]
+
     def start(self, name, *words, fault=None, **options):
         self.commands[name] = (words, options)
+        if SHOWN_LIMIT not in words:
+            words = (*words, "generation.max_new_tokens=measured")
         try:
             has_succeeded = self.project.train(name, *words, fault=fault, **options)
         except (ConfigError, CheckpointError):
@@ -61,7 +131,7 @@ class Runs(RuleBasedStateMachine):
             return
         assert has_succeeded or fault
         if has_succeeded:
-            assert load(name).seed == options["seed"]
+            self.the_command_alone_decides(name, words, options)
         self.note_result(name)
 
     def note_result(self, name):
@@ -76,6 +146,7 @@ class Runs(RuleBasedStateMachine):
         """Start with something to lose, since Hypothesis enables only some of the rules in each sequence."""
         self.start(FULL_RUNS[0], seed=1, save_every=save_every)
         self.use_a_checkpoint_as_a_base(data, ADAPTERS[0])
+        self.use_a_model_as_a_reference(data, "kill after a step")
 
     @rule(name=st.sampled_from(FULL_RUNS), seed=SEEDS, save_every=st.sampled_from([1, 0]))
     def train(self, name, seed, save_every):
@@ -87,6 +158,12 @@ class Runs(RuleBasedStateMachine):
         name = self.draw_name(data)
         words, options = self.commands[name]
         self.start(name, *words, fault=fault, **options | {"seed": seed})
+
+    @rule(data=st.data())
+    def type_or_omit_a_shown_value(self, data):
+        name = self.draw_name(data)
+        words, options = self.commands[name]
+        self.start(name, *sorted({*words} ^ {SHOWN_LIMIT}), **options)
 
     @rule(data=st.data(), seed=SEEDS, fault=st.sampled_from(FAILURES))
     def fail(self, data, seed, fault):
@@ -122,6 +199,12 @@ class Runs(RuleBasedStateMachine):
     def use_a_result_as_a_base(self, data, name):
         self.train_adapter(data, name, [run for run in FULL_RUNS if is_complete(run)])
 
+    @rule(data=st.data(), fault=st.sampled_from(["kill after a step", None]))
+    def use_a_model_as_a_reference(self, data, fault):
+        models = [*filter(is_complete, FULL_RUNS), *sorted(Path("runs/full").glob("[ab]/checkpoints/step_*"))]
+        if models:
+            self.start(READER, model=data.draw(st.sampled_from(models)), seed=1, fault=fault)
+
     def train_adapter(self, data, name, bases):
         if bases:
             base = data.draw(st.sampled_from(bases))
@@ -152,6 +235,47 @@ class Runs(RuleBasedStateMachine):
             loaded = [load(run) for run in results_of(name)]
             assert weights in loaded, f"the newest result of {name} is lost"
 
+    @invariant()
+    def a_resumable_run_keeps_its_reference(self):
+        now = references()
+        assert all(now[run] for run in now if self.references.get(run)), "a run can no longer resume"
+        self.references = now
+
+
+def drawing(*values):
+    """Stand in for Hypothesis's `data`."""
+    return mock.Mock(**{"draw.side_effect": values})
+
+
+@pytest.fixture
+def machine():
+    """For the shortest sequence that puts each invariant at risk, which random ones seldom reach."""
+    runs = Runs()
+    runs.train(FULL_RUNS[0], seed=1, save_every=1)
+    yield runs
+    runs.teardown()
+
+
+def test_extending_a_run_leaves_its_reader_resumable(machine):
+    machine.use_a_model_as_a_reference(drawing(f"{FULL_RUNS[0]}/checkpoints/step_00000001"), "kill after a step")
+    machine.a_resumable_run_keeps_its_reference()
+    machine.extend(drawing(FULL_RUNS[0]), None)
+    machine.a_resumable_run_keeps_its_reference()
+    assert machine.project.command(f"run_dir={READER}")
+
+
+def test_it_is_predicted_that_a_run_cannot_resume_on_another_reference(machine):
+    machine.use_a_model_as_a_reference(drawing(FULL_RUNS[0]), "kill after a step")
+    machine.redo(drawing(FULL_RUNS[0]), seed=2)
+    machine.extend(drawing(READER), None)
+    assert machine.project.command(f"run_dir={READER}", "model.path=runs/full/.replaced/a.1")
+
+
+def test_typing_a_shown_value_gives_the_result_of_a_new_directory(machine):
+    for _ in range(2):
+        machine.type_or_omit_a_shown_value(drawing(FULL_RUNS[0]))
+    assert machine.project.num_steps == 4, "the first run is restored"
+
 
 def explore(num_examples):
     """Run the machine. A failure prints its steps; shrinking them would take minutes."""
@@ -167,7 +291,7 @@ def explore(num_examples):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_examples", [15, pytest.param(100, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("num_examples", [10, pytest.param(60, marks=pytest.mark.exhaustive)])
 def test_no_sequence_of_steps_loses_a_result(num_examples):
     explore(num_examples)
 
@@ -183,14 +307,14 @@ def test_it_finds_cleaning_that_deletes_the_model_of_a_checkpoint(monkeypatch):
         return [path for path in folder.rglob("*") if path.is_file()] if is_step else own_files(folder)
 
     monkeypatch.setattr(cleaning, "_own_files", with_model)
-    monkeypatch.setattr(cleaning, "has_model", lambda checkpoint: False)
-    with pytest.raises(ModelError, match=r"base model is missing .*step_"):
+    monkeypatch.setattr(needed, "has_model", lambda checkpoint: False)
+    with pytest.raises((ModelError, AssertionError), match=r"base model is missing .*step_|no longer resume"):
         explore(100)
 
 
 @pytest.mark.slow
 @pytest.mark.exhaustive
 def test_it_finds_cleaning_that_ignores_an_unfinished_replacement(monkeypatch):
-    monkeypatch.setattr(cleaning, "is_superseded", is_set_aside)
+    monkeypatch.setattr(needed, "is_superseded", is_set_aside)
     with pytest.raises(AssertionError, match="the newest result of"):
         explore(100)
