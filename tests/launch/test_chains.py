@@ -17,6 +17,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli import api, cli, errors, files
+from rlhf_cli.chain.check import check_chain
 from rlhf_cli.commands import status
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
@@ -415,7 +416,7 @@ def other_project(rlhf, monkeypatch):
     Path("reward.py").write_text("import tools\n")
     rlhf("ppo", "model.path=base")
     monkeypatch.chdir(shutil.copytree(".", "../other", ignore=shutil.ignore_patterns("runs")))
-    Path("tools.py").write_text("other = 1\n")
+    Path("reward.py").write_text("other = 1\n")
 
 
 @pytest.mark.parametrize(("stage", "option"), [("evaluate", "reward.run"), ("ppo", "ppo.continue_from")])
@@ -424,15 +425,14 @@ def test_the_reward_of_a_run_comes_from_its_own_project(other_project, stage, op
     assert source.path == "../project/reward.py"
 
 
-@pytest.mark.parametrize("is_deleted", [False, True])
-def test_the_reward_of_a_run_is_rejected_if_it_is_no_longer_there(other_project, rlhf, is_deleted):
+@pytest.mark.parametrize("file", ["../project/reward.py", "tools.py"])
+def test_the_reward_of_a_run_is_rejected_if_its_code_would_differ(other_project, rlhf, file):
+    """A module in the working directory is imported first."""
     words = ["evaluate.policies=[base]", "reward.sources=[]", "reward.run=../project/runs/ppo"]
     rlhf("evaluate", *words)
-    Path("../project/tools.py").write_text("edited = 1\n")
+    Path(file).write_text("edited = 1\n")
     assert "finished already" in rlhf("evaluate", *words, "resume=keep")
-    if is_deleted:
-        Path("../project/reward.py").unlink()
-    assert "tools.py differs" in rlhf("evaluate", *words, "run_dir=runs/again", exit_code=2)
+    assert f"{file} differs" in rlhf("evaluate", *words, "run_dir=runs/again", exit_code=2)
 
 
 def test_redo_from_python_takes_nothing_from_the_run_that_it_replaces(rlhf):
@@ -441,3 +441,34 @@ def test_redo_from_python_takes_nothing_from_the_run_that_it_replaces(rlhf):
     stored.write_text(stored.read_text().replace("max_grad_norm: 1.0", "max_grad_norm: 0.5"))  # an earlier default
     api.sft(api.compose("sft", [*COMMANDS["sft"][1:], "run_dir=runs/sft", "resume=redo", "train.seed=1"]))
     assert (replaced(), read_yaml(stored)["optim"]["max_grad_norm"]) == (["sft.1"], 1.0)
+
+
+@pytest.fixture
+def chain(rlhf):
+    """Run SFT, DPO and generation as a chain, and return the steps that were planned."""
+    models = {"sft": "base", "dpo": "runs/sft", "generate": "runs/dpo"}
+    stages = {stage: {"run_dir": f"runs/{stage}", "model.path": model} for stage, model in models.items()}
+    write_json(Path("chain.yaml"), {"data": {"path": "data.jsonl"}, "stages": stages})
+
+    def run(*words):
+        links = check_chain(list(stages), ["conf=chain.yaml", *words])
+        with mock.patch.object(job, "_execute", wraps=job._execute) as execute:
+            for stage in stages:
+                job.run(stage, ["conf=chain.yaml", *words])
+        assert [call.args[0].step for call in execute.call_args_list] == [link.plan.step for link in links]
+        return [link.plan.step.name for link in links]
+
+    assert run() == ["START"] * 3
+    return run
+
+
+def test_a_chain_predicts_what_each_stage_does(chain):
+    assert chain("resume=redo", "stages.sft.optim.eps=0.5") == ["REDO"] * 3
+    assert chain("resume=redo") == ["RESTORE"] * 3
+    assert chain("stages.dpo.resume=redo", "stages.dpo.optim.eps=0.5", "stages.generate.resume=keep")[2] == "REUSE"
+
+
+def test_a_chain_objects_before_it_outdates_a_stage_that_does_not_train(chain):
+    with pytest.raises(ConfigError, match=r"stages\.generate\.resume=redo"):
+        chain("stages.dpo.resume=redo", "stages.dpo.optim.eps=0.5")
+    assert not replaced()

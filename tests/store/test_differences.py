@@ -1,0 +1,96 @@
+"""With resume=redo, a command keeps a stored run only if a new directory would get the same values."""
+
+import pytest
+
+from rlhf_cli.automatic.block import as_typed, shown_values
+from rlhf_cli.automatic.facts import WIDTH
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.launch.job import plan_for
+from rlhf_cli.ops import defaults
+from rlhf_cli.schema import flatten, to_dict
+from rlhf_cli.store.manifest import update_manifest
+from rlhf_cli.store.runs.plan import Step
+from rlhf_cli.store.runs.stored_run import StoredRun
+from tests.support.automatic import resolved
+from tests.support.stored_runs import take_directory
+
+PPO = "ppo reward.sources=[{path:org/rm}]"
+
+
+def compose(command, run_dir, resume="redo"):
+    stage, *words = command.split()
+    return compose_stage(
+        stage, [*words, "model.path=org/m", "data.path=org/d", f"run_dir={run_dir}", f"resume={resume}"]
+    )
+
+
+def resolve(composed):
+    resolver = resolved(composed.config, {WIDTH: 4096}, composed=composed.origin.chosen.lines)
+    resolver.measure_sizes()
+    return resolver
+
+
+def store(command, run_dir):
+    composed = compose(command, run_dir)
+    take_directory(run_dir, "new", composed.values, composed.origin).close()
+    (run_dir / "checkpoints/step_00000001").mkdir(parents=True)
+    resolver = resolve(composed)
+    update_manifest(run_dir, **resolver.record.manifest_entries)
+    return resolver
+
+
+@pytest.mark.parametrize(
+    ("command", "coupled"), [("dpo", {"optim.lr"}), ("rm", set()), (PPO, {"optim.lr"})], ids=["dpo", "rm", "ppo"]
+)
+def test_each_shown_value_is_typed_alone(tmp_path, command, coupled):
+    first = store(command, tmp_path)
+    used = {key: as_typed(value) for key, value in flatten(to_dict(first.config))}
+    redone = set()
+    for key in first.record.values["derived"].keys() - {"ppo.kl_coef"}:
+        typed = compose(f"{command} {key}={used[key]}", tmp_path)
+        new = {key: as_typed(value) for key, value in flatten(to_dict(resolve(typed.fresh()).config))}
+        plan = plan_for(typed)
+        assert plan.step is (Step.RESUME if new == used else Step.REDO), key
+        if new == used:
+            assert plan.values == StoredRun.open(tmp_path).config, "its first command must still match"
+        else:
+            redone.add(key)
+    assert redone == coupled
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "step"),
+    [
+        ("sft train.global_batch_size=8", "sft", Step.RESUME),  # which 20 rows get
+        ("sft train.global_batch_size=16", "sft", Step.REDO),
+        ("sft", "sft train.micro_batch_size=4 train.log_every=5 train.eval_every=5", Step.RESUME),
+        ("sft", "sft train.micro_batch_size=16", Step.REDO),  # which raises the automatic batch
+        ("sft data.max_length=8192", "sft", Step.REDO),
+        ("rm", "rm train.eval_every=5", Step.REDO),  # which has other candidates for the best step
+        ("dpo", "dpo optim.lr=0", Step.REDO),
+        (PPO, f"{PPO} ppo.kl_coef=0.2", Step.RESUME),  # 0.05 times a standard deviation of 4
+        (PPO, f"{PPO} ppo.kl_coef=0.2 reward.normalize=true reward.moments=initial", Step.REDO),
+        (PPO, f"{PPO} ppo.kl_coef=0.05", Step.REDO),
+        (f"{PPO} reward.normalize=true", f"{PPO} ppo.kl_coef=0.05", Step.REDO),
+    ],
+)
+def test_a_second_command(tmp_path, first, second, step):
+    store(first, tmp_path)
+    assert plan_for(compose(second, tmp_path)).step is step
+
+
+def test_a_run_without_measurements_is_compared_too_and_resumes_without_redo(tmp_path):
+    rate = shown_values(store("dpo", tmp_path).record.lines)["optim.lr"]
+    update_manifest(tmp_path, measurements=None)
+    assert plan_for(compose("dpo", tmp_path)).step is Step.RESUME
+    assert plan_for(compose(f"dpo optim.lr={rate:g}", tmp_path, "auto")).step is Step.RESUME
+    assert plan_for(compose(f"dpo optim.lr={rate:g}", tmp_path)).reasons == [
+        "dpo.sft_coef: was 1.0 in this run, now 0.0"
+    ]
+
+
+def test_a_rule_that_has_changed_since_replaces_no_run(tmp_path, monkeypatch):
+    store("dpo", tmp_path)
+    monkeypatch.setattr(defaults, "learning_rate_for", lambda *_: 0.123)
+    assert plan_for(compose("dpo", tmp_path)).step is Step.RESUME
+    assert plan_for(compose("dpo optim.lr=0.123 dpo.sft_coef=1", tmp_path)).step is Step.REDO
