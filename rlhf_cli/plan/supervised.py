@@ -114,7 +114,7 @@ def dry_run(
     display = Display(sys.stdout, "none", config.stage)
     display.table(f"rlhf {config.stage} --dry-run: nothing was started", rows)
     show_inputs(display, FIRST_ROW, training_inputs(data, bundle.tokenizer, config.HAS_SCORE_HEAD))
-    few_steps(length_in_epochs(config.train, num_rows, world_size))
+    few_steps(length_in_epochs(config, num_rows, world_size))
     finish_dry_run(choice, unplanned, requested, resolver, workload.dtype)
 
 

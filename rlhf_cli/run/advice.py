@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.schedule import num_steps, steps_per_epoch
-from rlhf_cli.schema import STAGES, RlConfig, TrainConfig, TrainingStageConfig
+from rlhf_cli.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
+from rlhf_cli.schema.effects import length_options
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40
@@ -22,12 +23,25 @@ class RunLength(NamedTuple):
     Attributes:
         num_steps: Optimizer steps.
         longer: Overrides that give at least twice as many, and at least `ADVISED_STEPS`.
-        where: The words before `longer` in the advice for a finished run.
+        in_place: The further overrides with which they extend the run; None if it keeps no checkpoint for that.
+        elsewhere: Those that continue it in a new run directory, if the stage can.
     """
 
     num_steps: int
     longer: str
-    where: str = "in a new run_dir:"
+    in_place: tuple[str, ...] | None = None
+    elsewhere: tuple[str, ...] = ()
+
+    @property
+    def advice(self) -> str:
+        """Where and how to train a finished run for longer."""
+        if self.in_place is None:
+            return " ".join(["in a new run_dir:", *self.elsewhere, self.longer])
+        return " ".join(["in the same run_dir:", *self.in_place, self.longer])
+
+
+def _extending(config: TrainingStageConfig) -> tuple[str, ...]:
+    return ("resume=auto",) if config.resume in ("redo", "never") else ()  # redo would train it again from the start
 
 
 def length_in_iterations(config: RlConfig) -> RunLength:
@@ -36,16 +50,18 @@ def length_in_iterations(config: RlConfig) -> RunLength:
     wanted = max(ADVISED_STEPS, 2 * steps)
     length = RunLength(steps, f"{config.stage}.num_iterations={math.ceil(wanted / iterations.num_steps)}")
     if config.train.save_every or config.models.keeps_final_state:
-        extending = " resume=auto" if config.resume == "redo" else ""  # redo would train it again from the start
-        return length._replace(where=f"in the same run_dir:{extending}")
+        return length._replace(in_place=_extending(config))
     option = STAGES[config.stage].branch_option
-    return length._replace(where=f"{length.where} {option}={config.run_dir}") if option else length
+    return length._replace(elsewhere=(f"{option}={config.run_dir}",)) if option else length
 
 
-def length_in_epochs(train: TrainConfig, num_rows: int, world_size: int) -> RunLength:
+def length_in_epochs(config: SupervisedConfig, num_rows: int, world_size: int) -> RunLength:
     """The length of a run on a fixed dataset with `num_rows` rows per epoch."""
+    train = config.train
     steps = num_steps(num_rows, train.global_batch_size, train.epochs, train.max_steps)
-    return RunLength(steps, " ".join(_more_steps(train, num_rows, world_size, max(ADVISED_STEPS, 2 * steps))))
+    options = _more_steps(train, num_rows, world_size, max(ADVISED_STEPS, 2 * steps))
+    is_extension = train.save_every and all(word.partition("=")[0] in length_options(type(config)) for word in options)
+    return RunLength(steps, " ".join(options), _extending(config) if is_extension else None)
 
 
 def few_steps(length: RunLength) -> None:
@@ -53,8 +69,11 @@ def few_steps(length: RunLength) -> None:
     if length.num_steps >= FEW_STEPS:
         return
     count = "1 optimizer step" if length.num_steps == 1 else f"{length.num_steps} optimizer steps"
-    message = f"this run has only {count}, which is rarely enough to change a model. To train longer, set:"
-    notify("few_steps", f"{message} {length.longer}")
+    purpose = "For a new, longer run" if length.in_place is None else "To train longer"
+    overrides = " ".join([*(length.in_place or ()), length.longer])
+    notify(
+        "few_steps", f"this run has only {count}, which is rarely enough to change a model. {purpose}, set: {overrides}"
+    )
 
 
 def _more_steps(train: TrainConfig, num_rows: int, world_size: int, wanted: int) -> list[str]:
@@ -84,7 +103,7 @@ def stronger_run(config: TrainingStageConfig, length: RunLength, default_lr: flo
         default_lr: The rate that the run would have had without `optim.lr`.
     """
     lr = config.optim.lr
-    longer = f"for longer {length.where} {length.longer}"
+    longer = f"for longer {length.advice}"
     higher = f"optim.lr={_short(max(RATE_FACTOR * lr, default_lr))}"
     higher += "".join(f" {key}={value:g}" for key, value in config.options_following_rate.items() if value)
     if length.num_steps < FEW_STEPS and RATE_FACTOR * lr <= default_lr:

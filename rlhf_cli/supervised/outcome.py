@@ -95,7 +95,7 @@ def _check_movement(config: SupervisedConfig, loop: Loop, step: int) -> None:
     if step != state.step:
         kept = objective.movement(before, np.array(state.best_probe))
     if last.is_small:
-        length = length_in_epochs(config.train, num_rows, run.ranks.world_size)
+        length = length_in_epochs(config, num_rows, run.ranks.world_size)
         advice = stronger_run(config, length, default_lr)
     else:
         advice = kept_too_early(f"step {step}", config.options_for_last_step)

@@ -114,7 +114,7 @@ def train_model(
     state = LoopState(data_digest=data.digest)
     checkpointer = Checkpointer(run, state)
     checkpoint = checkpointer.restore(needs_weights=config.keeps_best)
-    few_steps(length_in_epochs(config.train, int(data.train.repeats.sum()), run.ranks.world_size))
+    few_steps(length_in_epochs(config, int(data.train.repeats.sum()), run.ranks.world_size))
     if labels:
         run.update_manifest(labels=list(labels))  # for export/checkpoint_model.py
     run.announce("loading the model")

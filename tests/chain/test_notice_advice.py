@@ -140,11 +140,12 @@ def test_the_notices_that_the_chain_has_raised(fault):
             assert fault(stage, words) is None
 
 
-def test_the_advice_to_train_longer_extends_the_run(trained_project, run_sh, capsys):
-    raised = notices.stored_notices(read_manifest(Path("runs/tiny/ppo")))
-    (message,) = (notice.message for notice in raised if notice.name == "hardly_moved")
+@pytest.mark.parametrize(("stage", "code"), [("ppo", "hardly_moved"), ("ppo", "few_steps"), ("raft", "few_steps")])
+def test_the_advice_to_train_longer_extends_the_run(trained_project, run_sh, capsys, stage, code):
+    raised = notices.stored_notices(read_manifest(Path("runs/tiny", stage)))
+    (message,) = (notice.message for notice in raised if notice.name == code)
     assert run_sh(*message.rpartition(": ")[2].split(), "--dry-run", plans=False) == 0
-    assert "runs/tiny/ppo (unfinished)" in capsys.readouterr().err
+    assert f"runs/tiny/{stage} (unfinished)" in capsys.readouterr().err
 
 
 def test_the_search_finds_literal_and_computed_advice():

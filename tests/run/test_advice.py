@@ -26,7 +26,7 @@ def composed(stage, words):
 def length(config, num_rows=1000, world_size=1):
     if STAGES[config.stage].iterates:
         return length_in_iterations(config)
-    return length_in_epochs(config.train, num_rows, world_size)
+    return length_in_epochs(config, num_rows, world_size)
 
 
 def options_in(text):
