@@ -8,12 +8,12 @@ from pathlib import Path
 
 from rlhf_cli import notices
 from rlhf_cli.runtime.manifest import notice_handler
-from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX
+from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX, unnamed_checkpoints
 
 
 def report_late_failure(run_dir: Path, failure: str, show: Callable[[str], None]) -> None:
     """Delete a partly written checkpoint, and warn. The ranks' closing lines are lost, so their warnings are shown."""
-    for path in (run_dir / CHECKPOINTS).glob(f"{PARTIAL_PREFIX}step_*"):
+    for path in {*(run_dir / CHECKPOINTS).glob(f"{PARTIAL_PREFIX}step_*")} - {*unnamed_checkpoints(run_dir)}:
         shutil.rmtree(path, ignore_errors=True)
     handler = notice_handler(run_dir, show)
     for notice in notices.affecting_result(handler.notices):

@@ -29,12 +29,11 @@ from rlhf_cli.files import check_space, digest_file, digest_files, follow_umask,
 from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import LOADING, SAVING, Ranks, barrier, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.store.bases import carry_model
-from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX
+from rlhf_cli.store.layout import CHECKPOINTS, DIGESTS, PARTIAL_PREFIX, unnamed_checkpoints
 from rlhf_cli.store.needed import why_needed
 
 SCHEMA_VERSION = 2  # in version 1, optimizer state always has Adam's moments
 LOOP_STATE = "loop_state.json"
-DIGESTS = "digests.json"
 OLD = ".old-"  # before the name of a checkpoint that is being replaced
 HEADROOM_BYTES = 64 * 2**20  # index, RNG and loop state, and room for the log files beside them
 
@@ -70,7 +69,8 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
         loop_state: JSON values, the same on all ranks.
 
     Raises:
-        RunFailed: On every rank, if the disk has too little space or a write fails. Nothing is left of the attempt.
+        RunFailed: On every rank, if the disk has too little space or a write fails. Nothing is left of the attempt,
+            unless only the renaming has failed.
     """
     root = run_dir / CHECKPOINTS
     final = step_dir(run_dir, step)
@@ -98,19 +98,36 @@ def save(run_dir: Path, step: int, ranks: Ranks, parts: Parts, loop_state: dict[
         everywhere = gather_objects(digests)
         with failing_together():
             if ranks.is_main:
-                write_json(aside / DIGESTS, {file: digest for found in everywhere for file, digest in found.items()})
-                for directory in {(aside / file).parent for file in files}:
-                    sync(directory)
-                if why_needed(final):
-                    carry_model(final, aside)
-                put_in_place(aside, final, final.with_name(OLD + final.name))
-                for path in superseded(run_dir, step, keep):
-                    if path != final:
-                        remove(path)
+                seal(aside, final, {file: digest for found in everywhere for file, digest in found.items()})
     except RunFailed:
         if ranks.is_main:
             shutil.rmtree(aside, ignore_errors=True)  # a full disk: what is half written must not keep it full
         raise
+    with failing_together():
+        if ranks.is_main:
+            _put_in_place(run_dir, aside, final)
+            for path in superseded(run_dir, step, keep):
+                if path != final:
+                    remove(path)
+
+
+def seal(aside: Path, final: Path, digests: Mapping[str, str]) -> None:
+    """Complete a checkpoint under its temporary name."""
+    if why_needed(final):
+        carry_model(final, aside)
+    write_json(aside / DIGESTS, digests)
+    for directory in {(aside / file).parent for file in digests}:
+        sync(directory)
+
+
+def _put_in_place(run_dir: Path, aside: Path, final: Path) -> None:
+    for older in {*unnamed_checkpoints(run_dir)} - {aside}:  # or repeated failures would fill the disk
+        shutil.rmtree(older)
+    try:
+        put_in_place(aside, final, final.with_name(OLD + final.name))
+    except OSError as error:
+        problem = f"the checkpoint {aside} is complete, but could not be renamed ({error})"
+        raise RunFailed(f"{problem}; it is kept, and the same command resumes from it") from None
 
 
 def _write(directory: Path, ranks: Ranks, parts: Parts) -> None:
@@ -151,6 +168,7 @@ def remove(path: Path) -> None:
     shutil.rmtree(temp_dir, ignore_errors=True)
     with suppress(OSError):  # a full disk may have no space for the new name
         path = path.rename(temp_dir)
+    (path / DIGESTS).unlink(missing_ok=True)
     shutil.rmtree(path)
 
 
@@ -183,7 +201,11 @@ def newest_valid(run_dir: Path) -> Path | None:
         else:
             leftover.rename(final)  # killed between the two renames of `put_in_place`
     for leftover in root.glob(f"{PARTIAL_PREFIX}step_*"):
-        shutil.rmtree(leftover)
+        final = root / leftover.name.removeprefix(PARTIAL_PREFIX)
+        if find_damage(leftover) or not find_damage(final):
+            shutil.rmtree(leftover)
+        else:
+            put_in_place(leftover, final, final.with_name(OLD + final.name))
     found = newest_first(run_dir)
     for path, older in zip_longest(found, found[1:]):
         damage = find_damage(path)

@@ -16,8 +16,8 @@ from rlhf_cli.store.versions import is_set_aside
 from rlhf_cli.stored_heads import read_object
 
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
-# The files of a checkpoint that has no digests yet, because its run was killed while saving.
-PARTIAL = re.compile(r"\w+/(state-\d{5}-\d{3}\.safetensors|index\.json)|rng-\d{5}\.json|loop_state\.json")
+# The files of a checkpoint that still has its temporary name, because its run was killed while saving.
+PARTIAL = re.compile(r"\w+/(state-\d{5}-\d{3}\.safetensors|index\.json)|rng-\d{5}\.json|(loop_state|digests)\.json")
 
 
 class Verdict(NamedTuple):

@@ -10,6 +10,7 @@ ADAPTER = "adapter_config.json"
 RUN_CONFIG = "config.yaml"
 CHECKPOINTS = "checkpoints"
 PARTIAL_PREFIX = ".tmp-"  # before the name of a checkpoint that is being written or deleted
+DIGESTS = "digests.json"  # the last file that is written into a checkpoint
 ADAPTER_MARKS = ".adapters"  # in a run or checkpoint: see store/bases.py
 # The folders of a run that can hold a model.
 MODELS = ("model", "last_model", "critic", "last_policy", "best_policy", "last_sound_policy", "averaged_policy")
@@ -42,7 +43,12 @@ def model_files(folder: Path) -> dict[str, Path]:
 
 
 def has_checkpoint(run_dir: Path) -> bool:
-    return any((run_dir / CHECKPOINTS).glob("step_*"))
+    return any((run_dir / CHECKPOINTS).glob("step_*")) or bool(unnamed_checkpoints(run_dir))
+
+
+def unnamed_checkpoints(run_dir: Path) -> list[Path]:
+    """Return the checkpoints that are complete, but were not renamed. A resume renames them."""
+    return sorted(path.parent for path in (run_dir / CHECKPOINTS).glob(f"{PARTIAL_PREFIX}step_*/{DIGESTS}"))
 
 
 def has_parts(run_dir: Path) -> bool:

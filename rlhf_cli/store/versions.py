@@ -87,7 +87,11 @@ def keep_result(run_dir: Path) -> Path:
 
     def skipped(folder: str, names: list[str]) -> list[str]:
         own = names if Path(folder) == place else []
-        return [name for name in own if name == CHECKPOINTS or (name.startswith(".") and name != ADAPTER_MARKS)]
+        return [
+            name
+            for name in own
+            if name in (CHECKPOINTS, "lost+found") or (name.startswith(".") and name != ADAPTER_MARKS)
+        ]
 
     try:
         shutil.copytree(place, partial, symlinks=True, ignore=skipped, copy_function=link_or_copy, dirs_exist_ok=True)

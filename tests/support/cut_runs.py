@@ -37,7 +37,7 @@ class Place(NamedTuple):
 
 PLACES = {
     "update": Place([(Engine, "step")], count=2),
-    "checkpoint": Place([(checkpoint, "put_in_place")]),
+    "checkpoint": Place([(checkpoint, "seal")]),
     "evaluate": Place([(IterationLoop, "evaluate"), (Loop, "_evaluate")]),
     "generate": Place([(driver, "run_jobs")], count=3, callback="on_sample"),
     "score": Place([(Rewards, "combine")]),

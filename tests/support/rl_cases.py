@@ -135,7 +135,7 @@ PHASES: dict[str, tuple[Any, str]] = {
     "update": (ppo.Updater, "update"),
     "tune": (raft.SelectedObjective, "step_data"),
     "evaluate": (loop.IterationLoop, "evaluate"),
-    "checkpoint": (checkpoint, "put_in_place"),
+    "checkpoint": (checkpoint, "seal"),
     "save": (trainer.ModelWriter, "write"),
     "end": (Checkpointer, "_mark_complete"),
 }

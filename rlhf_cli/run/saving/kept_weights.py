@@ -18,7 +18,7 @@ from rlhf_cli.files import check_space, directory_aside
 from rlhf_cli.run.saving.contents import Gather, Weights, WeightSource
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.store.layout import CHECKPOINTS
+from rlhf_cli.store.layout import CHECKPOINTS, unnamed_checkpoints
 
 FILE = "weights.safetensors"
 DESCRIPTION = "the best weights so far"
@@ -82,7 +82,7 @@ class KeptWeights:
             return
         root = self._run_dir / CHECKPOINTS
         needed = steps - self._held.keys()
-        for path in root.glob("step_*"):
+        for path in (*root.glob("step_*"), *unnamed_checkpoints(self._run_dir)):
             with suppress(FileNotFoundError, ValueError):  # no run resumes from a corrupt checkpoint
                 needed |= kept_steps(checkpoint.saved_state(path))
         directories = {best_dir(self._run_dir, step) for step in needed}

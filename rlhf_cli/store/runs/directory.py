@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
 from collections.abc import Iterator
@@ -13,17 +14,19 @@ from typing import Any, TextIO
 import yaml
 
 from rlhf_cli.errors import ConfigError, Problem, tell
-from rlhf_cli.files import write_text
+from rlhf_cli.files import directory_aside, write_text
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import STAGES, written
 from rlhf_cli.schema.edits import option_in
 from rlhf_cli.schema.effects import length_options
 from rlhf_cli.store.bases import unmark_base
-from rlhf_cli.store.layout import MANIFEST, OUT_OF_MEMORY
+from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, OUT_OF_MEMORY
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest, utc_now
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import keep_result, next_aside_path
+
+TRIAL = ".rlhf-trial"
 
 
 def default_run_dir(stage: str, recipe: str | None) -> Path:
@@ -67,6 +70,8 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
     with writing_to(run.path):
         run.path.mkdir(parents=True, exist_ok=True)
         held = _lock_unchanged(run)
+        if STAGES[values["stage"]].trains:
+            _try_saving(run.path)
         if run.damage:
             (run.path / MANIFEST).rename(run.path / f"{MANIFEST}.damaged")
         if is_new:  # what a start that never reached a step has left would be in the way
@@ -79,6 +84,27 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
             _reopen(run, values)
         freeze(run.path, values)
         return held
+
+
+def _try_saving(run_dir: Path) -> None:
+    """Try the operations of a save now, since the first one may come after hours of training."""
+    problem = f"the file system of {run_dir} cannot save a checkpoint"
+    advice = "it must rename folders and append to files, which many bucket mounts cannot. Use a local or network disk"
+    for home in filter(Path.is_dir, (run_dir, run_dir / CHECKPOINTS)):  # which may be a link to another disk
+        trial = home / TRIAL
+        try:
+            for _ in range(2):  # the second one replaces the first
+                with directory_aside(trial) as folder:
+                    write_text(folder / "file", "")
+            with (trial / "file").open("a", encoding="utf-8") as file:
+                file.write("appended")
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            raise refusal(f"{problem} ({error}); {advice}") from None
+        finally:
+            for folder in home.glob(f"*{TRIAL}*"):
+                shutil.rmtree(folder, ignore_errors=True)
 
 
 def _reopen(run: StoredRun, values: dict[str, Any]) -> None:
