@@ -226,3 +226,10 @@ def within(seconds: float, work: Callable[[], T]) -> T:
         return result.result(seconds)
     except FutureTimeout:  # a class of its own in Python 3.10
         raise TimeoutError(f"it takes longer than {seconds:g} s") from None
+
+
+def require_local(name: str, path: object) -> None:
+    """Raise ConfigError if an output path is an address such as gs://bucket, which would become a local folder."""
+    if scheme := re.match(r"([a-zA-Z][a-zA-Z0-9+.-]+):/", str(path)):  # a Path has lost the second slash
+        advice = "use a local or mounted path, and copy the files afterwards"
+        raise ConfigError(Problem(name, f"is an address ({scheme[1]}://...), to which rlhf cannot write; {advice}"))

@@ -120,6 +120,7 @@ KINDS = {
     "stale_file": Kind(WARNING, EVENT, "A corrupt or outdated file of the run was skipped."),
     "started_over": Kind(WARNING, EVENT, "Earlier work of the run could not be used, and was done again."),
     "skipped_rows": Kind(WARNING, CHECK, "Some rows are missing from a metric or an output of `score` or `evaluate`."),
+    "timed_run_dir": Kind(WARNING, CHECK, "Several nodes each put their own date or time into `run_dir`."),
     "unguarded": Kind(WARNING, CHECK, "The run directory cannot be locked, or a page is open to the network."),
     "saved_model": Kind(WARNING, CHECK, "Other programs may read the saved or exported model differently."),
     "installation": Kind(WARNING, CHECK, "A driver, compiler or package is missing."),

@@ -21,7 +21,7 @@ from typing import Any
 from rlhf_cli.api.functions import as_source
 from rlhf_cli.api.rows import DIGEST_LENGTH, is_rows, write_rows
 from rlhf_cli.config.checks import DATA_KEYS
-from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.errors import ConfigError, Problem, require_local
 from rlhf_cli.files import write_text
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import item_class, split_function, takes_function
@@ -65,6 +65,7 @@ class Inputs:
         given = self.config.run_dir
         if given and not isinstance(given, str | os.PathLike):
             raise ConfigError(Problem("run_dir", f"got {given!r}; allowed: a path"))
+        require_local("run_dir", given)
         return Path(given).expanduser() if given else default_run_dir(self.config.stage, None)
 
     @cached_property

@@ -8,7 +8,7 @@ import shlex
 from pathlib import Path
 
 from rlhf_cli.bundled import QUICKSTART_DATA, project_dir, quickstart_dir
-from rlhf_cli.errors import EXIT_DONE, RlhfError, message
+from rlhf_cli.errors import EXIT_DONE, RlhfError, message, require_local
 from rlhf_cli.files import write_text
 
 DESCRIPTION = """Write a project that runs SFT, a reward model, its merge, PPO and RAFT: configs for a CPU and for
@@ -31,6 +31,7 @@ def main(words: list[str]) -> int:
     parser = argparse.ArgumentParser("rlhf init", description=DESCRIPTION, allow_abbrev=False)
     parser.add_argument("directory", metavar="DIR", type=Path, help="a new or existing directory")
     directory = parser.parse_args(words).directory.expanduser()
+    require_local("DIR", directory)
     # By pattern, since __pycache__ and runs can appear beside these files.
     files = {
         target / source.relative_to(folder): source

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rlhf_cli.bundled import QUICKSTART_DATA, quickstart_dir
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message
+from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message, require_local
 from rlhf_cli.files import write_text
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import reported_signal
@@ -48,6 +48,7 @@ def main(words: list[str]) -> int:
     named = [word.removeprefix("run_dir=") for word in words if word.startswith("run_dir=")]
     overrides = [word for word in words if not word.startswith("run_dir=")]
     runs = os.path.expanduser((named[-1] if named else os.environ.get("RUNS")) or DEFAULT_RUNS)
+    require_local("run_dir", runs)
     chain = commands(runs, overrides)
     _check(chain)
     _copy_data()

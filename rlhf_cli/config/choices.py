@@ -30,7 +30,7 @@ class Origin(NamedTuple):
     groups: the group choices that the user named; given: the nested values from the command line and the user's files;
     time: that of `${now:...}`, if a value has it; line: the command for a shell, without secrets; repeated: the run
     whose config.yaml is its conf=; chosen: the automatic values that the config has already; deepspeed_file: the
-    JSON file that takes the place of that group.
+    JSON file that takes the place of that group; run_dir_time: the patterns of `${now:...}` in `run_dir`.
     """
 
     command: str
@@ -42,6 +42,7 @@ class Origin(NamedTuple):
     repeated: Path | None = None
     chosen: Chosen | None = None
     deepspeed_file: Path | None = None
+    run_dir_time: str = ""
 
 
 def record_choices(run_dir: Path, origin: Origin, is_new: bool) -> None:

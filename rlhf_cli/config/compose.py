@@ -218,7 +218,7 @@ def _new_draft(request: Request, spelling: Spelling, merged: Merged, time: datet
     """Check merged values against the schema. `time` is the value that `${now:...}` has in them."""
     config, unfit, unmet = _typed(spelling, merged, request)
     unfit = [_with_place(problem, merged.sources) for problem in merged.unresolved + unfit]
-    origin = request.origin._replace(time=time if merged.uses_time else None)
+    origin = request.origin._replace(time=time if merged.uses_time else None, run_dir_time=merged.run_dir_time)
     provenance = Provenance.of_layers(merged.sources, origin)
     return _Draft(request, spelling, merged, config, unfit, unmet, origin, request.notes, provenance)
 

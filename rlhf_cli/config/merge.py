@@ -52,6 +52,7 @@ class Merged(NamedTuple):
         unresolved: Problems with `${...}`; those options are left out of `values`.
         problems: With words that change or delete what is not there.
         uses_time: Whether a value has `${now:...}`.
+        run_dir_time: Its patterns in `run_dir`.
     """
 
     values: dict[str, Any]
@@ -59,6 +60,7 @@ class Merged(NamedTuple):
     unresolved: list[Problem]
     problems: list[Problem]
     uses_time: bool
+    run_dir_time: str
 
 
 def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mapping[str, str], now: datetime) -> Merged:
@@ -106,12 +108,17 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
                 within(SLOWEST, lambda: _guard_other_stages(stage, config))
         with _resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value, "not_shared": _not_shared}):
             values = within(SLOWEST, resolve)
+            num_patterns = len(patterns)
+            if patterns and "run_dir" in values:
+                OmegaConf.select(config, "run_dir")  # which adds its patterns once more
     except TimeoutError as error:
         reason = f"{error}; check for circular or deeply nested ${{...}} references"
         files = dict.fromkeys(str(layer.file.path) for layer in layers if layer.file and not layer.file.is_shipped)
         where = f" ({', '.join(files)})" if files else ""
         raise ConfigError(Problem("", f"the config cannot be composed{where}: {reason}")) from None
-    return Merged(filled(values), sources, unresolved, problems, bool(patterns))
+    return Merged(
+        filled(values), sources, unresolved, problems, bool(patterns), "".join(map(str, patterns[num_patterns:]))
+    )
 
 
 def serves_several_stages(layers: Sequence[Layer]) -> bool:

@@ -27,6 +27,7 @@ from rlhf_cli.download.transfer import (
     is_full,
     locked,
 )
+from rlhf_cli.errors import require_local
 from rlhf_cli.wrapping import print_wrapped, terminal_width, wrap
 
 HERE = Path(__file__).resolve().parent
@@ -60,6 +61,7 @@ class DataSet(NamedTuple):
 def main(words: list[str], default_root: Path = Path("data")) -> int:
     """Run the command. Returns the exit code."""
     options = _parser(default_root).parse_args(words)
+    require_local("--to", options.to)
     root = options.to.expanduser()
     try:
         catalogue = read_catalogue(options.catalogue)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, install_hint, message, tell
+from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, install_hint, message, require_local, tell
 from rlhf_cli.files import write_text
 from rlhf_cli.gpu_check.sizes import SIZES, largest_size
 from rlhf_cli.install.gpus import visible_gpus
@@ -161,6 +161,7 @@ def _parse(words: list[str]) -> Arguments:
     if own["size"] not in ("auto", *SIZES):
         raise ConfigError(Problem("size", f"got {own['size']!r}; allowed: auto, {', '.join(SIZES)}"))
     folder = Path(own["run_dir"]).expanduser()
+    require_local("run_dir", folder)
     if folder.exists():
         raise ConfigError(Problem("run_dir", f"{folder} exists already; name a new directory"))
     names = [name for name in own["cases"].split(",") if name]

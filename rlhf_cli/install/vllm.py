@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, tell, tell_error
+from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, require_local, tell, tell_error
 from rlhf_cli.install.compilers import why_vllm_cannot_start
 from rlhf_cli.install.system import TORCH_INDEX, TURING, Driver, detect_driver, require_linux, too_old
 from rlhf_cli.notices import notify
@@ -54,6 +54,7 @@ def main(words: list[str]) -> int:
     """Run the command. Returns the exit code; raises RlhfError."""
     options = _parser().parse_args(words)
     require_linux()
+    require_local("DIRECTORY", options.directory)
     default = Path(os.environ.get("RLHF_VLLM") or DEFAULT_DIRECTORY).expanduser().resolve()
     directory = options.directory.expanduser().resolve() if options.directory else default
     _check_replaceable(directory)

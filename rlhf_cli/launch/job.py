@@ -23,6 +23,7 @@ from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Pro
 from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
+from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig
@@ -56,21 +57,22 @@ def run(stage: str, words: list[str], run_dir: Path | None = None) -> Outcome:
 
 def run_composed(composed: Composed, run_dir: Path | None = None) -> Outcome:
     """Check a composed config and run it to its end."""
-    if run_dir is None:
-        require_common_run_dir(composed)
     if is_follower(composed.config):
-        return _follow(composed, run_dir or Path(composed.config.run_dir).expanduser())
+        return _follow(composed, run_dir or _run_dir_of(composed))
     plan = plan_for(composed, run_dir)
     _announce(plan)
+    require_common_run_dir(composed)
     return _execute(plan)
 
 
 def plan_for(composed: Composed, run_dir: Path | None = None) -> Plan:
     """Plan a command in its run directory, or in `run_dir`."""
+    return plan_start(composed, run_dir or _run_dir_of(composed))
+
+
+def _run_dir_of(composed: Composed) -> Path:
     config = composed.config
-    if run_dir is None and config.run_dir:
-        run_dir = Path(config.run_dir).expanduser()
-    return plan_start(composed, run_dir or default_run_dir(config.stage, composed.recipe))
+    return Path(config.run_dir).expanduser() if config.run_dir else default_run_dir(config.stage, composed.recipe)
 
 
 def checked(composed: Composed, *, weights_needed: bool = True) -> Any:
@@ -91,6 +93,7 @@ def check_command(plan: Plan, weights_needed: bool = True, pending: Sequence[Pat
         raise plan.error
     if composed.is_valid and not plan.starts_ranks:  # so its inputs may be gone
         return
+    require_local_outputs(composed)
     problems = [*composed.stale, *request_problems(composed.config, weights_needed=weights_needed, pending=pending)]
     if problems or not composed.is_valid:
         raise ConfigError(composed.problems + composed.unmet + composed.spelling.applied(problems))
@@ -173,18 +176,13 @@ def is_follower(config: Any) -> bool:
     return layout(_launch(config)).node > 0
 
 
-def require_common_run_dir(composed: Composed) -> None:
-    """Raise ConfigError if each node would choose a directory of its own."""
-    if layout(_launch(composed.config)).same_command and not composed.config.run_dir:
-        raise refusal("is required when several nodes run the same command")
-
-
 def _follow(composed: Composed, run_dir: Path) -> Outcome:
     config = composed.config
     if config.resume == "never":  # the first node may have started the run already
         composed = composed._replace(values=composed.values | {"resume": "auto"})
     plan = _plan_after_first_node(composed, run_dir)
     _announce(plan)
+    require_common_run_dir(composed)
     if plan.step is Step.REUSE:
         return _reuse(plan)
     run_dir.mkdir(parents=True, exist_ok=True)

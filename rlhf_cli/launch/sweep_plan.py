@@ -11,6 +11,7 @@ from hydra.core.override_parser.types import Quote, QuotedString
 
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.launch.sweep_dirs import name_runs
 from rlhf_cli.launch.sweep_words import Combination, combinations
 from rlhf_cli.notices import notify
@@ -61,7 +62,9 @@ def plan_sweep(stage: str, words: list[str]) -> Plan:
     bases: dict[int, Path] = {}
     for number, run in runs.items():
         try:
-            named = compose_stage(stage, run.words, now=now, resumes=False).config.run_dir
+            composed = compose_stage(stage, run.words, now=now, resumes=False)
+            if named := composed.config.run_dir:
+                require_common_run_dir(composed)
         except ConfigError as error:
             problems[number] = error.problems
         else:

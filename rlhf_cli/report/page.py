@@ -9,7 +9,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, Template
 from markupsafe import Markup
 
 from rlhf_cli import __version__
-from rlhf_cli.errors import DataError, visible
+from rlhf_cli.errors import DataError, require_local, visible
 from rlhf_cli.files import write_text
 from rlhf_cli.notices import RESULT, WARNING, Notice, stored_notices
 from rlhf_cli.report.chain import draw_chain, make_chain
@@ -34,6 +34,8 @@ def write_report(places: Sequence[Path], out: Path, figures: Path | None = None)
     figures: a directory that also gets the charts as files.
     Raises DataError when there is no run, or when a file cannot be written.
     """
+    require_local("out", out)
+    require_local("figures", figures)
     if out.suffix not in (".html", ".htm"):
         raise DataError(f"out={out}: the report is an HTML page; use a name that ends in .html")
     runs = read_runs(find_runs(places))

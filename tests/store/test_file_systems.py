@@ -6,6 +6,7 @@ from unittest import mock
 
 import pytest
 
+from rlhf_cli import cli
 from rlhf_cli.errors import ConfigError, RunFailed
 from tests.support.stand_in_project import load, stand_in_project
 
@@ -44,3 +45,37 @@ def test_a_new_volume_is_empty(project):
     Path("volume/lost+found").mkdir(parents=True)
     assert project.train("volume")
     assert project.extend("volume", 3)
+
+
+SFT = "sft model.path=base data.path=prompts.jsonl"
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        f"{SFT} run_dir=",
+        f"{SFT} data.cache_dir=",
+        f"{SFT} -m train.seed=1,2 run_dir=",
+        f"chain {SFT} run_dir=",
+        "quickstart run_dir=",
+        "check-gpu run_dir=",
+        "report . out=",
+        "report . figures=",
+        "init ",
+        "download --list --to ",
+    ],
+)
+def test_an_address_is_no_output_path(project, capsys, command):
+    assert cli.main(f"{command}gs://bucket.invalid/a.html".split()) == 2
+    assert "gs://" in capsys.readouterr().err
+    assert sorted(path.name for path in Path().iterdir()) == ["base", "prompts.jsonl"]
+
+
+def test_several_nodes_cannot_each_put_their_time_into_the_run_directory(project, capsys):
+    nodes = ["launch.nodes=2", "launch.node_rank=0", "launch.num_processes=1"]
+    with pytest.raises(ConfigError, match=r"^run_dir: .*\{now:"):
+        project.train("runs/${vars.name}", "+vars.name=${now:%H%M%S}", *nodes)
+    assert project.train("runs/${now:%H%M%S}")
+    assert "{now:" not in capsys.readouterr().err
+    assert project.train("runs/${now:%Y}", "data.cache_dir=cache${now:%S}", *nodes)
+    assert "{now:" in capsys.readouterr().err
