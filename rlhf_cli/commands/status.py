@@ -6,6 +6,7 @@ import json
 import os
 import re
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
@@ -19,7 +20,7 @@ from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.schema.stages.info import REWARD
 from rlhf_cli.store.layout import REPLACED
-from rlhf_cli.store.manifest import missing_result
+from rlhf_cli.store.live import LiveState
 from rlhf_cli.wrapping import print_help, print_wrapped, terminal_width, text_width
 
 HELP = """\
@@ -28,6 +29,9 @@ usage: rlhf status [DIR ...] [--json]
 List the runs in or below the directories (default: runs), with their state, main result, parents and size on disk.
 A narrow terminal omits the parents, and then other columns. --json prints a list with one object per run, which also
 has its final metrics and all warnings that affect its result.
+
+A run is killed if its process is gone from this node, and unresponsive if it has shown no sign of life for five
+minutes on another.
 
 A run is outdated if a model, data or code that it read has changed since, or comes from an outdated run. Repeat its
 command with resume=redo to run it again, or with resume=keep to accept it."""
@@ -55,7 +59,9 @@ class RunStatus:
             "result missing": self.is_result_missing,
             "outdated": self.box.is_outdated,
         }
-        return ", ".join([self.run.status, *(name for name, is_set in marks.items() if is_set)])
+        progress = self.run.stored.live.progress
+        status = f"{self.run.status} at {progress.done}/{progress.total}" if progress else self.run.status
+        return ", ".join([status, *(name for name, is_set in marks.items() if is_set)])
 
     @property
     def parents(self) -> str:
@@ -74,18 +80,25 @@ class RunStatus:
         return affecting_result(stored_notices(self.run.manifest))
 
     def remarks(self) -> Iterator[str]:
-        """Say if the result is missing, and which policy it is unless that is simply the last one."""
+        """Say how a run is doing, if its result is missing, and which policy that is unless it is the last one."""
+        if self.run.status in ("running", "killed", "unresponsive"):
+            yield _describe_life(self.run.stored.live)
         if self.is_result_missing:
             yield f"{self.run.manifest['output'].get('path')} is missing or incomplete"
         if self.run.selection and not self.run.is_selection_routine:
             yield self.run.selection
 
     def as_json(self) -> dict[str, object]:
+        live = self.run.stored.live
         return {
             "run": self.run.name,
             "path": str(self.run.path),
             "stage": self.run.algorithm,
             "status": self.run.status,
+            "step": live.progress.done if live.progress else None,
+            "total_steps": live.progress.total if live.progress else None,
+            "seconds_left": live.seconds_left,
+            "silent_seconds": live.silent_seconds,
             "collapsed": self.box.has_collapsed,
             "result_missing": self.is_result_missing,
             "outdated": self.outdated_reasons,
@@ -94,6 +107,24 @@ class RunStatus:
             "size_bytes": self.size_bytes,
             "warnings": [{"code": warning.name, "message": warning.details} for warning in self.warnings],
         }
+
+
+def _describe_life(live: LiveState) -> str:
+    """The age of the last step shows ranks that hang while their command lives."""
+    parts = []
+    if live.progress and live.seconds_left is not None:
+        parts.append(f"about {_duration(live.seconds_left)} left")
+        parts.append(f"last {live.progress.unit} {_duration(time.time() - live.progress.time)} ago")
+    parts.append(f"last sign of life {_duration(live.silent_seconds or 0)} ago")
+    advice = "; run its command again to resume" if live.status == "killed" else ""
+    return ", ".join(parts) + advice
+
+
+def _duration(seconds: float) -> str:
+    for unit, length in (("days", 86400), ("h", 3600), ("min", 60)):
+        if seconds >= 2 * length:
+            return f"{seconds / length:.0f} {unit}"
+    return f"{max(0, seconds):.0f} s"
 
 
 def main(arguments: list[str]) -> int:
@@ -119,7 +150,7 @@ def _read_statuses(places: Sequence[Path]) -> list[RunStatus]:
     boxes = {box.key: box for step in make_chain(runs, outdated) for box in step}
     statuses = []
     for run in runs:
-        is_missing = missing_result(run.path, run.manifest) is not None
+        is_missing = run.stored.missing_result is not None
         statuses.append(RunStatus(run, boxes[str(run.path)], is_missing, outdated.reasons(run.path), _size(run.path)))
         for problem in run.problems:
             notify("unreadable_run", f"{run.name}: {problem}")

@@ -28,6 +28,7 @@ from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.directory import acquire, default_run_dir, freeze, refusal, restore, set_aside, writing_to
@@ -139,7 +140,7 @@ def _execute(plan: Plan) -> Outcome:
     if plan.step is Step.REUSE:
         return _reuse(plan)
     is_new = plan.step is Step.START
-    with acquire(plan.run, plan.values, is_new):
+    with acquire(plan.run, plan.values, is_new), heartbeat(where):
         with writing_to(where):
             record_choices(where, plan.command.origin, is_new)
         notices.hand_over(where)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal, TypeVar, cast
 
 from rlhf_cli.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.data.kept_images import IMAGES, with_text
@@ -29,6 +29,8 @@ from rlhf_cli.schema.effects import is_among, neutral_options
 from rlhf_cli.schema.options import collect
 from rlhf_cli.schema.stages.info import Panel
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.stored_run import StoredRun
 
 T = TypeVar("T")
 STAGE_LINE = re.compile(r"^stage: *\S", re.MULTILINE)  # of a frozen config
@@ -96,9 +98,13 @@ class RunRecord(RunMetrics):
             return "students" if self.info.has_teacher else "policies"
         return "supervised" if self.info.trains else "others"
 
+    @cached_property
+    def stored(self) -> StoredRun:
+        return StoredRun(self.path, cast(Manifest, self.manifest))
+
     @property
     def status(self) -> str:
-        return str(self.manifest.get("status") or ("unknown" if self.problems else "not started"))
+        return str(self.stored.live.status or ("unknown" if self.problems else "not started"))
 
     @property
     def is_rl(self) -> bool:

@@ -273,7 +273,9 @@ def open_run(config: Any, run_dir: Path, process: RankProcess, ranks: Ranks) -> 
         ranks = with_sequence_groups(ranks, config.train.sequence_parallel)
     display = None
     if ranks.is_main:
-        display = Display(process.terminal, config.logging.progress, command_name(config), config.logging.verbose)
+        display = Display(
+            process.terminal, config.logging.progress, command_name(config), config.logging.verbose, run_dir
+        )
         DownloadBar.terminal = process.terminal if config.logging.progress != "none" else None
         require_resumable(StoredRun.open(run_dir), to_dict(config))
         manifest.begin(run_dir, to_dict(config), ranks.world_size)

@@ -56,7 +56,7 @@ RESULTS_SECONDS = 30.0
 def run(config: AnnotateConfig, run_dir: Path, process: RankProcess) -> None:
     """The stage, in one process. It ends when all is judged and handed in, or when it is stopped."""
     manifest.begin(run_dir, to_dict(config), process.world_size)
-    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose)
+    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose, run_dir)
     notices.install(manifest.notice_handler(run_dir, display.say))
     if not (run_dir / JUDGEMENTS).is_file():  # from the first judgement on the items stay what they are
         items, info = read_items(config.data, config.annotate, display.say, partial(keep_image, run_dir=run_dir))

@@ -64,7 +64,7 @@ def run(config: ExportConfig, run_dir: Path, process: RankProcess) -> None:
     uploaded = _last_upload(run_dir)
     manifest.begin(run_dir, to_dict(config), process.world_size)
     update_manifest(run_dir, hub=uploaded)
-    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose)
+    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose, run_dir)
     notices.install(manifest.notice_handler(run_dir, display.say))
     if settings.push_to_hub:
         hub.require_token()

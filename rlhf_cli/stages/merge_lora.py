@@ -35,7 +35,7 @@ def run(config: MergeLoraConfig, run_dir: Path, process: RankProcess) -> None:
     """
     started, settings = time.monotonic(), config.merge
     manifest.begin(run_dir, to_dict(config), process.world_size)
-    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose)
+    display = Display(process.terminal, config.logging.progress, config.stage, config.logging.verbose, run_dir)
     notices.install(manifest.notice_handler(run_dir, display.say))
     display.announce("loading the adapter and its base")
     inputs = find_inputs(settings)

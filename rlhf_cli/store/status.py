@@ -7,8 +7,8 @@ from typing import Literal
 Status = Literal["running", "complete", "failed", "interrupted"]
 ENDED: tuple[Status, ...] = ("complete", "failed", "interrupted")
 
-# A killed run stays `running`. A complete one runs again only at a new command, which first keeps a copy of a trained
-# result (`versions.keep_result`).
+# A killed run stays `running` (see live.py). A complete one runs again only at a new command, which first keeps a copy
+# of a trained result (`versions.keep_result`).
 NEXT_STATUSES: dict[Status, tuple[Status, ...]] = {
     "running": ENDED,
     "complete": ("running",),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Literal, TextIO
 
 from rich.console import Console
@@ -18,9 +19,11 @@ from rlhf_cli.errors import message, visible
 from rlhf_cli.runtime.output.box import boxed
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import Terminal
+from rlhf_cli.store import live
 from rlhf_cli.wrapping import wrap
 
 LINE_SECONDS = 10.0  # between two lines when there is no bar
+RECORD_SECONDS = 1.0  # between two records of the progress
 ROWS_PER_HEAD = 20  # so that a screen of 24 lines shows the names of the columns
 LOG_COLUMNS = 120
 ERASE_LINE = "\r\x1b[K"
@@ -32,10 +35,16 @@ class Display:
     Args:
         terminal: A stream without a log behind it gets the details too.
         is_verbose: Show the details that otherwise go only to the log.
+        run_dir: Gets the progress too, for `rlhf status`.
     """
 
     def __init__(
-        self, terminal: TextIO, mode: Literal["auto", "bar", "lines", "none"], title: str, is_verbose: bool = False
+        self,
+        terminal: TextIO,
+        mode: Literal["auto", "bar", "lines", "none"],
+        title: str,
+        is_verbose: bool = False,
+        run_dir: Path | None = None,
     ):
         # FORCE_COLOR and the like would put escapes into files that stand for a terminal.
         self.console = Console(file=terminal, force_terminal=terminal.isatty(), highlight=False, soft_wrap=True)
@@ -48,6 +57,8 @@ class Display:
             mode = "bar" if terminal.isatty() else "lines"
         self.mode = mode
         self.title = title
+        self._run_dir = run_dir
+        self._last_record = 0.0
         self._bar: Progress | None = None
         self._bar_values = ""  # which stay beside the name of a phase
         self._has_open_line = False
@@ -69,6 +80,7 @@ class Display:
         self._started = time.monotonic()
         self._start_step = done
         self._total = total
+        self._record(done)
         self._bar_values = ""
         if self.mode == "bar":
             self._erase_open_line()
@@ -93,6 +105,7 @@ class Display:
 
     def step(self, done: int, metrics: Mapping[str, str]) -> None:
         """Show that `done` steps are finished, with metrics such as {"loss": "3.214"}."""
+        self._record(done)
         left = {"left": self._time_left(done)}
         if self._bar is not None:
             self._update_bar(done, {**left, **metrics})
@@ -102,6 +115,7 @@ class Display:
 
     def iteration(self, done: int, metrics: Mapping[str, str], extras: Mapping[str, str]) -> None:
         """Print the lasting row of a finished iteration. Its last columns, `extras`, are shown if they fit."""
+        self._record(done)
         self._update_bar(done, dict(list(metrics.items())[:2]))
         cells = {self._unit: f"{done}/{self._total}", **metrics, "left": self._time_left(done), **extras}
         # Some slack, since a number that outgrows its column needs a new head.
@@ -158,9 +172,19 @@ class Display:
             self._bar.stop()
             self._bar = None
 
+    def _record(self, done: int) -> None:
+        now = time.time()
+        is_due = abs(now - self._last_record) >= RECORD_SECONDS or done in (self._start_step, self._total)
+        if self._run_dir is not None and is_due:
+            self._last_record = now
+            left = self._seconds_left(done) if done > self._start_step else None
+            live.write_progress(self._run_dir, live.Progress(self._unit, done, self._total, left, now))
+
+    def _seconds_left(self, done: int) -> float:
+        return (time.monotonic() - self._started) / max(1, done - self._start_step) * (self._total - done)
+
     def _time_left(self, done: int) -> str:
-        seconds = time.monotonic() - self._started
-        left = int(seconds / max(1, done - self._start_step) * (self._total - done))
+        left = int(self._seconds_left(done))
         return f"{left // 3600}:{left // 60 % 60:02d}:{left % 60:02d}"
 
     def _update_bar(self, done: int, metrics: Mapping[str, str]) -> None:

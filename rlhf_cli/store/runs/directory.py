@@ -21,6 +21,7 @@ from rlhf_cli.schema.edits import option_in
 from rlhf_cli.schema.effects import length_options
 from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, OUT_OF_MEMORY
+from rlhf_cli.store.live import PROGRESS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest, utc_now
 from rlhf_cli.store.runs.stored_run import StoredRun
@@ -78,7 +79,7 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
             unmark_base(run.manifest)
             for name in ("tokenizer", "checkpoints", "tensorboard"):
                 shutil.rmtree(run.path / name, ignore_errors=True)
-            for name in (MANIFEST, OUT_OF_MEMORY):
+            for name in (MANIFEST, OUT_OF_MEMORY, PROGRESS):
                 (run.path / name).unlink(missing_ok=True)
         elif run.manifest:
             _reopen(run, values)

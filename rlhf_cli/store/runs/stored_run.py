@@ -1,4 +1,4 @@
-"""`StoredRun`: the result, the config and the inputs of a run directory, in today's form whichever release wrote it."""
+"""`StoredRun`: the result, live state, config and inputs of a run, in today's form whichever release wrote it."""
 
 from __future__ import annotations
 
@@ -18,6 +18,7 @@ from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import filled
 from rlhf_cli.schema.upgrade import contains, upgraded
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts
+from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import missing_result, read_manifest
 from rlhf_cli.store.needed import Reader
 from rlhf_cli.store.record import Manifest
@@ -50,7 +51,7 @@ class StoredRun:
             raise self.damage
         return self
 
-    # --- its result
+    # --- its result and its live state
 
     @property
     def has_config(self) -> bool:
@@ -81,6 +82,10 @@ class StoredRun:
         metrics = self.path / "metrics.jsonl"
         has_metrics = metrics.is_file() and metrics.stat().st_size > 0
         return self.has_config and (self.is_complete or has_metrics or self.has_saved_work)
+
+    @cached_property
+    def live(self) -> LiveState:
+        return live_state(self.path, self.manifest.get("status"))
 
     # --- its config
 
