@@ -112,7 +112,7 @@ KINDS = {
     "reward_input": Kind(WARNING, EVENT, "A reward source may not get the input that it expects."),
     "environment": Kind(WARNING, EVENT, "A tool or an agent is not reproducible, or a request is not honored."),
     "memory": Kind(WARNING, CHECK, "The run may not fit in GPU or CPU memory."),
-    "disk_space": Kind(WARNING, CHECK, "The disk has space for the result, but not for all checkpoints."),
+    "disk_space": Kind(WARNING, CHECK, "The disk has too little space for the peak of a run or a chain."),
     "slow_path": Kind(WARNING, EVENT, "A fast path failed its check, so the plain one is used."),
     "slow_setup": Kind(WARNING, CHECK, "No fast path exists for this model or these options."),
     "server_failed": Kind(WARNING, EVENT, "A request to a reward server or a tracker failed."),

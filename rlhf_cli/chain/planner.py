@@ -13,6 +13,7 @@ from rlhf_cli import notices
 from rlhf_cli.automatic.composed import planning
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
+from rlhf_cli.chain.disk import check_total, collecting_uses, use_of_merge
 from rlhf_cli.chain.stand_ins import write_stand_in
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import is_within
@@ -22,6 +23,8 @@ from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
+from rlhf_cli.plan.disk import chain_uses
+from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import collect
@@ -33,16 +36,25 @@ def main(arguments: list[str]) -> int:
     """Plan each stage that would run, until one fails. Returns the exit code."""
     stages, words = split_stages(arguments)
     links = [link for link in check_chain(stages, words, weights_needed=False) if link.is_pending]
-    with TemporaryDirectory(prefix="stand-in-") as scratch:
+    with TemporaryDirectory(prefix="stand-in-") as scratch, collecting_uses() as uses:
         stand_ins = {link.run_dir: Path(scratch, link.stage) for link in links}
         for link in links:
+            if link.plan.restored and not link.plan.starts_ranks:
+                stand_ins[link.run_dir].symlink_to(link.plan.restored.run.path.resolve())
+                continue
             is_awaited = any(link.stage in later.awaited for later in links)
             with naming_stages(owners_in(link.stage, words)):
                 try:
                     _plan_stage(link, stand_ins, is_awaited)
                 except Exception as error:
                     return tell_error(error)
-    tell("\nThe chain has passed its checks; nothing was started.")
+    tell("")
+    try:
+        has_space = check_total(uses)
+    except ConfigError as error:
+        return tell_error(error)
+    verdict = "has passed its checks" if has_space else "has too little disk space here, but no other problem"
+    tell(f"The chain {verdict}; nothing was started.")
     return EXIT_DONE
 
 
@@ -73,8 +85,11 @@ def _plan_stage(link: Link, stand_ins: Mapping[Path, Path], is_awaited: bool) ->
         with planning(composed.planned):
             plan_stage(stage.module, config, sum(layout(getattr(config, "launch", None)).ranks))
         sys.stdout.flush()
-    if is_awaited:
+    merge = getattr(config, "merge", None)
+    if is_awaited or merge:
         write_stand_in(config, stand_ins[link.run_dir])
+    if merge:
+        chain_uses.get().append(use_of_merge(merge, link.run_dir, stand_ins[link.run_dir] / MODEL))
 
 
 def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
@@ -88,6 +103,7 @@ def _with_stand_ins(link: Link, stand_ins: Mapping[Path, Path]) -> Any:
             if named.kind == "data" or not path.exists():
                 tell(f"its options and files are checked; the rest needs {named.path}")
                 return None
-            tell(f"{named.path} has yet to be trained; {path} stands in, without weights")
+            if not stand_in.is_symlink():  # which leads to a finished run that will be restored
+                tell(f"{named.path} has yet to be trained; {path} stands in, without weights")
             set_path(values, named._replace(path=str(path)))
     return collect(type(link.plan.command.config), values)[0]

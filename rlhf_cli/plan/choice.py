@@ -27,7 +27,6 @@ from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.plan.slow_paths import report_offloading
 from rlhf_cli.run import out_of_memory
 from rlhf_cli.run.automatic import show_block
-from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.out_of_memory import MAX_RESTARTS, Failures
 from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import TRAINING, TRIAL, Ranks, gather_objects
@@ -260,10 +259,9 @@ def finish_dry_run(
             other = choose(choice.search.workload, config, requested, Hardware(size), None)
             print_wrapped(f"on GPUs of {size / 2**30:.0f} GiB, {with_stage(_verdict(other, requested))}")
     _report_offloading(choice)
-    run_dir = disk.planned_run_dir(config)
+    planned = with_overrides(choice.search.config, choice.overrides)
     is_for_this_node = choice.search.hardware.gpu_bytes is None or torch.cuda.device_count() > 0
-    if is_for_this_node and not (run_dir / MODEL).is_dir():  # a finished run may have nothing left to write
-        _check_disk(choice, run_dir)
+    disk.check_dry_run(choice.search.workload.disk_needs(planned), planned, is_for_this_node)
 
 
 def _verdict(choice: Choice, requested: TrainingConfig) -> str:

@@ -10,9 +10,11 @@ import math
 import os
 import shutil
 from contextlib import suppress
+from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.notices import notify
 from rlhf_cli.plan.fit import gib
@@ -67,16 +69,44 @@ class Peak(NamedTuple):
     low: int
     high: int
 
+    def __str__(self) -> str:
+        return gib(self.low) if self.low == self.high else f"{gib(self.low)} to {gib(self.high)}"
+
+
+class DiskUse(NamedTuple):
+    """The bytes that one stage of a chain adds to its disk.
+
+    Attributes:
+        required: As in `DiskNeeds`.
+        result: What it must leave there.
+        left: What it leaves there if everything fits.
+        is_here: The stage would run on this node, and so on this disk.
+    """
+
+    run_dir: Path
+    required: int
+    peak: Peak
+    result: int
+    left: int
+    is_here: bool
+
+
+chain_uses: ContextVar[list[DiskUse]] = ContextVar("chain_uses")  # set while a chain is planned
+
+
+def _num_checkpoints(needs: DiskNeeds, config: TrainingConfig) -> tuple[int, int]:
+    """Return how many are stored between saves and during one, since an old one goes when the new one is complete."""
+    train = config.train
+    if not train.save_every:
+        return 1, 2
+    num_written = math.ceil(needs.num_steps / train.save_every)
+    num_stored = min(num_written, train.keep_checkpoints)
+    return num_stored, min(num_written, num_stored + 1)
+
 
 def estimate_peak(needs: DiskNeeds, config: TrainingConfig) -> Peak:
     """Return the peak of a run that is long enough for its automatic checkpoints."""
-    train = config.train
-    num_stored = 1
-    num_while_saving = 2  # an old checkpoint is deleted only when the new one is complete
-    if train.save_every:
-        num_written = math.ceil(needs.num_steps / train.save_every)
-        num_stored = min(num_written, train.keep_checkpoints)
-        num_while_saving = min(num_written, num_stored + 1)
+    num_stored, num_while_saving = _num_checkpoints(needs, config)
     while_saving = num_while_saving * needs.checkpoint
     at_the_end = (num_stored + needs.keeps_final_state) * needs.checkpoint + needs.model
     most_kept = (num_stored + 1) * needs.num_kept * needs.kept_weights  # each checkpoint may refer to its own
@@ -89,9 +119,32 @@ def estimate_peak(needs: DiskNeeds, config: TrainingConfig) -> Peak:
 def describe_disk(needs: DiskNeeds, config: TrainingConfig) -> tuple[str, str]:
     """Return the dry run's line about disk space."""
     peak = estimate_peak(needs, config)
-    size = gib(peak.low) if peak.low == peak.high else f"{gib(peak.low)} to {gib(peak.high)}"
     free = free_bytes(planned_run_dir(config))
-    return "disk space", f"{size} at the peak, {gib(needs.required)} for the result; {gib(free)} free"
+    return "disk space", f"{peak} at the peak, {gib(needs.required)} for the result; {gib(free)} free"
+
+
+def check_dry_run(needs: DiskNeeds, config: TrainingConfig, is_here: bool) -> None:
+    """Like `check_disk`, but only warn for a job that would run on another node. A chain also adds it to its sum."""
+    run_dir = planned_run_dir(config)
+    resumed = planned_command.get(PlannedCommand(resumed=run_dir)).resumed
+    uses = chain_uses.get(None)
+    if uses is not None:
+        uses.append(_use_of(needs, config, resumed, is_here))
+    if resumed and (resumed / "model").is_dir():  # a finished run may have nothing left to write
+        return
+    if is_here:
+        check_disk(needs, config, run_dir)
+    elif uses is None and (peak := _use_of(needs, config, resumed, is_here).peak.low) > free_bytes(run_dir):
+        shortage = f"the run needs {gib(peak)} of disk space, but {run_dir} has {gib(free_bytes(run_dir))} free"
+        notify("disk_space", f"{shortage} on this node; check the disk that the job will use", subject="run_dir")
+
+
+def _use_of(needs: DiskNeeds, config: TrainingConfig, resumed: Path | None, is_here: bool) -> DiskUse:
+    stored = _stored_bytes(resumed, CHECKPOINTS, KEPT_WEIGHTS, ITERATION_MODELS) if resumed else 0
+    num_left = _num_checkpoints(needs, config)[0] if config.train.save_every else int(needs.keeps_final_state)
+    left = needs.model + needs.other_models + num_left * needs.checkpoint + bool(num_left) * needs.kept_weights
+    peak = Peak(*(size - stored for size in estimate_peak(needs, config)))
+    return DiskUse(planned_run_dir(config), needs.required - stored, peak, needs.model - stored, left - stored, is_here)
 
 
 def check_disk(needs: DiskNeeds, config: TrainingConfig, run_dir: Path) -> None:
@@ -134,8 +187,12 @@ def planned_run_dir(config: TrainingConfig) -> Path:
 
 def free_bytes(run_dir: Path) -> int:
     """Return the free space of the file system on which a directory is or would be created."""
+    return shutil.disk_usage(existing_part(run_dir)).free
+
+
+def existing_part(run_dir: Path) -> Path:
     path = run_dir.resolve()
-    return shutil.disk_usage(next(folder for folder in (path, *path.parents) if os.path.exists(folder))).free
+    return next(folder for folder in (path, *path.parents) if os.path.exists(folder))
 
 
 def _stored_bytes(run_dir: Path, *patterns: str) -> int:

@@ -5,12 +5,16 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from transformers import Qwen3Config
 
+from rlhf_cli.chain.disk import check_total
 from rlhf_cli.cli import main
+from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
+from rlhf_cli.plan.disk import DiskUse, Peak
 from tests.support import ROOT
 from tests.support.dry_run_inputs import write_model
 
@@ -139,11 +143,15 @@ def test_a_later_stage_is_checked_against_the_context_length_of_the_future_model
 
 
 @pytest.mark.slow
-def test_the_size_for_8_gpus_is_planned_from_a_config_alone(new_project, run_sh, capsys):
+def test_the_size_for_8_gpus_is_planned_from_a_config_alone(new_project, run_sh, capsys, monkeypatch):
+    monkeypatch.setattr("shutil.disk_usage", lambda path: mock.Mock(free=420 * 2**30))  # enough for each stage alone
     qwen3_8b = Qwen3Config(intermediate_size=12288, num_hidden_layers=36, num_key_value_heads=8)
     write_model(Path("base"), qwen3_8b)
     assert run_sh("size=gpus8", "stages.sft.model.path=base", "--dry-run") == 0
-    output = capsys.readouterr().out
+    output, messages = capsys.readouterr()
+    assert "has passed its checks" not in messages
+    total = float(re.search(r"chain needs ([\d.]+) GiB", messages)[1])
+    assert total == pytest.approx(15.3 + 0.1 + 14.1 + 397, abs=1.5), "SFT's model, the reward models and PPO's peak"
     assert "8,190,735,360" in output  # the published number of parameters
     assert output.count("on GPUs of 80 GiB, it fits") == 4
     guide = (ROOT / "docs/guides/eight-gpus.md").read_text(encoding="utf-8")
@@ -161,3 +169,14 @@ def test_an_evaluation_may_take_its_reward_from_a_stage_that_has_yet_to_run(new_
     assert main(command) == 0
     assert main([*command, "vars.held_out_prompts=data/none.jsonl"]) == 2
     assert main([*command, "stages.evaluate.reward.run=runs/none"]) == 2
+
+
+def test_a_chain_is_rejected_only_if_its_results_cannot_fit_on_this_node(tmp_path):
+    def fits(free, is_here=True):
+        use = DiskUse(tmp_path, required=10, peak=Peak(50, 60), result=10, left=30, is_here=is_here)
+        with mock.patch("shutil.disk_usage", return_value=mock.Mock(free=free)):
+            return check_total([use] * 3)
+
+    assert [fits(110), fits(109), fits(30), fits(29, is_here=False)] == [True, False, False, False]
+    with pytest.raises(ConfigError, match="run_dir"):
+        fits(29)

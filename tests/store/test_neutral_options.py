@@ -26,7 +26,7 @@ UNCHANGED = """
     run_dir resume launch.* train.sequence_parallel model.compile deepspeed.json logging.wandb* logging.mlflow*
     logging.trackio* generation.engine generation.vllm.* ppo.importance_cap environment.* ppo.ptx.* lora.*
     generation.num_prompts
-""".split()
+"""
 # For options whose type suggests no other valid value. Any other new option is changed without being listed.
 WORDS = {
     "deepspeed.name": "deepspeed=zero3",
@@ -63,7 +63,7 @@ def changes(stage, config, folder):
     for key in neutral_options(config):
         if key in WORDS:
             yield WORDS[key].format(folder=folder)
-        elif not any(fnmatch(key, pattern) for pattern in UNCHANGED):
+        elif not any(fnmatch(key, pattern) for pattern in UNCHANGED.split()):
             yield f"{key}={as_typed(other_value(STAGES[stage].options[key].type, attrgetter(key)(config)))}"
 
 

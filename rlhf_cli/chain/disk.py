@@ -1,0 +1,71 @@
+"""Add up the disk space of a chain's stages, each of which needs its peak beside what the earlier ones have left."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+
+from rlhf_cli.errors import ConfigError, Problem, tell
+from rlhf_cli.models.load import DTYPES, meta_model, read_config
+from rlhf_cli.notices import notify
+from rlhf_cli.plan.disk import DiskUse, Peak, chain_uses, existing_part, free_bytes
+from rlhf_cli.plan.fit import gib
+from rlhf_cli.schema import MergeConfig
+
+
+@contextmanager
+def collecting_uses() -> Iterator[list[DiskUse]]:
+    """Collect the estimates of the dry runs that are made inside."""
+    token = chain_uses.set([])
+    try:
+        yield chain_uses.get()
+    finally:
+        chain_uses.reset(token)
+
+
+def use_of_merge(settings: MergeConfig, run_dir: Path, stand_in: Path) -> DiskUse:
+    """Estimate a merge from its result's stand-in. It also writes a temporary copy."""
+    architecture = read_config(str(stand_in), None, settings.trust_remote_code)
+    dtype = DTYPES.get(settings.output_dtype, torch.bfloat16)  # a lower bound, as the base may be yet to be trained
+    size = dtype.itemsize * sum(weight.numel() for weight in meta_model(architecture).parameters())
+    return DiskUse(run_dir, 2 * size, Peak(2 * size, 2 * size), size, size, is_here=True)
+
+
+def check_total(uses: Sequence[DiskUse]) -> bool:
+    """Print the chain's peak on each disk, and return whether it fits.
+
+    Raises:
+        ConfigError: The chain would run on this node, and its results cannot fit.
+    """
+    by_disk = defaultdict(list)
+    for use in uses:
+        by_disk[existing_part(use.run_dir).stat().st_dev].append(use)
+    is_here = all(use.is_here for use in uses)
+    verdicts = [_check_disk(on_disk, is_here) for on_disk in by_disk.values()]
+    return all(verdicts)
+
+
+def _check_disk(uses: Sequence[DiskUse], is_here: bool) -> bool:
+    required = 0
+    peak = Peak(0, 0)
+    for number, use in enumerate(uses):
+        left = sum(earlier.left for earlier in uses[:number])
+        required = max(required, sum(earlier.result for earlier in uses[:number]) + use.required)
+        peak = Peak(max(peak.low, left + use.peak.low), max(peak.high, left + use.peak.high))
+    free = free_bytes(uses[0].run_dir)
+    text = f"the chain needs {peak} of disk space at its peak, and {gib(required)} for its results"
+    text += f"; the disk of {uses[0].run_dir} has {gib(free)} free"
+    if peak.low <= free:
+        tell(text)
+        return True
+    if is_here and required > free:
+        raise ConfigError(Problem("run_dir", f"{text}. Free some (see `rlhf clean`), or use another disk"))
+    advice = (
+        "Checkpoints may be skipped, or a later stage rejected" if is_here else "Check the disk that the job will use"
+    )
+    notify("disk_space", f"{text}. {advice}", subject=str(uses[0].run_dir))
+    return False
