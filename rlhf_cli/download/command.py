@@ -27,7 +27,7 @@ from rlhf_cli.download.transfer import (
     is_full,
     locked,
 )
-from rlhf_cli.errors import require_local
+from rlhf_cli.errors import ConfigError, require_local
 from rlhf_cli.wrapping import print_wrapped, terminal_width, wrap
 
 HERE = Path(__file__).resolve().parent
@@ -61,16 +61,16 @@ class DataSet(NamedTuple):
 def main(words: list[str], default_root: Path = Path("data")) -> int:
     """Run the command. Returns the exit code."""
     options = _parser(default_root).parse_args(words)
-    require_local("--to", options.to)
     root = options.to.expanduser()
     try:
+        require_local("--to", root)
         catalogue = read_catalogue(options.catalogue)
         if options.list:
             _print_list(catalogue, root)
             return 0
         wanted = _wanted(options.names, catalogue)
         return _provide_all(wanted, root, Patience(options.retries, options.wait))
-    except DownloadError as error:
+    except (DownloadError, ConfigError) as error:
         print_wrapped(f"error: {error}", sys.stderr)
         return error.exit_code
     except KeyboardInterrupt:
