@@ -33,7 +33,7 @@ PER_START = (
     "resume",
     *(f"launch.{field.name}" for field in dataclasses.fields(LaunchConfig) if field.name != "timeout"),
 )
-PLANNED = ("micro_batch_size", "batch_size")  # of train and reward: the memory plan chooses them at every start
+PLANNED = ("micro_batch_size", "batch_size", "tensor_parallel")  # the memory plan chooses them at every start
 MAX_LISTED = 8
 
 

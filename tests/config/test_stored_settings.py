@@ -190,3 +190,9 @@ def test_the_python_api_keeps_stored_settings_but_not_over_assignments(tmp_path)
     for edited, source in (config, config._composed), (replace(config), None):
         optim = compose_edited("sft", edited, source).config.optim
         assert (optim.eps, optim.max_grad_norm) == (0.5, 0.25)
+
+
+def test_a_resumed_run_can_leave_the_split_of_vllm_to_the_plan(tmp_path):
+    start(tmp_path, "grpo", *INPUTS, REWARD, "generation.engine=vllm", "generation.vllm.tensor_parallel=1")
+    resumed = resume(tmp_path, "grpo", "generation.vllm.tensor_parallel=auto")
+    assert resumed.values["generation"]["vllm"]["tensor_parallel"] == "auto"
