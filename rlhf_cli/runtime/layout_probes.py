@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture, long_rope, router
 from rlhf_cli.models.layout.documents import Documents
-from rlhf_cli.models.layout.packing import why_not_packed
 from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
@@ -91,7 +90,7 @@ def why_not_by_document(model: nn.Module, call: Call, device: torch.device) -> s
 
 def packing_obstacle(model: nn.Module, call: Call, ranks: Ranks) -> str | None:
     """Why the documents of a packed row would affect each other, with the model's present layout. All ranks call it."""
-    return why_not_packed(model) or _first(_probe_packing(model, call, ranks.device))
+    return _first(_probe_packing(model, call, ranks.device))
 
 
 def _probe_packing(model: nn.Module, call: Call, device: torch.device) -> str | None:

@@ -11,6 +11,7 @@ from rlhf_cli.data import batches
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.models.layout.documents import takes_joined_rows
+from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run, as_rank
@@ -30,8 +31,8 @@ class LanguageModelObjective(TextObjective):
 
     def __init__(self, config: SftConfig, data: PreparedText, bundle: TokenizerBundle, run: Run, model: nn.Module):
         lengths = [split.lengths for split in (data.train, data.eval) if split is not None]
-        pack_length = batches.pack_length(config.data, np.concatenate(lengths))
-        flatten = config.data.packing and takes_joined_rows(model)
+        pack_length = batches.pack_length(config.data, np.concatenate(lengths)) if may_pack(model) else None
+        flatten = pack_length is not None and takes_joined_rows(model)
         pad_id = bundle.tokenizer.pad_token_id
         budget = planned_budget(config.train.micro_batch_tokens)
         reader = TextReader(data.train, pad_id, config.train.micro_batch_size, pack_length, flatten, budget=budget)

@@ -1,4 +1,4 @@
-"""Packed documents do not see each other, in every model that packing is allowed for; the others are rejected."""
+"""Packed documents do not see each other, in every model that packing is allowed for; the others do not pack."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from rlhf_cli.data.batches import collate
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
+from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.models.load import new_model
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
@@ -22,6 +23,7 @@ from rlhf_cli.schema import SftConfig, build
 from rlhf_cli.stages.sft import dry_run
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model
 from tests.support.family_runs import ZERO3, FamilyRuns, gradient_norm, logged
+from tests.support.notices import record_notices
 from tests.support.tiny_models import noisy, small_config, tiny_tokenizer
 
 PACKED_BY_0_7 = (
@@ -34,7 +36,7 @@ PACKED = [name for name in FAMILIES if name not in NOT_PACKED]
 
 @pytest.fixture
 def start(monkeypatch):
-    """Starts a run with packing on one rank."""
+    """Starts a run with packing on one rank. Returns whether it packs."""
     monkeypatch.setattr("rlhf_cli.runtime.layout_probes.gather_objects", lambda value: [value])
     monkeypatch.setattr(fast_kernels, "are_allowed", True)
 
@@ -43,6 +45,7 @@ def start(monkeypatch):
         config = SimpleNamespace(model=SimpleNamespace(varlen_attention=varlen_attention))
         run = SimpleNamespace(config=config, ranks=Ranks(0, 1, 0, torch.device("cpu")))
         prepare_attention(model, model, run, is_packed=True)
+        return may_pack(model)
 
     return prepare
 
@@ -57,7 +60,7 @@ def test_documents_of_known_models_do_not_see_each_other(kind: str, start) -> No
     model = noisy(new_model(config, torch.float32, 0), scale=0.3)
     alone, losses = collate(rows, [[2]], 0), []
     expected = cross_entropy(model(alone.input_ids).logits[0], alone.targets[0], reduction="sum").item()
-    start(model, varlen_attention=False)
+    assert start(model, varlen_attention=False)
     for numbers in ([2], [0, 1, 2], [3, 1, 2]):
         batch = collate(rows, [numbers], 0, packed=len(numbers) > 1)
         with torch.no_grad():
@@ -69,10 +72,11 @@ def test_documents_of_known_models_do_not_see_each_other(kind: str, start) -> No
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("name", ["opt", "gpt_oss"])
 def test_a_model_whose_own_mask_leaks_packs_only_with_the_layout(name, dtype, start):
-    model = automatic_model(name).to(dtype)
-    with pytest.raises(ModelError, match=r"^data\.packing: .*model\.varlen_attention=false"):
-        start(model, varlen_attention=False)
-    start(model)
+    warnings = record_notices()
+    assert not start(automatic_model(name).to(dtype), varlen_attention=False)
+    assert start(automatic_model(name).to(dtype))
+    (warning,) = warnings
+    assert "model.varlen_attention=false" in warning
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
@@ -83,13 +87,10 @@ def test_the_probe_finds_what_no_mask_prevents(dtype, start):
     def ignore_positions(module, inputs):
         return torch.arange(inputs[0].shape[1])[None]
 
-    model = automatic_model("gpt2").to(dtype)
-    for install in (
-        lambda: model.transformer.h[0].mlp.register_forward_hook(mix_neighbors),
-        lambda: model.transformer.wpe.register_forward_pre_hook(ignore_positions),
-    ):
-        with install(), pytest.raises(ModelError, match=r"^data\.packing: "):
-            start(model)
+    models = [automatic_model("gpt2").to(dtype) for _ in range(2)]
+    models[0].transformer.h[0].mlp.register_forward_hook(mix_neighbors)
+    models[1].transformer.wpe.register_forward_pre_hook(ignore_positions)
+    assert not any(map(start, models))
 
 
 @pytest.mark.parametrize("name", NOT_PACKED)
@@ -125,10 +126,12 @@ def test_two_zero3_ranks_match_transformers_and_peft(name, tmp_path, run_on_rank
 
 
 @pytest.mark.distributed
-def test_two_zero3_ranks_find_a_leak_in_bf16(tmp_path, run_on_ranks):
-    words = ["data.packing=true", "model.dtype=bf16", "model.attn_implementation=eager", *ZERO3]
-    error = FamilyRuns("opt", tmp_path, run_on_ranks).start("sft", "sft", *words, ranks=2, refused=True)
-    assert "data.packing=false" in error
+def test_two_zero3_ranks_train_a_leaking_model_on_unpacked_rows(tmp_path, run_on_ranks):
+    runs = FamilyRuns("opt", tmp_path, run_on_ranks)
+    words = ["data.packing=true", "data.max_length=128", "train.max_steps=1", "model.attn_implementation=eager"]
+    run_dir = runs.run("sft", "sft", *words, *ZERO3, ranks=2)
+    for metric, expected in runs.first_step.items():
+        assert logged(run_dir, metric)[0] == pytest.approx(expected, rel=2e-4)
 
 
 def test_a_dry_run_rejects_what_shows_without_weights(tmp_path: Path) -> None:

@@ -15,6 +15,8 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
 from rlhf_cli.models.layout.row_layout import why_not_probed
 
+UNPACKED = "reads_unpacked_rows"  # the attribute of a model
+
 
 def why_not_packed(model: nn.Module) -> str | None:
     """Why a model's architecture rules out packing. None is not sufficient: probe it as well."""
@@ -28,8 +30,13 @@ def why_not_packed(model: nn.Module) -> str | None:
 def check_packing(model: nn.Module, key: str) -> None:
     """Raise ModelError for the option `key` if `why_not_packed` has a reason. The model may be on the meta device."""
     if (reason := why_not_packed(model)) is not None:
-        raise packing_error(key, reason)
+        raise ModelError(f"{key}: the model {reason}, so packed rows could affect each other; set {key}=false")
 
 
-def packing_error(key: str, reason: str) -> ModelError:
-    return ModelError(f"{key}: the model {reason}, so packed rows could affect each other; set {key}=false")
+def disable_packing(model: nn.Module) -> None:
+    setattr(architecture.plain_model(model), UNPACKED, True)
+
+
+def may_pack(model: nn.Module) -> bool:
+    """False if the model has failed its probe. Each row then gets its own sequence, which gives the same loss."""
+    return not hasattr(architecture.plain_model(model), UNPACKED)

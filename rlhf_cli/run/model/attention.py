@@ -13,7 +13,7 @@ from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.documents import use_documents, why_no_documents
 from rlhf_cli.models.layout.kernel_checks import FLASH_CAPABILITY, fast_kernels
-from rlhf_cli.models.layout.packing import packing_error
+from rlhf_cli.models.layout.packing import check_packing, disable_packing
 from rlhf_cli.models.layout.row_layout import enable_layouts, sliding_windows, why_no_layout
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.notices import notify
@@ -37,8 +37,10 @@ def prepare_attention(
         packing_key: The option that `is_packed` comes from.
 
     Raises:
-        ModelError: If packing or train.sequence_parallel would change the model's results.
+        ModelError: If the architecture rules out packing, or train.sequence_parallel would change the results.
     """
+    if is_packed:
+        check_packing(model, packing_key)
     fast_kernels.are_allowed = run.config.model.varlen_attention
     if long_rope.depends_on_batch(model):
         problem = f"a row of over {long_rope.switch_length(model):,} tokens changes the {name}'s RoPE for its batch"
@@ -52,7 +54,9 @@ def prepare_attention(
     if is_packed and (reason := packing_obstacle(model, call, run.ranks)) is not None:
         if not fast_kernels.are_allowed and why_no_documents(model) is None:
             reason += " (with model.varlen_attention=false)"
-        raise packing_error(packing_key, reason)
+        # No error: in bf16, rounding alone can come close to the probe's tolerance in a mixture of experts.
+        disable_packing(model)
+        notify("slow_path", f"{packing_key}: the {name} {reason}, so its rows are not packed", subject=packing_key)
 
 
 def _use_documents_if_equal(model: nn.Module, call: Call, run: Run, name: str, is_packed: bool) -> None:

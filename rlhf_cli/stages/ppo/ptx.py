@@ -9,6 +9,7 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.models import router
 from rlhf_cli.models.layout.documents import takes_joined_rows
+from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
@@ -33,10 +34,9 @@ class PtxTerm:
         """
         data = self.settings.data
         rows = self.schedule.rows(step)
-        pack_length = data.max_length if data.packing else None
-        text = TextReader(
-            self.rows, pad_id, micro_batch_size, pack_length, data.packing and takes_joined_rows(engine.module)
-        )
+        pack_length = data.max_length if data.packing and may_pack(engine.module) else None
+        flatten = pack_length is not None and takes_joined_rows(engine.module)
+        text = TextReader(self.rows, pad_id, micro_batch_size, pack_length, flatten)
         denominator = max(1, self.rows.num_trained(rows)) if self.settings.reduction == "token_mean" else len(rows)
         total = torch.zeros((), device=engine.ranks.device, dtype=torch.float64)
         for micro_batch in text.micro_batches(rows, engine.ranks):
