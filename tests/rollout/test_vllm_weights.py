@@ -4,8 +4,10 @@ The tests with the real vLLM run only if RLHF_VLLM names its environment (`rlhf 
 """
 
 import os
+import sys
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -20,6 +22,7 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
+from rlhf_cli.rollout.vllm.server import load_in_worker
 from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
@@ -52,6 +55,7 @@ FAMILIES = {
     "mixtral": {"num_local_experts": 4},  # transformers renames and fuses the experts
     "qwen3_moe": {"num_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 128},
     "glm4_moe": {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 128},  # has a router buffer
+    "gpt_oss": {"num_local_experts": 4, "num_experts_per_tok": 2},  # vLLM copies its experts and sinks directly
 }
 
 
@@ -139,6 +143,16 @@ def test_weights_that_do_not_arrive_end_the_run(run_on_ranks, python, tmp_path):
     assert "received no weights: model.layers.1." in error
 
 
+def test_weights_that_a_model_reports_but_the_reload_loses_are_missing(monkeypatch):
+    """The first layer is complete, the second waits for its padding, and the third has received nothing."""
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2, False, device) for device in ("cpu", "meta", "meta")))
+    model.load_weights = lambda _: {"0.weight", "1.weight", "2.weight"}
+    layerwise = mock.Mock(get_layerwise_info=lambda layer: mock.Mock(load_numel=3 * (layer is model[1])))
+    monkeypatch.setitem(sys.modules, "vllm.model_executor.model_loader.reload.layerwise", layerwise)
+    worker = mock.Mock(get_model=lambda: model, reload_weights=lambda weights_iterator: model.load_weights([]))
+    assert load_in_worker(worker, [], "head") == ["2.weight"]
+
+
 def greedy_after_updates(ranks, path, zero_stage, with_adapter, tensor_parallel):
     """After each of three updates: vLLM's greedy tokens, transformers' tokens, and the largest log-probability gap."""
     deepspeed = DeepspeedConfig(json={"zero_optimization": {"stage": zero_stage}})
@@ -185,6 +199,7 @@ def compare(model, request, response):
         ("gemma4_text", 2, False, 2),
         ("mixtral", 2, False, 1),
         ("qwen3_moe", 3, True, 2),
+        ("gpt_oss", 2, False, 2),
     ],
 )
 def test_vllm_generates_the_greedy_text_of_the_policy(

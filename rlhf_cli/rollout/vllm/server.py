@@ -333,10 +333,13 @@ def load_in_worker(worker: Any, files: list[str], tied_head: str | None) -> list
                         yield name, opened.get_tensor(name)
 
     def load_and_record(weights: Any) -> Any:
+        if type(model).__name__ == "GptOssForCausalLM":
+            weights = through_gpt_oss_loaders(model, weights)
         loaded = load_weights(weights)
         if loaded is None:
             raise ValueError(f"{type(model).__name__} does not report which weights it has loaded")
-        expected.difference_update(loaded)
+        lost = lost_parameters(model)
+        expected.difference_update(name for name in loaded if name not in lost)
         return loaded
 
     if not has_head and tied_head is None:
@@ -351,6 +354,35 @@ def load_in_worker(worker: Any, files: list[str], tied_head: str | None) -> list
     else:
         pack_cpu_experts(model)
     return sorted(expected)
+
+
+def lost_parameters(model: Any) -> set[str]:
+    """The parameters whose layer has received nothing during a reload, whatever the model reports.
+
+    vLLM reloads into placeholders without storage, and keeps only what passes through their `weight_loader`.
+    """
+    placeholders = [name for name, parameter in model.named_parameters() if parameter.is_meta]
+    if not placeholders:
+        return set()
+    from vllm.model_executor.model_loader.reload.layerwise import get_layerwise_info
+
+    layers = {name: model.get_submodule(name.rpartition(".")[0]) for name in placeholders}
+    return {name for name, layer in layers.items() if not get_layerwise_info(layer).load_numel}
+
+
+def through_gpt_oss_loaders(model: Any, weights: Iterator[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
+    """vLLM 0.32 would lose gpt-oss's sinks and stacked experts; see `lost_parameters`. It keeps single experts."""
+    from vllm.distributed import get_tensor_model_parallel_rank
+
+    for name, tensor in weights:
+        if name.endswith(".sinks"):
+            sinks = model.get_parameter(name.replace(".self_attn.", ".attn."))
+            sinks.weight_loader(sinks, tensor.split(len(sinks))[get_tensor_model_parallel_rank()])
+        if ".experts." in name:
+            for number, expert in enumerate(tensor):
+                yield name.replace(".experts.", f".experts.{number}."), expert
+        else:
+            yield name, tensor
 
 
 def pack_cpu_experts(model: Any) -> None:
