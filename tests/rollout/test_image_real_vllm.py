@@ -21,7 +21,8 @@ TEXT_CHANGES = {
     "qwen3_vl": QWEN,
     "qwen3_vl_moe": QWEN | {"moe_intermediate_size": 128},
     "qwen3_5": QWEN | DELTA_NET,
-    "qwen3_5_moe": QWEN | DELTA_NET | {"moe_intermediate_size": 128},
+    # All experts are active, since rounding to bf16 would change which are chosen.
+    "qwen3_5_moe": QWEN | DELTA_NET | {"moe_intermediate_size": 128, "num_experts_per_tok": 4},
 }
 
 
@@ -32,7 +33,8 @@ TEXT_CHANGES = {
 @pytest.mark.parametrize("family", TEXT_CHANGES)
 def test_vllm_reads_images_as_transformers_does(family, run_on_ranks, tmp_path):
     path = str(write_image_model(tmp_path, family, **WIDE_HEADS, **TEXT_CHANGES[family]))
-    dtype, tolerance = ("bfloat16", 0.1) if "qwen3_5" in family else ("float32", 1e-4)
-    size = 2 if family == "qwen3_vl" else 1
+    # In bf16, transformers itself is up to 0.1 from its result in fp32.
+    dtype, tolerance = ("bfloat16", 0.15) if "qwen3_5" in family else ("float32", 1e-4)
+    size = 2 if family in ("qwen3_vl", "qwen3_5_moe") else 1
     case = {"path": path, "family": family, "dtype": dtype, "tensor_parallel": size}
     print(run_on_ranks(size, "tests.support.image_vllm:check_greedy_responses", tolerance=tolerance, **case))
