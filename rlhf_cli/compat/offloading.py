@@ -11,12 +11,13 @@ from pathlib import Path
 
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import ModelError
+from rlhf_cli.schema.stages.base import TrainingStageConfig
 
 FORMER_PENALTY = 2.0
 
 
-def has_former_penalty(defaults_of: str | None, run_dir: Path | None) -> bool:
+def has_former_penalty(config: TrainingStageConfig, run_dir: Path | None) -> bool:
     with suppress(ModelError):  # the run replaces a corrupt manifest
         if run_dir is not None and started_before(run_dir, "0.8.0"):
             return True
-    return defaults_of in ("0.5.0", "0.6.0")
+    return config.defaults_of in ("0.5.0", "0.6.0")

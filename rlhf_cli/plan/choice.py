@@ -99,8 +99,8 @@ def choose(
     """
     on_cpu = hardware.gpu_bytes is None
     search = Search(workload, config, overrides.unset_options(requested, on_cpu), hardware)
-    if has_former_penalty(requested.defaults_of, run_dir):
-        search = replace(search, offload_penalty=FORMER_PENALTY)
+    if has_former_penalty(requested, run_dir):
+        search = replace(search, light_offload_penalty=FORMER_PENALTY)
     engine = {}
     if isinstance(requested, RlConfig) and requested.generation.engine == AUTO and not (on_cpu or search.can_fit()):
         builtin = replace(search, config=with_overrides(config, {ENGINE: "own"}))

@@ -36,7 +36,9 @@ from rlhf_cli.run.session import TrainingConfig
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING, VLLM
 
 TOKEN_STEP = 64  # between the token budgets that are tried
-OFFLOAD_PENALTY = 1.08  # a plan that offloads must be this many times as fast as any other plan that fits
+OFFLOAD_PENALTY = 2.0  # a plan that offloads must be this many times as fast as any other plan that fits
+LIGHT_OFFLOAD_PENALTY = 1.08  # likewise; see `Search._cost`
+LIGHT_HOST_FRACTION = 2 / 3  # of `Hardware.host_bytes`, which makes half of the node's memory
 SHRINK = 0.08  # the fraction of the GPU that the next smaller plan frees at least; see `Search.smaller`
 
 
@@ -139,7 +141,7 @@ class Search:
     max_bytes: Mapping[str, float] = field(default_factory=dict)
     max_sizes: Mapping[str, int] = field(default_factory=dict)
     vllm_limit: Overrides = field(default_factory=dict)
-    offload_penalty: float = OFFLOAD_PENALTY
+    light_offload_penalty: float = LIGHT_OFFLOAD_PENALTY
 
     def fastest(self) -> Plan:
         """Return the fastest plan within the limits, or else among those that exceed them least."""
@@ -210,7 +212,16 @@ class Search:
         return Plan(options | needs.options, needs)
 
     def _cost(self, plan: Plan) -> float:
-        return plan.needs.seconds * (self.offload_penalty if offloads(plan.options) else 1)
+        """The seconds of a plan, with a penalty for offloading. A small gain justifies only the light kind.
+
+        An update of all weights on the CPU takes as long with short responses, which gain nothing from the freed
+        memory. And a node that is nearly full has no room for vLLM's copy of the weights.
+        """
+        if not offloads(plan.options):
+            return plan.needs.seconds
+        updates_on_cpu = plan.options.get(DEEPSPEED, "").endswith("offload") and not self.config.lora.enabled
+        is_light = not updates_on_cpu and plan.needs.host <= LIGHT_HOST_FRACTION * self.hardware.host_bytes
+        return plan.needs.seconds * (self.light_offload_penalty if is_light else OFFLOAD_PENALTY)
 
     def _smallest_plans(self) -> Iterator[Plan]:
         """Yield each valid layout with the smallest batches and the most recomputation."""

@@ -142,13 +142,21 @@ def test_the_builtin_engine_accepts_the_former_defaults():
     assert not [problem for problem in composed.problems + composed.unmet if "vllm" in problem.key]
 
 
-def test_a_run_of_an_earlier_release_keeps_its_room_for_generation(tmp_path):
+def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the_cpu(tmp_path):
     search = open_search(
         tmp_path, MODELS["Qwen3-8B"], "grpo", *QUICK, "generation.engine=own", "train.micro_batch_size=2"
     )
-    for release, is_offloaded in ((__version__, True), ("0.7.0", False)):
+    plan = search.fastest()
+    by_hand = with_overrides(search.config, search.completed(plan.options | {"deepspeed": "zero2_offload"}))
+    assert 1.08 < plan.needs.seconds / search.workload.needs(by_hand, NODE.gpu_bytes).seconds < 2
+
+
+def test_a_small_gain_offloads_only_in_a_new_run_with_ample_cpu_memory(tmp_path):
+    search = open_search(tmp_path, MODELS["gpt-oss-20b"], "grpo", *QUICK, "train.micro_batch_size=2")
+    small = NODE._replace(host_bytes=48 * GIB)  # the trainer takes 45
+    for release, node, is_offloaded in ((__version__, NODE, True), (__version__, small, False), ("0.7.0", NODE, False)):
         write_json(tmp_path / "manifest.json", {"started_by": release, "stage": "ppo"})
-        choice = choose(search.workload, search.config, search.config, NODE, tmp_path)
+        choice = choose(search.workload, search.config, search.config, node, tmp_path)
         assert ("offload" in choice.arguments) == is_offloaded
 
 
