@@ -128,7 +128,7 @@ KINDS = {
     "uniform_responses": Kind(NOTE, EVENT, "Most responses have become alike or very short, as the reward may intend."),
     "offloading": Kind(NOTE, CHECK, "The memory plan offloads to CPU memory, which takes time."),
     "slow_model": Kind(NOTE, CHECK, "The model cannot use fused attention or shared prompts."),
-    "faster_engine": Kind(NOTE, CHECK, "vLLM is installed, and is estimated to be faster for this run."),
+    "faster_engine": Kind(NOTE, CHECK, "vLLM is estimated to be faster for this run."),
     "idle_slots": Kind(NOTE, CHECK, "Most generation slots are idle, and `ppo.lag` would use them."),
     "new_reference": Kind(NOTE, CHECK, "`model.path` names a PPO or GRPO run, whose reference and critic are unused."),
     "rollouts_omitted": Kind(NOTE, CHECK, "`logging.max_rollouts_mb` keeps some responses out of `rollouts/`."),

@@ -181,11 +181,17 @@ def _check_disk(choice: Choice, run_dir: Path) -> None:
 # --- a run
 
 
-def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool], Workload]) -> ConfigT:
+def plan_run(
+    config: ConfigT,
+    run: Run[ConfigT],
+    open_workload: Callable[[bool], Workload],
+    advise: Callable[[Choice], None] | None = None,
+) -> ConfigT:
     """Resolve `Phase.PLAN` and return the config, before any weights are loaded. Must be called on all ranks.
 
     Args:
         open_workload: Called on rank 0, with whether the ranks have GPUs.
+        advise: Called on rank 0 with the choice, before that is checked.
 
     Raises:
         ConfigError, ModelError, RunFailed: On all ranks; see `check`, `choose` and `disk.check_disk`.
@@ -200,6 +206,8 @@ def plan_run(config: ConfigT, run: Run[ConfigT], open_workload: Callable[[bool],
         except RunFailed:
             out_of_memory.forget_failures(run.run_dir)  # the next command may find the GPUs free
             raise
+        if advise is not None:
+            advise(choice)
         _warn_of_failed_trial(choice)
         check(choice, requested)
         _report_offloading(choice)

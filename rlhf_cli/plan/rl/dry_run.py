@@ -27,6 +27,7 @@ from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.plan.disk import describe_disk
 from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.plan.reward_models import expect_lengths
+from rlhf_cli.plan.rl.engine_advice import suggest_vllm_plan
 from rlhf_cli.plan.rl.facts import model_facts
 from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.models import PlannedModels, comparable_bundle
@@ -160,6 +161,7 @@ def show_plan(
         samples += placeholder_samples(config.reward.sources, prompts.eval, format, episode)
     show_inputs(display, WITH_PLACEHOLDER, rl_inputs(config, format, rewards.sources, samples, samples[0]))
     few_steps(length_in_iterations(config))
+    suggest_vllm_plan(choice)
     finish_dry_run(choice, unplanned, requested, resolver, planned_dtype(config.model, for_gpu))
 
 
@@ -178,7 +180,7 @@ def plan_memory(config: ConfigT, bundle: TokenizerBundle, longest: int, run: Run
     open_workload = partial(RlWorkload, config, bundle, longest, run.ranks.world_size, node_ranks=count_node_ranks())
     lines: list[str] = []
     engine = agree_on_engine(config, run.ranks, lines.append, processors=[bundle.used_processor])
-    planned = plan_run(with_engine(config, engine), run, open_workload)
+    planned = plan_run(with_engine(config, engine), run, open_workload, suggest_vllm_plan)
     for line in lines:
         run.say(line if planned.generation.engine == engine else f"generation.engine=auto: {NO_ROOM_FOR_VLLM}")
     return planned

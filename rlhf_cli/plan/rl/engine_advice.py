@@ -1,13 +1,18 @@
-"""Tell a run that uses the built-in engine when an installed vLLM would be faster."""
+"""Tell a run that uses the built-in engine when vLLM would be faster."""
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 
+from rlhf_cli import schema
 from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, fit
+from rlhf_cli.plan.choice import Choice
+from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TENSOR_PARALLEL, unset_options
 from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.workload import RlWorkload
+from rlhf_cli.plan.search import Search
 from rlhf_cli.rollout.builtin.sampler import MAX_SHORT_ROWS
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
@@ -15,6 +20,43 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RlConfig
 
 MIN_SAVING = 0.1  # of the time of generation
+LARGE_POLICY = 1 / 4  # of a GPU, in 16 bits; beside a smaller one's plan, `suggest_vllm` finds room for vLLM
+MIN_SPEEDUP = 2  # of an iteration, before the lengths of its responses are known
+
+log = logging.getLogger(__name__)
+
+
+def suggest_vllm_plan(choice: Choice) -> None:
+    """Give a note if a large policy has a much faster plan with vLLM, whether or not that is installed.
+
+    The built-in engine needs all weights on each GPU, so the first iteration alone may take hours.
+    """
+    search = choice.search
+    config = search.config
+    gpu_bytes = search.hardware.gpu_bytes
+    assert isinstance(config, RlConfig)
+    assert isinstance(search.workload, RlWorkload)
+    if choice.plan is None or gpu_bytes is None or config.generation.engine != "own" or not config.fast_paths:
+        return
+    if 2 * search.workload.sizes[0].total < LARGE_POLICY * gpu_bytes:
+        return
+    config = with_engine(config, "vllm")
+    unset = search.unset | (unset_options(config) & {TENSOR_PARALLEL, OFFLOAD_TRAINER})
+    try:
+        schema.check(config)
+        needs = Search(search.workload, config, unset, search.hardware).fastest().needs
+    except Exception:  # advice must not cost the run its own plan
+        log.info("no plan with vLLM could be estimated", exc_info=True)
+        return
+    speedup = choice.plan.needs.seconds / needs.seconds
+    if speedup >= MIN_SPEEDUP and needs.problem is None and fit.fits(needs.phases, gpu_bytes):
+        install = "" if config.generation.vllm.python_path.is_file() else "run `rlhf install-vllm` and "
+        notify(
+            "faster_engine",
+            f"the built-in engine needs the whole policy on each GPU. With vLLM, an iteration of full-length responses"
+            f" would be an estimated {speedup:.1f} times as fast; {install}add generation.engine=vllm. Runs with vLLM"
+            " are not bitwise reproducible",
+        )
 
 
 def suggest_vllm(
