@@ -32,18 +32,21 @@ def report_missing_paths(
         repeated: Returns the tokens that shared prompts would save, for each one that they would compute.
     """
     name = shell.config.model_type
-    token = cost.TOKEN * size.active
+    token = cost.TOKEN * size.active + cost.BLOCK * size.num_blocks / length  # in a pass of one sequence
     packages, advice = slow_kernels(shell)
     if packages:
         per_layer = cost.PLAIN_CONVOLUTION if packages == ["causal_conv1d"] else cost.PLAIN_RECURRENCE
         num_layers = size.num_blocks - len(cached_layers(shell.config)) or size.num_blocks  # a block may have both
         slower = _adds(per_layer * num_layers / token)
-        notify("slow_setup", f"{name} lacks GPU kernels and uses a slow PyTorch fallback, {slower}; {advice}")
+        message = f"{name} lacks GPU kernels and uses a slow PyTorch fallback, {slower}; {advice}"
+        notify("slow_setup", message, subject=name)
     if num_scores := _unfused_scores(shell, length):
         slower = _adds(cost.UNFUSED_SCORE * num_scores / token)
-        notify("slow_model", f"{name} runs without a fused attention kernel, {slower} at {length:,.0f} tokens")
+        message = f"{name} runs without a fused attention kernel, {slower} at {length:,.0f} tokens"
+        notify("slow_model", message, subject="attention")
     if (reason := why_no_layout(shell)) is not None and (fraction := repeated()):
-        notify("slow_model", f"{name} {reason}, so it computes a prompt again for each response, {_adds(fraction)}")
+        message = f"{name} {reason}, so it computes a prompt again for each response, {_adds(fraction)}"
+        notify("slow_model", message, subject="prompts")
 
 
 def report_offloading(config: TrainingConfig, needs: Needs) -> None:

@@ -3,8 +3,10 @@
 import pytest
 from transformers import Gemma2Config, GptOssConfig, Qwen3Config, Qwen3NextConfig
 
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.plan import cost
 from rlhf_cli.plan.overrides import with_overrides
-from rlhf_cli.plan.slow_paths import report_offloading
+from rlhf_cli.plan.slow_paths import report_missing_paths, report_offloading
 from tests.support.current_models import NODE, open_search
 
 DENSE = Qwen3Config(num_hidden_layers=2)
@@ -31,6 +33,15 @@ def test_a_missing_fast_path_has_one_line(model, command, expected, tmp_path, no
     open_search(tmp_path, model, *command.split())
     assert [expected in line for line in messages(notice_handler, "slow_model")] == [True] * bool(expected)
     assert ["%" in line for line in messages(notice_handler, "slow_setup")] == [True] * (model is HYBRID)
+
+
+def test_a_tiny_model_is_compared_with_the_time_to_launch_its_operations(notice_handler):
+    """Three of four blocks launch a quarter more for every 64 tokens."""
+    size = cost.ModelSize(1000, 1000, 4, True, 8, 8)
+    report_missing_paths(meta_model(HYBRID), size, 256, lambda: 0.2)
+    assert " 75% " in messages(notice_handler, "slow_setup")[0]
+    report_missing_paths(meta_model(HYBRID), size, 128, lambda: 0.4)  # as after a run has measured its limit
+    assert len(messages(notice_handler, "slow_setup")) == len(messages(notice_handler, "slow_model")) == 1
 
 
 def test_the_cost_of_offloading_is_the_difference_to_the_same_plan_without_it(tmp_path, notice_handler):
