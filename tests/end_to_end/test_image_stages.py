@@ -209,6 +209,7 @@ def test_an_edited_image_stops_a_resumed_run(smol, tmp_path):
     ("stage", "options", "key"),
     [
         ("sft", ["train.sequence_parallel=2"], "train.sequence_parallel"),
+        ("sft", ["data.packing=true"], "data.packing"),
         ("distill", ["distill.teacher=SOURCE"], "rlhf distill"),
         ("distill", ["distill.teacher=SOURCE", "distill.responses=data", "data.path=TEXTS"], "rlhf distill"),
         ("sft", ["data.images=ignore", "model.train_vision=all"], "model.train_vision"),

@@ -86,6 +86,8 @@ def _problems_with_images(config: SupervisedConfig | RlConfig) -> Iterator[Probl
         )
     if config.train.sequence_parallel > 1:
         yield Problem("train.sequence_parallel", "does not support images; set it to 1")
+    if isinstance(config, SupervisedConfig) and config.packs_rows:  # the probe of packed rows has only text
+        yield Problem("data.packing", "does not support images; set it to false")
 
 
 def _problems_without_images(model: LoadedModelConfig) -> Iterator[Problem]:
