@@ -12,12 +12,12 @@ from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.rollout.builtin.decoder import GraphDecoder, PaddedDecoder, fits_graphs, open_decoder
+from rlhf_cli.rollout.builtin.decoder import GraphDecoder, PaddedDecoder, can_refill, fits_graphs, open_decoder
 from rlhf_cli.rollout.builtin.states import StateLayer
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.schema import RolloutConfig
-from tests.support.families import HYBRIDS, family_model, with_long_memory
+from tests.support.families import HYBRIDS, family_config, family_model, with_long_memory
 from tests.support.notices import record_notices
 from tests.support.rollout_cases import PLAIN, SEED, TOKENIZER, use_small_cache
 
@@ -99,6 +99,11 @@ def test_transformers_cache_is_the_fallback(fault, monkeypatch):
     assert isinstance(open_decoder(model, 2, 8), PaddedDecoder)
     check_generation(model, LENGTHS[1:])
     assert len(warnings) == fast_paths.are_on
+
+
+def test_a_model_without_attention_keeps_transformers_cache():
+    assert can_refill(family_config("falcon_h1"))
+    assert not can_refill(family_config("granitemoehybrid", layer_types=["linear_attention"] * 2))
 
 
 def test_additional_short_rows_pay_for_their_states():

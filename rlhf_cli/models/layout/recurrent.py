@@ -44,7 +44,7 @@ def has_states(config: PretrainedConfig) -> bool:
     return not STATE_LAYERS.isdisjoint(cache_layers(config))
 
 
-def num_attention_layers(model: nn.Module) -> int:
+def num_attention_layers(model: nn.Module | PretrainedConfig) -> int:
     config = architecture.text_config(model)
     if not has_states(config):
         return architecture.num_layers(model)

@@ -103,7 +103,9 @@ def open_decoder(model: Any, num_rows: int, num_columns: int) -> Decoder:
 def can_refill(config: PretrainedConfig) -> bool:
     """Whether a model's cache is of a kind that rows can join while others are running."""
     kinds = set(recurrent.cache_layers(config)) - recurrent.ATTENTION_LAYERS
-    return not kinds or (fast_paths.are_on and kinds <= recurrent.STATE_LAYERS)
+    if not kinds:
+        return True
+    return fast_paths.are_on and kinds <= recurrent.STATE_LAYERS and recurrent.num_attention_layers(config) > 0
 
 
 def cache_argument(model: Any) -> str:
