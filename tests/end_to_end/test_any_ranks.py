@@ -20,7 +20,7 @@ from rlhf_cli.runtime.zero_state import fragments
 from rlhf_cli.stages.raft import rollout as raft_rollout
 from tests.support.http_server import Server
 from tests.support.pairwise_inputs import grade
-from tests.support.rank_draws import NUM_RANKS, STAGES, Draw, score_request, write_models
+from tests.support.rank_draws import NUM_RANKS, POLICIES, STAGES, Draw, score_request, write_models
 from tests.support.ranks import Pools, RankFailed
 from tests.support.stage_cases import run_stage
 
@@ -114,7 +114,7 @@ def differences(found, expected):
 @pytest.mark.parametrize("number", range(NUM_DRAWS), ids=lambda n: "{}-{}-{}_ranks".format(n, *stage_and_ranks(n)))
 def test_several_ranks_give_the_result_of_one(number, root, urls, run_on_ranks, run_checked, tmp_path):
     stage, num_ranks = stage_and_ranks(number)
-    draw = Draw(stage, num_ranks, f"{SEED}/{number}", root, tmp_path, urls)
+    draw = Draw(stage, num_ranks, f"{SEED}/{number}", root, tmp_path, urls, POLICIES[number % len(POLICIES)])
     one = tmp_path / "one"
     several = tmp_path / "several"
     function = f"{__name__}:run_recording"

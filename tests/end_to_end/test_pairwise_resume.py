@@ -26,6 +26,7 @@ from rlhf_cli.store.manifest import read_manifest
 from tests.support import pairwise_inputs as inputs
 from tests.support.code_rewards import why_no_sandbox
 from tests.support.covering_array import all_pairs, covering_array
+from tests.support.families import long_rope
 from tests.support.family_runs import ZERO3
 from tests.support.http_server import Server
 from tests.support.own_objectives import write_objectives
@@ -104,6 +105,9 @@ AGENT = ("environment.agent=$root/own_agents.py:$agent", "environment.extra_prom
 SOURCES = ("model_judge", "math", "code", "environment")
 WITH_IMAGES = {"stage": (*SUPERVISED, *REWARDED), "tools": ("no_tools",), "reward": ("no_reward", *SOURCES[:-1])}
 SEEING = ("images", "trained_tower")  # the models whose data has images
+PACKED = {("sft",): ("data.packing=true",)}
+# LongRoPE and attention sinks replace a model in some of its cases, since further models would add cases.
+VARIANTS = {"untied": ("llama", long_rope(32)), "moe": ("gpt_oss", {})}
 
 # For the math source, which alone may tie a batch, and whose failures RAFT would not train on.
 SHAPED = {
@@ -198,9 +202,9 @@ FACTORS = {
     "model": {
         "untied": Choice(value="llama"),
         "tied": Choice(value="qwen3"),
-        "moe": Choice(value="qwen3_moe"),
+        "moe": Choice(in_stages=PACKED, value="qwen3_moe"),
         "wrapper": Choice(value="gemma3"),
-        "hybrid": Choice(value="lfm2"),
+        "hybrid": Choice(in_stages=PACKED, value="lfm2"),
         "images": Choice(only=WITH_IMAGES, value="qwen3_vl"),
         "trained_tower": Choice(("model.train_vision=all",), only=WITH_IMAGES, value="idefics3"),
     },
@@ -275,10 +279,13 @@ def judge():
 def policy_of(case, root):
     has_code = case["reward"] == "code"
     is_shallow = case["settings"] != "token_budget"  # which checkpoints every second block
-    folder = root / f"{case['model']}_{case['template']}_{case['weights']}_{has_code}_{is_shallow}"
+    is_variant = case["model"] in VARIANTS and case["evaluation"] == "eval" and case["ranks"] != "2_split"
+    folder = root / f"{case['model']}_{is_variant}_{case['template']}_{case['weights']}_{has_code}_{is_shallow}"
     if not folder.exists():
-        values = [FACTORS[name][case[name]].value for name in ("model", "template", "weights")]
-        inputs.write_policy(folder, *values, has_code=has_code, sees=case["model"] in SEEING, is_shallow=is_shallow)
+        family, *values = [FACTORS[name][case[name]].value for name in ("model", "template", "weights")]
+        family, changes = VARIANTS[case["model"]] if is_variant else (family, {})
+        sees = case["model"] in SEEING
+        inputs.write_policy(folder, family, *values, has_code=has_code, sees=sees, is_shallow=is_shallow, **changes)
     return folder
 
 
@@ -307,12 +314,13 @@ def has_gain_limit(case):
 
 def options_of(case, root, judge, folder):
     """Write the inputs of a case, and return its command line."""
+    teacher = {"model": "tied" if case["model"] == "untied" else "untied", "evaluation": "no_eval"}  # no variant
     variables = {
         "root": root,
         "n": num_checkpoints(case),
         "steps": 2 * num_checkpoints(case),
         "model": policy_of(case, root),
-        "teacher": policy_of(case | {"model": "tied" if case["model"] == "untied" else "untied"}, root),
+        "teacher": policy_of(case | teacher, root),
         "data": inputs.write_data(
             folder / "data.jsonl", case["stage"], case["tools"] == "tools", case["model"] in SEEING
         ),

@@ -184,6 +184,12 @@ def with_long_memory(model: Any) -> Any:
     return model
 
 
+def long_rope(limit: int) -> dict[str, Any]:
+    """The settings of a Llama whose frequencies change for sequences of over `limit` tokens."""
+    rope = {"rope_type": "longrope", "rope_theta": 1e4, "short_factor": [1.0] * 4, "long_factor": [4.0] * 4}
+    return {"rope_parameters": rope | {"factor": 4.0, "original_max_position_embeddings": limit}}
+
+
 def automatic_model(name: str, **changes: Any) -> Any:
     """`family_model` with the attention of model.attn_implementation=auto."""
     model = family_model(name, **changes)

@@ -88,6 +88,7 @@ def write_policy(
     has_code: bool = False,
     sees: bool = False,
     is_shallow: bool = False,
+    **changes,
 ) -> Path:
     """A random model of a family in tests/support/families.py that often samples the tokens of LIKELY.
 
@@ -100,13 +101,15 @@ def write_policy(
     tokenizer.add_tokens(list(likely)[:-1])
     tokenizer.chat_template = template
     tokens = {"pad_token_id": tokenizer.pad_token_id, "eos_token_id": tokenizer.eos_token_id}
-    depth = {"num_hidden_layers": 1} if is_shallow and family not in ("gemma3", "lfm2", "qwen3_vl") else {}
+    depth = {"num_hidden_layers": 1} if is_shallow and family not in ("gemma3", "gpt_oss", "lfm2", "qwen3_vl") else {}
     if sees:
         tokenizer.chat_template = JOIN_PARTS + template
         write_image_model(folder, family, tokenizer=tokenizer, **depth)
         model = AutoModelForImageTextToText.from_pretrained(folder)
     else:
-        model = family_model(family, vocab_size=len(tokenizer), max_position_embeddings=512, **tokens, **depth)
+        model = family_model(
+            family, vocab_size=len(tokenizer), max_position_embeddings=512, **tokens, **depth, **changes
+        )
     with torch.no_grad():
         # One feature dominates every hidden state, so its output weights act as a bias. The final norm makes it 5.
         model.get_input_embeddings().weight[:, 0] = 4.0

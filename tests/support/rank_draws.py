@@ -5,13 +5,16 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+from tests.support.families import family_model, long_rope
 from tests.support.ppo_models import write_adapter_run, write_policy_run, write_reward_run
 from tests.support.stage_cases import write_rows
-from tests.support.tiny_models import tiny_model
+from tests.support.tiny_models import tiny_config, tiny_model
 
-# Draws take these and NUM_RANKS in turn. The stages with the most models come twice.
+# Draws take these, NUM_RANKS and POLICIES in turn. The stages with the most models come twice.
 STAGES = ("grpo", "raft", "ppo", "dpo", "score", "distill", "rm", "evaluate", "kto", "sft", "grpo", "raft", "ppo")
 NUM_RANKS = (2, 3, 2, 3, 8)
+VARIANTS = {"sinks": ("gpt_oss", {}), "hybrid": ("lfm2", {}), "long_rope": ("llama", long_rope(10))}
+POLICIES = (*VARIANTS, "policy")
 # ZeRO-3 then shards the matrices and keeps the norms whole, as in real models.
 SHARDED = "deepspeed.json.zero_optimization.stage3_param_persistence_threshold=40"
 ZERO = [("deepspeed=zero0",), ("deepspeed=zero1",), ("deepspeed=zero2",), ("deepspeed=zero2_offload",)]
@@ -37,7 +40,11 @@ def alone(solution_str, **kwargs):
 
 
 def write_models(root: Path) -> None:
-    write_adapter_run(root / "adapter", write_policy_run(root / "policy"))
+    write_adapter_run(root / "policy_adapter", write_policy_run(root / "policy"))
+    for name, (family, changes) in VARIANTS.items():
+        model = family_model(family, vocab_size=tiny_config().vocab_size, **changes)
+        model.config.architectures = [type(model).__name__]
+        write_adapter_run(root / f"{name}_adapter", write_policy_run(root / name, model))
     write_policy_run(root / "other", tiny_model(layers=1, seed=1))
     write_reward_run(root / "llama")
     write_reward_run(root / "gpt2", "gpt2")
@@ -58,7 +65,17 @@ class Draw:
         layout: Those that must not change it. Only the run on `num_ranks` ranks gets them.
     """
 
-    def __init__(self, stage: str, num_ranks: int, seed: str, root: Path, folder: Path, urls: dict[str, str]):
+    def __init__(
+        self,
+        stage: str,
+        num_ranks: int,
+        seed: str,
+        root: Path,
+        folder: Path,
+        urls: dict[str, str],
+        policy: str = "policy",
+    ):
+        self.policy = policy
         self.stage = stage
         self.root = root
         self.folder = folder
@@ -115,7 +132,8 @@ class Draw:
         return write_rows(self.folder / f"{name}.jsonl", rows)
 
     def _rewards(self, has_held_out: bool = False) -> None:
-        models = [f"name: {name}, path: {self.root / name}" for name in ("llama", "gpt2", "adapter")]
+        models = [f"name: {name}, path: {self.root / name}" for name in ("llama", "gpt2")]
+        models.append(f"name: adapter, path: {self.root / self.policy}_adapter")
         functions = [
             f"type: function, name: {name}, function: {name}, path: {self.root}/functions.py"
             for name in ("in_group", "in_call", "alone")
@@ -135,11 +153,14 @@ class Draw:
         self._rewards()
         self.options.append(f"data.path={self._data('rows', self.uneven())}")
         if self.stage == "evaluate":
-            self.options += [f"evaluate.policies=[{self.root}/policy, {self.root}/other]", "data.max_prompt_length=32"]
+            self.options += [
+                f"evaluate.policies=[{self.root / self.policy}, {self.root}/other]",
+                "data.max_prompt_length=32",
+            ]
             self.options += [f"evaluate.samples_per_prompt={self.pick(1, 3)}", "generation.max_new_tokens=6"]
 
     def _training(self) -> None:
-        self.options += [f"model.path={self.root}/policy", f"train.seed={self.random.randrange(1000)}"]
+        self.options.append(f"train.seed={self.random.randrange(1000)}")
         self.options += [f"data.path={self._data('train', self.uneven() + 2)}", "train.save_every=0"]
         self.options += [f"data.eval_path={self._data('eval', self.uneven())}", "logging.tensorboard=false"]
         # Adam's first moment is then the gradient, and its step does not magnify the rounding of a tiny gradient.
@@ -152,12 +173,17 @@ class Draw:
             self.layout.append("train.micro_batch_size=1")
         if self.num_ranks == 2 and self.stage != "distill":
             self.layout += self.maybe("train.sequence_parallel=2")
+        if "train.sequence_parallel=2" in self.layout:  # which rejects the variants
+            self.policy = "policy"
+        self.options.append(f"model.path={self.root / self.policy}")
 
     def _supervised(self) -> None:
         self.options += ["train.max_steps=2", f"train.global_batch_size={self.batch()}", "data.max_length=32"]
         if self.stage != "rm":
             self.options += self.pick(["generation.num_prompts=0"], ["generation.max_new_tokens=4"])
         self.options += self.maybe("data.columns.weight=ratio")
+        if self.stage == "sft" and self.policy in VARIANTS:
+            self.layout.append("data.packing=true")
         if self.stage == "rm":
             self.options += ["rm.augment=0.5", "data.max_length=128"]
             self.options.append(f"rm.pooled_head={str(self.num_ranks != 3).lower()}")
