@@ -11,6 +11,7 @@ import torch
 from peft import PeftModel
 from torch.nn.functional import cross_entropy
 
+from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import collate
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -20,6 +21,7 @@ from rlhf_cli.models.load import new_model
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import SftConfig, build
+from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.sft import dry_run
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model
 from tests.support.family_runs import ZERO3, FamilyRuns, gradient_norm, logged
@@ -132,6 +134,21 @@ def test_two_zero3_ranks_train_a_leaking_model_on_unpacked_rows(tmp_path, run_on
     run_dir = runs.run("sft", "sft", *words, *ZERO3, ranks=2)
     for metric, expected in runs.first_step.items():
         assert logged(run_dir, metric)[0] == pytest.approx(expected, rel=2e-4)
+
+
+def test_pretraining_rows_of_a_leaking_policy_are_not_packed(start):
+    model = automatic_model("opt")
+    ids = torch.randint(5, 50, (3, 7), generator=torch.Generator().manual_seed(0))
+    expected = pytest.approx(model(ids, labels=ids).loss.item(), rel=1e-5)
+    rows = TokenRows(ids.numpy().ravel(), np.arange(21) % 7 > 0, 7 * np.arange(4), np.arange(3), np.ones(3, np.int64))
+    data = SimpleNamespace(packing=True, max_length=32)
+    term = PtxTerm(rows, SimpleNamespace(data=data, batch_size=3, coef=1.0, reduction="token_mean"), seed=0)
+    ranks = Ranks(0, 1, 0, torch.device("cpu"))
+    engine = SimpleNamespace(module=model, forward=model, backward=torch.Tensor.backward, ranks=ranks)
+    enable_loss(model)
+    assert term.backward(engine, 0, 1, 0).item() != expected
+    start(model, varlen_attention=False)
+    assert term.backward(engine, 0, 1, 0).item() == expected
 
 
 def test_a_dry_run_rejects_what_shows_without_weights(tmp_path: Path) -> None:
