@@ -4,10 +4,12 @@ import pytest
 
 from rlhf_cli.automatic.block import as_typed, shown_values
 from rlhf_cli.automatic.facts import WIDTH
+from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import plan_for
 from rlhf_cli.ops import defaults
-from rlhf_cli.schema import flatten, to_dict
+from rlhf_cli.schema import STAGES, flatten, to_dict
+from rlhf_cli.schema.effects import neutral_options
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.runs.plan import Step
 from rlhf_cli.store.runs.stored_run import StoredRun
@@ -64,7 +66,7 @@ def test_each_shown_value_is_typed_alone(tmp_path, command, coupled):
         ("sft train.global_batch_size=8", "sft", Step.RESUME),  # which 20 rows get
         ("sft train.global_batch_size=16", "sft", Step.REDO),
         ("sft", "sft train.micro_batch_size=4 train.log_every=5 train.eval_every=5", Step.RESUME),
-        ("sft", "sft train.micro_batch_size=16", Step.REDO),  # which raises the automatic batch
+        ("sft train.micro_batch_size=32", "sft train.micro_batch_size=16", Step.RESUME),
         ("sft data.max_length=8192", "sft", Step.REDO),
         ("rm", "rm train.eval_every=5", Step.REDO),  # which has other candidates for the best step
         ("dpo", "dpo optim.lr=0", Step.REDO),
@@ -94,3 +96,12 @@ def test_a_rule_that_has_changed_since_replaces_no_run(tmp_path, monkeypatch):
     monkeypatch.setattr(defaults, "learning_rate_for", lambda *_: 0.123)
     assert plan_for(compose("dpo", tmp_path)).step is Step.RESUME
     assert plan_for(compose("dpo optim.lr=0.123 dpo.sft_coef=1", tmp_path)).step is Step.REDO
+
+
+def test_only_the_batch_size_follows_an_option_that_may_change():
+    """The manual names this exception."""
+    found = set()
+    for stage in STAGES.values():
+        neutral = set(neutral_options(stage.config()))
+        found |= {(rule.name, key) for rule in rules_of(stage.stage) for key in neutral & {*rule.dependencies}}
+    assert found == {("batch_size", "train.micro_batch_size")}

@@ -122,14 +122,16 @@ def _repeated_penalty(lines: Lines, after: dict[str, Any], commanded: Collection
 def _chosen_differently(stored: dict[str, Any], config: Any, record: Record) -> dict[str, tuple[Any, Any]]:
     """Return the run's value and the command's, for the options that the rules would choose otherwise for the command.
 
-    The run's own config is resolved too, so that a rule that has changed since its release makes no difference.
+    The run's own config is resolved too, so that a rule that has changed since its release makes no difference. Neither
+    does the layout on the hardware, although a new run's automatic batch has at least one micro-batch.
     """
     own = resolve_afresh(collect(type(config), stored)[0], record)
     used = record.values["lengths"] | record.values["derived"]
     limits = [key for rule in rules_of(config.stage) if rule.stored_in == "lengths" for key in rule.options]
     values = to_dict(config)
     found = {}
-    for key, value in resolve_afresh(config, record).items():
+    on_own_layout = with_options(values, {key: option_in(stored, key) for key in neutral_options(config)})
+    for key, value in resolve_afresh(collect(type(config), on_own_layout)[0], record).items():
         was = option_in(stored, key)
         # A typed length limit also decides how long rows are treated, so no automatic one stands for it.
         if value != own.get(key) and (key not in limits or was == option_in(values, key)):
