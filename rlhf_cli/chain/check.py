@@ -13,6 +13,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.request import merge_with_defaults, owners_in, read_request
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch import job
+from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.stage_prefix import with_stage
@@ -92,10 +93,13 @@ def _plan(stage: str, words: list[str], earlier: Sequence[Link]) -> Link:
         if other.run_dir.resolve() == run_dir.resolve():
             raise ConfigError(Problem("run_dir", f"{run_dir} is also that of {other.stage}; give each stage its own"))
     plan = plan_start(composed, run_dir, [other.plan for other in earlier])
+    awaited = [other.stage for other in _awaited(plan.values, pending)]
+    if awaited and plan.step is Step.REUSE:
+        plan = replace(plan, reasons=[*plan.reasons, f"it is compared again when {awaited[-1]} has run"])
     if reward_from:
         note = f"it takes the reward of {reward_from}, so it is compared again when that has run"
         plan = replace(plan, command=plan.command._replace(unmet=[]), reasons=[note])
-    return Link(stage, plan, [other.stage for other in _awaited(plan.values, pending)], reward_from)
+    return Link(stage, plan, awaited, reward_from)
 
 
 def _reward_from(stage_name: str, words: list[str], earlier: Sequence[Link]) -> str | None:
@@ -113,6 +117,7 @@ def _check(link: Link, pending: Sequence[Link], weights_needed: bool) -> None:
     job.check_command(plan, weights_needed, [other.run_dir for other in pending])
     if plan.error:
         raise plan.error
+    require_common_run_dir(plan.command)
     if plan.starts_ranks and (problems := list(_missing_adapter(plan.values, pending))):
         raise ConfigError(problems)
 

@@ -24,9 +24,13 @@ def has_changed(run_dir: Path, manifest: Mapping[str, Any], written: str, named:
     digests = _stored_digests(manifest, written, named)
     if digests and named.kind == "code":
         return named.place.is_file() and digest_file(named.place) not in digests
-    if digests and named.kind == "model":
-        return _has_newer_weights(manifest, named) and digest_tree(model_folder(named)) not in digests
-    return False
+    return named.kind == "model" and _has_newer_weights(manifest, named) and has_other_files(manifest, written, named)
+
+
+def has_other_files(manifest: Mapping[str, Any], written: str, named: Input) -> bool:
+    """Whether any file of a local model was changed, added or deleted."""
+    digests = _stored_digests(manifest, written, named)
+    return bool(digests and files_of(named)) and digest_tree(model_folder(named)) not in digests
 
 
 def _has_other_data(run_dir: Path, manifest: Mapping[str, Any], written: str, named: Input) -> bool:

@@ -402,7 +402,7 @@ def compose_edited(
     notes = [*notes, *sweep_notes]
     resumed = _resumed_run(edited, None) if resumes else stored_run
     provenance = _edited_provenance(stage_name, config, source)
-    if not (unfit or resumes):
+    if not unfit and edited.resume == "redo":  # `_resume` fills in those of the run that it resumes, if any
         edited, unfit, unmet = collect(schema, _without_stored_values(to_dict(edited), source, provenance))
     if not unfit and (not resumed or edited.resume == "redo"):
         values, origin, provenance = _choose_for_edits(edited, origin, provenance)

@@ -55,7 +55,7 @@ def with_reward_of_run(values: dict[str, Any], given: dict[str, Any]) -> tuple[d
 
 
 def _changed_inputs(run: StoredRun, located: dict[str, Any], options: tuple[str, ...]) -> list[Problem]:
-    advice = "restore it, or set reward.sources instead of reward.run"
+    advice = "restore it, train that run again, or set reward.sources instead of reward.run"
     return [
         Problem("reward.run", f"{named.path} differs from what {run.path} was trained with; {advice}")
         for named, state in run.compare_inputs(located)

@@ -91,7 +91,7 @@ def check_command(plan: Plan, weights_needed: bool = True, pending: Sequence[Pat
     """
     composed = plan.command
     if composed.is_valid and isinstance(plan.error, OutdatedRun):  # which explains a missing input
-        raise plan.error
+        raise ConfigError(list(composed.stale)) if composed.stale else plan.error
     if composed.is_valid and not plan.starts_ranks:  # so its inputs may be gone
         return
     require_local_outputs(composed)

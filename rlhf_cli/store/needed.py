@@ -1,4 +1,7 @@
-"""`why_needed`: the one question that is asked before a checkpoint or a model is deleted."""
+"""`why_needed`: the one question that is asked before a checkpoint or a model is deleted.
+
+An extension does not delete the models that it replaces: `versions.keep_result` sets them aside first.
+"""
 
 from __future__ import annotations
 

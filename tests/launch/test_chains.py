@@ -472,3 +472,39 @@ def test_a_chain_objects_before_it_outdates_a_stage_that_does_not_train(chain):
     with pytest.raises(ConfigError, match=r"stages\.generate\.resume=redo"):
         chain("stages.dpo.resume=redo", "stages.dpo.optim.eps=0.5")
     assert not replaced()
+
+
+def test_a_chain_recreates_lost_weights_and_resumes_the_run_that_needs_them(chain):
+    for name in ("sft", "dpo"):
+        Path("runs", name, "checkpoints/step_00000001").mkdir(parents=True)
+    force_status(Path("runs/dpo"), "interrupted")
+    shutil.rmtree("runs/generate")
+    Path(WEIGHTS).unlink()
+    assert chain() == ["RESUME", "RESUME", "START"]
+
+
+def test_an_extension_says_if_it_must_repeat_steps(rlhf):
+    rlhf("sft", "train.max_steps=6")
+    update_manifest(Path("runs/sft"), metrics={"steps": 6})
+    Path("runs/sft/checkpoints/step_00000001").mkdir(parents=True)
+    assert "step_00000001" in rlhf("sft", "train.max_steps=7")
+
+
+def test_a_program_that_names_another_directory_leaves_the_extension_behind(rlhf):
+    rlhf("sft", "train.max_steps=2")
+    Path("runs/sft/checkpoints/step_00000002").mkdir(parents=True)
+    rlhf("sft", "train.max_steps=9")
+    config = api.compose("sft", [*COMMANDS["sft"][1:], "run_dir=runs/sft", "resume=redo", "train.max_steps=2"])
+    for run_dir, steps in (("runs/sft", 9), ("runs/other", 2)):
+        config.run_dir = run_dir
+        assert read_yaml(api.sft(config) / "config.yaml")["train"]["max_steps"] == steps
+
+
+def test_an_early_releases_run_does_not_resume_on_an_older_reference(tmp_path, monkeypatch):
+    unpack("0.4.0", tmp_path)
+    monkeypatch.chdir(tmp_path)
+    force_status(Path("runs/ppo"), "interrupted")
+    command = compose_stage("ppo", ["run_dir=runs/ppo"])
+    assert job.plan_for(command).state == "unfinished"
+    Path(WEIGHTS).write_text("of a run that finished before it")
+    assert "runs/sft" in str(job.plan_for(command).error)

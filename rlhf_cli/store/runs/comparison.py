@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol
 from typing_extensions import Self
 
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.runtime.inputs import files_of, record_inputs, recorded_inputs
+from rlhf_cli.runtime.inputs import record_inputs, recorded_inputs
 from rlhf_cli.runtime.manifest import accept_code_edits, reads_model_again
 from rlhf_cli.schema import STAGES
 from rlhf_cli.store.decision import Fact
@@ -110,9 +110,12 @@ def require_resumable(run: StoredRun, values: dict[str, Any], upcoming: Upcoming
         if state == "upcoming" and (is_frozen or named.kind == "data"):
             problem = f"{run.path} was started from {named.path}, which an earlier stage replaces"
             raise CheckpointError(f"{problem}; set resume=redo to train it again")
-        if is_frozen and (state == "changed" or (state == "missing" and files_of(named))):
+        if is_frozen and state == "changed":
             problem = f"{named.path} has changed since {run.path} was started from it"
             advice = "restore it, name the original (it may be in .replaced/), or set resume=redo to start over"
             raise CheckpointError(f"{problem}; {advice}")
+        if is_frozen and run.inputs[named.option].may_differ(named, state):
+            problem = f"{named.path} no longer has the files with which {run.path} was started"
+            raise CheckpointError(f"{problem}; restore them, or use another run_dir")
     records = record_inputs(values, recorded_inputs(run.path, run.manifest))
     accept_code_edits(run.path, values, run.manifest, records, is_resumed=True)

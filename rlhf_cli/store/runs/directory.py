@@ -45,6 +45,7 @@ def set_aside(run: StoredRun) -> Path:
     place = run.path.resolve()  # a link stays, and leads to the new run
     aside = next_aside_path(place)
     with _rejecting(f"{run.path} cannot be moved to {aside}"), _lock_unchanged(run):
+        _try_saving(run.path, run.config["stage"])  # or its replacement would be rejected
         aside.parent.mkdir(exist_ok=True)
         place.rename(aside)
         place.mkdir(exist_ok=True)
@@ -71,8 +72,7 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
     with writing_to(run.path):
         run.path.mkdir(parents=True, exist_ok=True)
         held = _lock_unchanged(run)
-        if STAGES[values["stage"]].trains:
-            _try_saving(run.path)
+        _try_saving(run.path, values["stage"])
         if run.damage:
             (run.path / MANIFEST).rename(run.path / f"{MANIFEST}.damaged")
         if is_new:  # what a start that never reached a step has left would be in the way
@@ -87,8 +87,10 @@ def acquire(run: StoredRun, values: dict[str, Any], is_new: bool) -> TextIO:
         return held
 
 
-def _try_saving(run_dir: Path) -> None:
+def _try_saving(run_dir: Path, stage: str) -> None:
     """Try the operations of a save now, since the first one may come after hours of training."""
+    if not STAGES[stage].trains:
+        return
     problem = f"the file system of {run_dir} cannot save a checkpoint"
     advice = "it must rename folders and append to files, which many bucket mounts cannot. Use a local or network disk"
     for home in filter(Path.is_dir, (run_dir, run_dir / CHECKPOINTS)):  # which may be a link to another disk

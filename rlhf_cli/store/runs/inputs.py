@@ -66,6 +66,10 @@ class StoredInput:
             return "changed"
         return "same" if len(stamps) >= len(self.files) else "missing"
 
+    def may_differ(self, now: Input, state: State) -> bool:
+        """Return whether a model that has not certainly changed may still load differently."""
+        return state == "missing" and bool(files_of(now))
+
     def future_state_of(self, now: Input, upcoming: Upcoming) -> State:
         """Return `state_of` as it will be when earlier stages have run."""
         place = now.place.resolve()
@@ -74,7 +78,7 @@ class StoredInput:
             return self.state_of(now)
         content = upcoming[owner]
         state = self.state_of(now._replace(path=str(content / place.relative_to(owner)))) if content else "changed"
-        return "upcoming" if state == "changed" else state
+        return "upcoming" if state == "changed" else "same"  # missing files will be written again
 
     def is_named_by(self, now: Input) -> bool:
         """Return whether another path leads to the same place, or to the same content."""
@@ -130,6 +134,9 @@ class EarlyInput(StoredInput):
             return "changed"
         was_local = any(entry.get("run_dir") for entry in self.manifest.get("parents", []))  # or else a Hub id
         return "missing" if was_local and not files_of(now) else "same"
+
+    def may_differ(self, now: Input, state: State) -> bool:
+        return old_inputs.has_other_files(self.manifest, self.recorded.path, now)
 
 
 def set_path(config: dict[str, Any], named: Input) -> None:

@@ -89,8 +89,10 @@ class StartPlan(Generic[CommandT]):
     def upcoming(self) -> Upcoming:
         """What later stages will find in its directory, where that differs from now."""
         place = self.run.path.resolve()
-        if self.step is Step.REFUSE or self.keeps_content:
+        if self.step in (Step.REFUSE, Step.REUSE):
             return {}
+        if self.keeps_content:
+            return {place: place}
         if self.step in (Step.START, Step.REDO):
             return {place: None}
         plan = self.restored or self
@@ -138,16 +140,27 @@ def _plan_in_place(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[
         except CheckpointError as error:
             raise refusal(str(error)) from None
     is_recreated = run.is_complete and step is not Step.REDO and not found.facts & (Fact.CHANGES | Fact.OUTDATED)
-    return StartPlan(
-        step, run, start.command, found.options.values, reasons, keeps_content=step is Step.REUSE or is_recreated
-    )
+    if step in (Step.RESUME, Step.EXTEND) and (early := _early_checkpoint(run)):
+        reasons.append(f"its newest checkpoint is {early.name}, so the steps after that are trained again")
+        is_recreated = False
+    keeps_content = step is Step.REUSE or is_recreated
+    return StartPlan(step, run, start.command, found.options.values, reasons, keeps_content=keeps_content)
+
+
+def _early_checkpoint(run: StoredRun) -> Path | None:
+    """Return a finished run's newest checkpoint if it is not of the last step, as when it stays for another run."""
+    newest = max((run.path / CHECKPOINTS).glob("step_" + 8 * "[0-9]"), default=None)
+    metrics = run.manifest.get("metrics", {})
+    last_step = metrics.get("iterations") or metrics.get("steps") or 0
+    return newest if run.is_complete and newest and int(newest.name[-8:]) < last_step else None
 
 
 def _is_repeatable(values: dict[str, Any], upcoming: Upcoming) -> bool:
-    """Return whether a new run would give what a deleted one gave. Training on GPUs is not bitwise repeatable."""
+    """Return whether a new run is expected to equal a deleted one. Training on GPUs is not bitwise repeatable."""
     if STAGES[values["stage"]].trains:
         return False
-    return not any(named.place.resolve().is_relative_to(place) for place in upcoming for named in named_inputs(values))
+    changing = [place for place, content in upcoming.items() if content != place]
+    return not any(named.place.resolve().is_relative_to(place) for place in changing for named in named_inputs(values))
 
 
 def _explain(action: Action, found: Comparison, run: StoredRun) -> tuple[Step, list[str]]:
