@@ -138,7 +138,7 @@ def test_a_stage_without_deepspeed_names_the_stage_that_has_it():
 def test_a_setting_that_is_not_applied_is_a_warning(tmp_path, monkeypatch):
     seen = []
     monkeypatch.setattr(job.notices, "notify", lambda code, text: seen.append((code, "loss_scale" in text)))
-    monkeypatch.setattr(job, "start", lambda *arguments: None)
+    monkeypatch.setattr(job, "_execute", lambda *arguments: None)
     options = words(write_dialogues(tmp_path / "rows.jsonl"))
     composed = compose({"fp16": {"loss_scale": 128}}, " ".join([*options, "deepspeed=ds.json"]))
     job.run_composed(composed)

@@ -116,7 +116,7 @@ def test_an_adapter_becomes_a_checked_gguf_file(tmp_path, llama):
     base = write_policy(tmp_path / "base", dtype=torch.bfloat16)
     out = tmp_path / "out"
     run(out, write_adapter(tmp_path / "my adapter", base), llama, quantization="f32")
-    assert names(out) == ["export.json", "gguf", "logs", "manifest.json"]
+    assert names(out) == [".progress", "export.json", "gguf", "logs", "manifest.json"]
     assert names(out / "gguf") == ["Modelfile", "README.md", "my_adapter-F32.gguf"]
     assert passed(out) == dict.fromkeys(["prompt tokens", "added tokens", "stop token", "probabilities"], True)
     assert api.metrics(out)["mean_kl"] < 1e-6  # merged in fp32, although the base is bf16
