@@ -9,7 +9,8 @@ from typing import Any
 
 from rlhf_cli import schema
 from rlhf_cli.api.inputs import with_files
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.install.system import require_linux
 from rlhf_cli.launch import job

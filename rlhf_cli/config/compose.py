@@ -6,7 +6,6 @@ resume, the run's stored values replace all that the user did not set (`config/s
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Sequence
 from datetime import datetime
 from functools import partial
@@ -31,7 +30,7 @@ from rlhf_cli.config.provenance import Provenance, Source
 from rlhf_cli.config.request import Request, merge_with_defaults, read_request
 from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling, canonical
-from rlhf_cli.config.stored import assigned, restore
+from rlhf_cli.config.stored import restore
 from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.run.steps import with_sweep_runs
@@ -178,8 +177,8 @@ def compose_stage(
     problems = [*request.words.problems, *request.file_problems]
     try:
         draft = _new_draft(request, spelling, merge_with_defaults(stage, request, now), now)
-        resumed = _resumed_run(draft.config, run_dir) if resumes else stored_run
-        parent = _continued_run(draft.config)
+        resumed = resumed_run(draft.config, run_dir) if resumes else stored_run
+        parent = continued_run(draft.config)
         source_run = resumed or parent
         if source_run:
             draft = _with_stored_lists(draft, source_run, now)
@@ -244,11 +243,11 @@ def _with_named_runs(draft: _Draft) -> _Draft:
     """Fill in the reward of `reward.run`, and the runs of the sweeps among an evaluation's policies."""
     config = draft.config
     unmet = draft.unmet
-    if _names_a_run(config):
+    if names_a_run(config):
         values, stale = with_reward_of_run(to_dict(config), draft.origin.given)
         config, _, unmet = collect(type(config), values)
         draft = draft._replace(stale=stale)
-    config, unmet, notes = _with_sweep_runs(config, unmet)
+    config, unmet, notes = expand_sweeps(config, unmet)
     return draft._replace(config=config, unmet=unmet, notes=draft.notes + notes)
 
 
@@ -259,7 +258,7 @@ def _with_automatic_and_stored_values(draft: _Draft, resumed: Path | None, sourc
     provenance = draft.provenance.with_changes(to_dict(draft.config), values, Source.STORED)  # of a branch's parent
     provenance = provenance.with_source(chosen.replaced, Source.RULE)
     if resumed:
-        values, provenance, notes = _resume(values, provenance, origin, resumed, draft.spelling)
+        values, provenance, notes = with_stored_values(values, provenance, origin, resumed, draft.spelling)
         notes += changes_since(resumed, origin.deepspeed_file, values)
     origin = origin._replace(chosen=read_chosen(resumed) if resumed and draft.config.resume != "redo" else chosen)
     draft = draft._replace(origin=origin, notes=draft.notes + notes, provenance=provenance)
@@ -296,7 +295,7 @@ def _choose(draft: _Draft) -> tuple[dict[str, Any], Chosen, list[str]]:
     origin = draft.origin
     fixed = draft.provenance.options_from(Source.USER, Source.RECIPE, Source.STORED)
     is_grpo = any(is_grpo_preset(layer.values, layer.file.is_shipped) for layer in draft.request.layers if layer.file)
-    if parent := _continued_run(config):
+    if parent := continued_run(config):
         inherited, notes = restore(to_dict(config), origin, parent, draft.spelling.shown, is_branch=True)
         branch = collect(type(config), inherited)[0]
         values, chosen = automatic.choose_for_branch(branch, config, fixed, is_grpo, origin, parent)
@@ -308,7 +307,7 @@ def _choose(draft: _Draft) -> tuple[dict[str, Any], Chosen, list[str]]:
     return *(repeated or automatic.choose(config, fixed, is_grpo)), []
 
 
-def _resume(
+def with_stored_values(
     fresh: dict[str, Any], provenance: Provenance, origin: Origin, run_dir: Path, spelling: Spelling
 ) -> tuple[dict[str, Any], Provenance, list[str]]:
     """Like `restore`. With resume=redo, a value that a rule chooses, or chose for the stored run, is the command's."""
@@ -372,104 +371,7 @@ def _unread_normalize(config: Any, request: Request) -> list[Problem]:
     return [Problem("reward.normalize", f"{wrong}; remove it, and scale the scores in the source or with its weight")]
 
 
-def compose_edited(
-    stage_name: str, config: Any, source: Composed | None, resumes: bool = True, stored_run: Path | None = None
-) -> Composed:
-    """Check a config that a Python program has built or edited, and restore the stored values if it resumes a run.
-
-    source: what `config` was composed as before the edits; None if it was built from the schema's defaults.
-    """
-    schema = STAGES[stage_name].config
-    _reject_late_edits(config, source)
-    values = to_dict(config)
-    origin = source.origin if source else Origin(stage_name, None, {}, {}, line=f"rlhf {stage_name}")
-    origin = origin._replace(line=f"{origin.line}  # from Python, which may have set other options")
-    notes = source.notes if source else []
-    spelling = source.spelling if source else Spelling(STAGES[stage_name])
-    edited, unfit, unmet = collect(schema, values)
-    if not unfit:
-        initial = source.values if source else to_dict(schema())
-        if _continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
-            raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
-        origin = origin._replace(given=assigned(schema, to_dict(edited), initial, origin.given))
-        edited, unfit, unmet = collect(schema, without_recipe_lag(values, origin.given))
-    stale = source.stale if source else ()
-    if not unfit and _names_a_run(edited):
-        origin = origin._replace(given=copy.deepcopy(origin.given))
-        values, stale = with_reward_of_run(to_dict(edited), origin.given)
-        edited, unfit, unmet = collect(schema, values)
-    edited, unmet, sweep_notes = _with_sweep_runs(edited, unmet)
-    notes = [*notes, *sweep_notes]
-    resumed = _resumed_run(edited, None) if resumes else stored_run
-    provenance = _edited_provenance(stage_name, config, source)
-    if not unfit and edited.resume == "redo":  # `_resume` fills in those of the run that it resumes, if any
-        edited, unfit, unmet = collect(schema, _without_stored_values(to_dict(edited), source, provenance))
-    if not unfit and (not resumed or edited.resume == "redo"):
-        values, origin, provenance = _choose_for_edits(edited, origin, provenance)
-        edited, unfit, unmet = collect(schema, values)
-    if not unfit and resumed:
-        values, provenance, more_notes = _resume(to_dict(edited), provenance, origin, resumed, spelling)
-        edited, unfit, unmet = collect(schema, values)
-        notes = more_notes or notes
-    return Composed(
-        config=edited,
-        values=to_dict(edited),
-        recipe=None,
-        problems=spelling.applied(unfit),
-        unmet=spelling.applied(unmet),
-        origin=origin,
-        notes=notes if resumes or stored_run else [],
-        spelling=spelling,
-        fresh=partial(compose_edited, stage_name, config, source, resumes=False),
-        provenance=provenance,
-        resumed=resumed,
-        ignored=source.ignored if source else (),
-        stale=stale,
-    )
-
-
-def _reject_late_edits(config: Any, source: Composed | None) -> None:
-    """Raise ConfigError for an assigned value that only compose() can apply."""
-    if source is not None and config.resume == "redo" != source.values["resume"]:
-        reason = "without it, compose() fills in a stored run's values, which would hide what the program has changed"
-        raise ConfigError(Problem("resume", f'pass "resume=redo" among the overrides of compose(); {reason}'))
-    if source is not None and config.defaults_of != source.values["defaults_of"]:
-        advice = f'pass "defaults_of={config.defaults_of or "null"}" among the overrides of compose()'
-        raise ConfigError(Problem("defaults_of", f"{advice}, which fills in the defaults"))
-    section = getattr(config, "deepspeed", None)
-    if isinstance(path := getattr(section, "json", None), str | Path):
-        advice = f'pass "deepspeed.json={path}" among the overrides of compose()'
-        raise ConfigError(Problem("deepspeed.json", f"{advice}, which reads the file"))
-
-
-def _edited_provenance(stage_name: str, config: Any, source: Composed | None) -> Provenance:
-    if source is None:
-        return Provenance(dict.fromkeys(STAGES[stage_name].options, Source.USER))
-    return source.provenance.with_changes(source.values, to_dict(config), Source.USER).with_assignments(config)
-
-
-def _without_stored_values(values: dict[str, Any], source: Composed | None, provenance: Provenance) -> dict[str, Any]:
-    """Take back what compose() has filled in from the run in the directory."""
-    if source is None or source.resumed is None:
-        return values
-    fresh = source.fresh().values
-    filled = [
-        key for key in provenance.options_from(Source.STORED) if option_in(source.values, key) != option_in(fresh, key)
-    ]
-    return with_options(values, {key: option_in(fresh, key) for key in filled})
-
-
-def _choose_for_edits(config: Any, origin: Origin, provenance: Provenance) -> tuple[dict[str, Any], Origin, Provenance]:
-    """Apply the rules again to a config from compose(), which a program may have edited since."""
-    if origin.chosen is None:
-        return to_dict(config), origin, provenance
-    fixed = provenance.commanded
-    repeated = automatic.choose_for_repeat(config, origin, fixed)
-    values, chosen = repeated or automatic.choose_again(config, origin.chosen, fixed, _continued_run(config))
-    return values, origin._replace(chosen=chosen), provenance.with_source(chosen.replaced, Source.RULE)
-
-
-def _with_sweep_runs(config: Any, unmet: list[Problem]) -> tuple[Any, list[Problem], list[str]]:
+def expand_sweeps(config: Any, unmet: list[Problem]) -> tuple[Any, list[Problem], list[str]]:
     """Expand the sweeps among an evaluation's policies. Returns the config, its unmet conditions, and notes."""
     named = getattr(getattr(config, "evaluate", None), "policies", [])
     policies, notes = with_sweep_runs(named)
@@ -478,7 +380,7 @@ def _with_sweep_runs(config: Any, unmet: list[Problem]) -> tuple[Any, list[Probl
     return config, unmet, notes
 
 
-def _names_a_run(config: Any) -> bool:
+def names_a_run(config: Any) -> bool:
     """Whether the config takes its reward from another run."""
     return bool(getattr(getattr(config, "reward", None), "run", None))
 
@@ -494,13 +396,13 @@ def _stored_lists(stage: StageInfo, config: Any, request: Request, run_dir: Path
     )
 
 
-def _continued_run(config: Any) -> Path | None:
+def continued_run(config: Any) -> Path | None:
     """The run that this config branches from, if it is there. Its settings stand in for those that are not set."""
     named = config.models.continued_run if isinstance(config, RlConfig) else None
     return Path(named).expanduser() if named and StoredRun.open(Path(named).expanduser()).has_progress else None
 
 
-def _resumed_run(config: Any, run_dir: Path | None) -> Path | None:
+def resumed_run(config: Any, run_dir: Path | None) -> Path | None:
     """The run directory that this config resumes, if any."""
     if run_dir is None and config.run_dir:
         run_dir = Path(config.run_dir).expanduser()

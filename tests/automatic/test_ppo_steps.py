@@ -5,7 +5,8 @@ import json
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from tests.support.stored_runs import take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "reward.sources=[{type:math}]"]

@@ -10,7 +10,8 @@ import yaml
 
 from rlhf_cli import api
 from rlhf_cli.compat.release import with_its_release
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.schema.effects import is_among, neutral_options

@@ -3,7 +3,8 @@
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 
 BUILT_IN = ["conf=qwen3_8b_lora", "generation.engine=own", "ppo.importance_cap=null", "model.path=m", "data.path=d"]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli import api, schema
-from rlhf_cli.config.compose import compose_edited
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
 
 

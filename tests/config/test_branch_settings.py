@@ -3,7 +3,8 @@
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema import flatten
 from tests.support.stored_runs import take_directory

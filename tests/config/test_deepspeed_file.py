@@ -9,7 +9,8 @@ import yaml
 from safetensors.torch import load_file
 
 from rlhf_cli.config.choices import record_choices
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.config.hints.flags import explain
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.errors import ConfigError

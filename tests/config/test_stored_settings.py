@@ -12,7 +12,8 @@ import yaml
 from rlhf_cli import api
 from rlhf_cli.config import recipes
 from rlhf_cli.config.choices import CHOICES
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.schema.options import opt, section
 from rlhf_cli.schema.upgrade import upgraded

@@ -13,7 +13,8 @@ from rlhf_cli import api
 from rlhf_cli.automatic.composed import planning
 from rlhf_cli.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.config.checks import check_request
-from rlhf_cli.config.compose import compose_edited, compose_stage
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.plan.overrides import with_micro_batch
