@@ -37,10 +37,7 @@ def compose_edited(
     spelling = source.spelling if source else Spelling(STAGES[stage_name])
     edited, unfit, unmet = collect(schema, values)
     if not unfit:
-        initial = source.values if source else to_dict(schema())
-        if continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
-            raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
-        origin = origin._replace(given=assigned(schema, to_dict(edited), initial, origin.given))
+        origin = _with_assigned(origin, edited, source)
         edited, unfit, unmet = collect(schema, without_recipe_lag(values, origin.given))
     stale = source.stale if source else ()
     if not unfit and names_a_run(edited):
@@ -51,7 +48,7 @@ def compose_edited(
     notes = [*notes, *sweep_notes]
     resumed = resumed_run(edited, None) if resumes else stored_run
     provenance = _edited_provenance(stage_name, config, source)
-    if not unfit and edited.resume == "redo":  # `with_stored_values` fills in those of the run that it resumes, if any
+    if not unfit and edited.resume == "redo":  # the run that it resumes, if any, fills in its own below
         edited, unfit, unmet = collect(schema, _without_stored_values(to_dict(edited), source, provenance))
     if not unfit and (not resumed or edited.resume == "redo"):
         values, origin, provenance = _choose_for_edits(edited, origin, provenance)
@@ -89,6 +86,15 @@ def _reject_late_edits(config: Any, source: Composed | None) -> None:
     if isinstance(path := getattr(section, "json", None), str | Path):
         advice = f'pass "deepspeed.json={path}" among the overrides of compose()'
         raise ConfigError(Problem("deepspeed.json", f"{advice}, which reads the file"))
+
+
+def _with_assigned(origin: Origin, edited: Any, source: Composed | None) -> Origin:
+    """Add the options that the program has changed to those that are given."""
+    schema = type(edited)
+    initial = source.values if source else to_dict(schema())
+    if continued_run(edited) and edited.ppo.continue_from != initial["ppo"]["continue_from"]:
+        raise ConfigError(Problem("ppo.continue_from", "pass it to compose(), which fills in that run's settings"))
+    return origin._replace(given=assigned(schema, to_dict(edited), initial, origin.given))
 
 
 def _edited_provenance(stage_name: str, config: Any, source: Composed | None) -> Provenance:

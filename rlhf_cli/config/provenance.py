@@ -11,7 +11,6 @@ from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.layers import Layer
 from rlhf_cli.config.merge import Sources
 from rlhf_cli.schema.edits import option_in
-from rlhf_cli.schema.options import Options
 
 
 class Source(Enum):
@@ -56,7 +55,7 @@ class Provenance:
             holder = config
             for section in sections:
                 holder = getattr(holder, section, None)  # a program may have put a dict in a section's place
-            if isinstance(holder, Options) and holder.is_assigned(name):
+            if hasattr(holder, "is_assigned") and holder.is_assigned(name):
                 assigned.append(key)
         return self.with_source(assigned, Source.USER)
 

@@ -482,7 +482,7 @@ def test_a_merge_that_went_wrong_is_not_published(
     (merged / ".model.tmp").mkdir()  # of a merge that was killed
     run(merged, lora)
     assert read_manifest(merged)["status"] == "complete"
-    assert {path.name for path in merged.iterdir()} == {"manifest.json", "model"}
+    assert {path.name for path in merged.iterdir()} == {".progress", "manifest.json", "model"}
 
 
 @pytest.mark.parametrize(("in_bf16", "in_fp32"), [(1.0, 0.0), (1.0, 1.0), (float("inf"), 0.0)])

@@ -172,6 +172,7 @@ def test_a_sweep_names_the_problems_of_all_its_runs_once():
 
 def test_the_inputs_of_finished_runs_are_left_to_the_runs(sweep):
     write_json(Path("s/run_1/manifest.json"), {"status": "complete"})
+    freeze(Path("s/run_1"), compose_stage("sft", [*INPUTS, "data.path=deleted.jsonl"]).values)
     assert list(sweep("run_dir=s", "data.path=deleted.jsonl")) == ["s/run_1"]
 
 

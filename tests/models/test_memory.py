@@ -117,7 +117,7 @@ def test_the_documented_table_for_one_gpu(size, hidden_size, layers, heads, inte
         found = estimate(config, zero, model=settings.model, lora=settings.lora, world_size=1, length=2048)
         cells.append(f"{sum(found.device.values()) / 2**30:.0f}")
     page = (ROOT / "docs/topics/gpus.md").read_text(encoding="utf-8")
-    assert re.findall(rf"^\| Qwen3-{size} \| (.*) \|$", page, re.M) == [" | ".join(cells)]
+    assert re.findall(rf"^\| Qwen3-{size} \| (\d.*) \|$", page, re.M) == [" | ".join(cells)]
 
 
 def test_lora_and_nf4() -> None:

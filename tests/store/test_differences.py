@@ -98,10 +98,10 @@ def test_a_rule_that_has_changed_since_replaces_no_run(tmp_path, monkeypatch):
     assert plan_for(compose("dpo optim.lr=0.123 dpo.sft_coef=1", tmp_path)).step is Step.REDO
 
 
-def test_only_the_batch_size_follows_an_option_that_may_change():
-    """The manual names this exception."""
+def test_no_further_rule_reads_an_option_that_may_change():
+    """The manual names the first. The second changes `ppo.kl_coef` in config.yaml, which is compared."""
     found = set()
     for stage in STAGES.values():
         neutral = set(neutral_options(stage.config()))
         found |= {(rule.name, key) for rule in rules_of(stage.stage) for key in neutral & {*rule.dependencies}}
-    assert found == {("batch_size", "train.micro_batch_size")}
+    assert found == {("batch_size", "train.micro_batch_size"), ("grpo_penalty", "ppo.kl_samples")}

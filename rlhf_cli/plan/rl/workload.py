@@ -62,10 +62,10 @@ class RlWorkload:
 
     def _repeated_prompts(self, config: RlConfig) -> float:
         """The tokens that shared prompts save in training, for each one that they compute."""
-        if config.stage != "ppo" or config.train.share_prompts == "never":  # RAFT trains on few responses of a group
+        if config.train.share_prompts == "never":
             return 0.0
         prompt = max(0, self.longest_prompt) / 2
-        group_size = config.iterations.group_size
+        group_size = config.batch.group_size  # 1 in RAFT, which trains on few responses of a group
         return (group_size - 1) * prompt / (prompt + group_size * config.generation.max_new_tokens)
 
     def placements(self, config: RlConfig) -> Mapping[str, Sequence[Any]]:

@@ -173,9 +173,11 @@ class Display:
             self._bar = None
 
     def _record(self, done: int) -> None:
+        if self._run_dir is None:
+            return
         now = time.time()
         is_due = abs(now - self._last_record) >= RECORD_SECONDS or done in (self._start_step, self._total)
-        if self._run_dir is not None and is_due:
+        if is_due:
             self._last_record = now
             left = self._seconds_left(done) if done > self._start_step else None
             live.write_progress(self._run_dir, live.Progress(self._unit, done, self._total, left, now))
