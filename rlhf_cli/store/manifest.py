@@ -16,6 +16,7 @@ from rlhf_cli.files import stamp_files, write_json
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.status import ENDED, check_change
+from rlhf_cli.stored_heads import read_object
 
 MANIFEST_VERSION = 2
 MANIFEST_TYPES = {
@@ -126,7 +127,15 @@ def missing_result(run_dir: Path, manifest: Mapping[str, Any]) -> Path | None:
     # Early releases did not list their weights. A dry run's stand-in has neither weights nor a time.
     if not weights and output.get("format") in ("hf", "peft") and manifest.get("finished"):
         weights = ["*.safetensors"]
-    return next((path / name for name in weights if not any(map(Path.is_file, path.glob(name)))), None)
+    lost = next((path / name for name in weights if not any(map(Path.is_file, path.glob(name)))), None)
+    return lost if lost and not _has_all_shards(path) else None
+
+
+def _has_all_shards(folder: Path) -> bool:
+    """Return whether a folder has a complete model, which the user may have saved again under other names."""
+    shards = (read_object(folder / "model.safetensors.index.json").get("weight_map") or {}).values()
+    has_shards = bool(shards) and all((folder / name).is_file() for name in set(shards))
+    return has_shards or (folder / "model.safetensors").is_file()
 
 
 def has_result(run_dir: Path) -> bool:

@@ -486,7 +486,7 @@ def test_a_chain_recreates_lost_weights_and_resumes_the_run_that_needs_them(chai
 def test_an_extension_says_if_it_must_repeat_steps(rlhf):
     rlhf("sft", "train.max_steps=6")
     update_manifest(Path("runs/sft"), metrics={"steps": 6})
-    Path("runs/sft/checkpoints/step_00000001").mkdir(parents=True)
+    write_json(Path("runs/sft/checkpoints/step_00000001/loop_state.json"), {"loop": {"step": 1}})
     assert "step_00000001" in rlhf("sft", "train.max_steps=7")
 
 

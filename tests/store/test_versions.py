@@ -11,6 +11,7 @@ import pytest
 
 from rlhf_cli.chain.check import check_chain
 from rlhf_cli.errors import ConfigError, ModelError
+from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest
@@ -263,3 +264,22 @@ def test_further_training_keeps_the_checkpoint_that_is_another_runs_reference(pr
     project.extend("runs/b", 6)
     assert project.command("run_dir=far/c")
     assert [int(path.name[-1]) for path in sorted(Path("runs/b/checkpoints").iterdir())] == [2, *[5] * save_every, 6]
+
+
+def test_a_model_that_the_user_has_saved_again_is_never_replaced(project):
+    shard = Path("runs/a/model/model.safetensors").rename("runs/a/model/model-00001-of-00001.safetensors")
+    write_json(shard.with_name("model.safetensors.index.json"), {"weight_map": {"weight": shard.name}})
+    assert project.train("runs/a")
+    assert (load("runs/a").steps, project.num_jobs) == (2, 1)
+    shard.rename(shard.with_name("mine.gguf"))
+    with pytest.raises(ConfigError, match=r"mine\.gguf"):
+        project.train("runs/a")
+
+
+def test_a_run_without_weights_can_be_kept(project):
+    project.clean("runs")
+    Path("runs/a/model/model.safetensors").unlink()
+    with pytest.raises(ConfigError, match="resume=keep"):
+        project.command("run_dir=runs/a")
+    assert project.command("run_dir=runs/a", "resume=keep")
+    assert project.num_jobs == 1

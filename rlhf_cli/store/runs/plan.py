@@ -16,7 +16,17 @@ from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.store.decision import Action, Fact, decide
-from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, PARTS, PARTS_VERSION, PARTS_VERSION_FILE, has_checkpoint
+from rlhf_cli.store.layout import (
+    CHECKPOINTS,
+    MANIFEST,
+    PARTIAL_PREFIX,
+    PARTS,
+    PARTS_VERSION,
+    PARTS_VERSION_FILE,
+    has_checkpoint,
+    model_files,
+    unnamed_checkpoints,
+)
 from rlhf_cli.store.manifest import MANIFEST_VERSION
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.comparison import Command, Comparison, compare, require_resumable
@@ -24,6 +34,7 @@ from rlhf_cli.store.runs.directory import refusal
 from rlhf_cli.store.runs.inputs import Upcoming
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths, set_aside_versions
+from rlhf_cli.stored_heads import read_object
 
 CommandT = TypeVar("CommandT", bound=Command)
 # A directory with only these is empty. Another node may have been first, and a new volume has lost+found.
@@ -133,6 +144,8 @@ def _plan_in_place(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[
     action = decide(found.facts)
     if action is Action.REJECT_EXTENSION:
         return _restoring_extension(start, found, upcoming)
+    if action in (Action.RECREATE, Action.RECREATE_FROM_CHECKPOINT):
+        _require_replaceable(run)
     step, reasons = _explain(action, found, run)
     if step in (Step.RESUME, Step.EXTEND):
         try:
@@ -149,10 +162,13 @@ def _plan_in_place(start: StartPlan[CommandT], upcoming: Upcoming) -> StartPlan[
 
 def _early_checkpoint(run: StoredRun) -> Path | None:
     """Return a finished run's newest checkpoint if it is not of the last step, as when it stays for another run."""
-    newest = max((run.path / CHECKPOINTS).glob("step_" + 8 * "[0-9]"), default=None)
-    metrics = run.manifest.get("metrics", {})
-    last_step = metrics.get("iterations") or metrics.get("steps") or 0
-    return newest if run.is_complete and newest and int(newest.name[-8:]) < last_step else None
+    paths = [*(run.path / CHECKPOINTS).glob("step_*"), *unnamed_checkpoints(run.path)]
+    if not (run.is_complete and paths):
+        return None
+    newest = max(paths, key=lambda path: path.name.removeprefix(PARTIAL_PREFIX))
+    unit = "iteration" if STAGES[run.config["stage"]].iterates else "step"
+    last = run.manifest["metrics"].get(f"{unit}s", 0)
+    return newest if read_object(newest / "loop_state.json").get("loop", {}).get(unit, last) < last else None
 
 
 def _is_repeatable(values: dict[str, Any], upcoming: Upcoming) -> bool:
@@ -187,9 +203,11 @@ def _explain(action: Action, found: Comparison, run: StoredRun) -> tuple[Step, l
             raise _other_config(run.path, found)
         case Action.REJECT_OUTDATED:
             raise _outdated(run.path, found)
+        case Action.REJECT_LOST if Fact.KEEP in found.facts and not notes:
+            return Step.REUSE, [f"kept, although {missing}"]
     assert action is Action.REJECT_LOST
     lost = f"{run.path} is finished, but {missing}, and no checkpoint was kept to recreate it"
-    raise refusal(f"{lost}; restore it, or set resume=redo to train it again")
+    raise refusal(f"{lost}; restore it, set resume=redo to train it again, or resume=keep to leave it")
 
 
 # --- set-aside runs
@@ -267,6 +285,15 @@ def _reject_newer_formats(run_dir: Path, manifest: Manifest) -> None:
         if isinstance(version, int) and version > supported:
             problem = f"{run_dir / name} has format version {version}, but this release reads up to {supported}"
             raise refusal(f"{problem}; upgrade rlhf, or use another run_dir")
+
+
+def _require_replaceable(run: StoredRun) -> None:
+    """Raise ConfigError if creating a model again would delete files that the user has put beside its remains."""
+    own = run.manifest.get("output_files")
+    folder = run.path / (run.manifest["output"] or {}).get("path", "")
+    if own and (foreign := sorted(model_files(folder).keys() - own.keys())):
+        problem = f"{run.missing_result} is missing, and creating it again would delete {folder / foreign[0]}"
+        raise refusal(f"{problem}; move your files out of that folder")
 
 
 def _require_movable(run_dir: Path, values: dict[str, Any]) -> None:
