@@ -67,6 +67,8 @@ def test_each_shown_value_is_typed_alone(tmp_path, command, coupled):
         ("sft train.global_batch_size=16", "sft", Step.REDO),
         ("sft", "sft train.micro_batch_size=4 train.log_every=5 train.eval_every=5", Step.RESUME),
         ("sft train.micro_batch_size=32", "sft train.micro_batch_size=16", Step.RESUME),
+        ("sft train.global_batch_size=32 train.micro_batch_size=32", "sft", Step.REDO),
+        ("sft train.global_batch_size=32 train.micro_batch_size=4", "sft train.micro_batch_size=32", Step.RESUME),
         ("sft data.max_length=8192", "sft", Step.REDO),
         ("rm", "rm train.eval_every=5", Step.REDO),  # which has other candidates for the best step
         ("dpo", "dpo optim.lr=0", Step.REDO),

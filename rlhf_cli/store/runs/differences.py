@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.automatic.afresh import resolve_afresh
 from rlhf_cli.automatic.block import Lines, as_typed, repeated_values, visible
+from rlhf_cli.automatic.optimization import BATCH
 from rlhf_cli.automatic.resolver import Record
 from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
 from rlhf_cli.automatic.rule import Phase
@@ -23,6 +24,8 @@ from rlhf_cli.store.manifest import (
     with_derived_values,
 )
 from rlhf_cli.store.runs.stored_run import StoredRun
+
+MICRO_BATCH = "train.micro_batch_size"
 
 
 class Differences(NamedTuple):
@@ -123,15 +126,16 @@ def _chosen_differently(stored: dict[str, Any], config: Any, record: Record) -> 
     """Return the run's value and the command's, for the options that the rules would choose otherwise for the command.
 
     The run's own config is resolved too, so that a rule that has changed since its release makes no difference. Neither
-    does the layout on the hardware, although a new run's automatic batch has at least one micro-batch.
+    does the micro-batch to a run with an automatic batch, although a new run's would have at least that size.
     """
     own = resolve_afresh(collect(type(config), stored)[0], record)
     used = record.values["lengths"] | record.values["derived"]
     limits = [key for rule in rules_of(config.stage) if rule.stored_in == "lengths" for key in rule.options]
     values = to_dict(config)
     found = {}
-    on_own_layout = with_options(values, {key: option_in(stored, key) for key in neutral_options(config)})
-    for key, value in resolve_afresh(collect(type(config), on_own_layout)[0], record).items():
+    if BATCH in used:
+        config = collect(type(config), with_options(values, {MICRO_BATCH: option_in(stored, MICRO_BATCH)}))[0]
+    for key, value in resolve_afresh(config, record).items():
         was = option_in(stored, key)
         # A typed length limit also decides how long rows are treated, so no automatic one stands for it.
         if value != own.get(key) and (key not in limits or was == option_in(values, key)):
