@@ -25,14 +25,13 @@ pytestmark = pytest.mark.distributed
 UNCHANGED = """
     run_dir resume launch.* train.sequence_parallel model.compile deepspeed.json logging.wandb* logging.mlflow*
     logging.trackio* generation.engine generation.vllm.* ppo.importance_cap environment.* ppo.ptx.* lora.*
-    generation.num_prompts
+    generation.prompts
 """
 # For options whose type suggests no other valid value. Any other new option is changed without being listed.
 WORDS = {
     "deepspeed.name": "deepspeed=zero3",
     "data.cache_dir": "data.cache_dir={folder}/other",
     "data.image_dir": "data.image_dir={folder}",
-    "generation.prompts": "generation.prompts=[Speak]",
     "generation.stop": "generation.stop=[e]",
     "train.micro_batch_size": "train.micro_batch_size=1",
     "train.micro_batch_tokens": "train.micro_batch_tokens=64",
