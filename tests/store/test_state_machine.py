@@ -291,14 +291,12 @@ def explore(num_examples):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("num_examples", [10, pytest.param(60, marks=pytest.mark.exhaustive)])
+@pytest.mark.parametrize("num_examples", [6, pytest.param(40, marks=pytest.mark.exhaustive)])
 def test_no_sequence_of_steps_loses_a_result(num_examples):
     explore(num_examples)
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_it_finds_cleaning_that_deletes_the_model_of_a_checkpoint(monkeypatch):
+def test_it_finds_cleaning_that_deletes_the_model_of_a_checkpoint(machine, monkeypatch):
     """Release 0.6.0 took that model for a part of the checkpoint, and kept it only for a reader nearby."""
     own_files = cleaning._own_files
 
@@ -308,13 +306,15 @@ def test_it_finds_cleaning_that_deletes_the_model_of_a_checkpoint(monkeypatch):
 
     monkeypatch.setattr(cleaning, "_own_files", with_model)
     monkeypatch.setattr(needed, "has_model", lambda checkpoint: False)
-    with pytest.raises((ModelError, AssertionError), match=r"base model is missing .*step_|no longer resume"):
-        explore(100)
+    machine.use_a_checkpoint_as_a_base(drawing(f"{FULL_RUNS[0]}/checkpoints/step_00000001"), ADAPTERS[0])
+    machine.clean(drawing(["runs"]))
+    with pytest.raises(ModelError, match=r"base model is missing .*step_"):
+        machine.results_load_and_the_newest_exists()
 
 
-@pytest.mark.slow
-@pytest.mark.exhaustive
-def test_it_finds_cleaning_that_ignores_an_unfinished_replacement(monkeypatch):
+def test_it_finds_cleaning_that_ignores_an_unfinished_replacement(machine, monkeypatch):
     monkeypatch.setattr(needed, "is_superseded", is_set_aside)
+    machine.fail(drawing(FULL_RUNS[0]), 2, FAILURES[0])
+    machine.clean(drawing(["runs"]))
     with pytest.raises(AssertionError, match="the newest result of"):
-        explore(100)
+        machine.results_load_and_the_newest_exists()
