@@ -16,10 +16,20 @@ from typing import Any, NamedTuple
 from rlhf_cli import notices
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import check_request
-from rlhf_cli.config.choices import record_choices
+from rlhf_cli.config.choices import CHOICES, record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.ignored import request_warnings
-from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RunFailed, tell, unforeseen
+from rlhf_cli.errors import (
+    EXIT_DONE,
+    EXIT_FAILED,
+    ConfigError,
+    ModelError,
+    Problem,
+    RlhfError,
+    RunFailed,
+    tell,
+    unforeseen,
+)
 from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
@@ -28,6 +38,7 @@ from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG
 from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
@@ -192,18 +203,21 @@ def _follow(composed: Composed, run_dir: Path) -> Outcome:
 
 
 def _plan_after_first_node(composed: Composed, run_dir: Path) -> Plan:
-    """Wait until no directory is left to move, and return the plan from there."""
+    """Wait until no directory is left to move, and return a plan during which the first node has changed nothing."""
     seconds = min((_launch(composed.config) or LaunchConfig()).timeout, SAME_COMMAND_JOIN_SECONDS)
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         directory = _inode(run_dir)
+        records = _records_of(run_dir)
+        failure = None
         try:
             plan = plan_start(composed, run_dir)
-        except OSError:
-            if directory == _inode(run_dir):
-                raise
-        if directory != _inode(run_dir):  # it was moved while it was read
+        except (OSError, RlhfError) as error:
+            failure = error
+        if records != _records_of(run_dir) or directory != _inode(run_dir):
             continue
+        if failure is not None:
+            raise failure
         if plan.step not in (Step.REDO, Step.RESTORE):
             return plan
         check_command(plan)  # or the first node will never move it
@@ -212,6 +226,15 @@ def _plan_after_first_node(composed: Composed, run_dir: Path) -> Plan:
             time.sleep(POLL_SECONDS)
     wrong = f"node 0 did not set {run_dir} aside or restore it within {seconds:g} s"
     raise refusal(f"{wrong}; run the same command on all nodes, with the same files")
+
+
+def _records_of(run_dir: Path) -> dict[str, bytes]:
+    """Return the files that the first node writes when it takes the directory, and that a plan depends on."""
+    records = {}
+    for name in (RUN_CONFIG, MANIFEST, CHOICES):
+        with suppress(OSError):
+            records[name] = (run_dir / name).read_bytes()
+    return records
 
 
 def _inode(directory: Path) -> int | None:

@@ -7,6 +7,7 @@ of optim.eps and of all inputs.
 from __future__ import annotations
 
 import copy
+import itertools
 import json
 import os
 import shutil
@@ -239,6 +240,56 @@ def test_other_nodes_wait_until_the_first_has_set_the_run_aside(rlhf, monkeypatc
     follower.join()
     assert seen == [["sft.1"], ["sft.1"]]
     assert not Path("runs/.replaced/sft.1/.lock_1").exists()
+
+
+@pytest.mark.parametrize("is_extension", [False, True])
+def test_other_nodes_join_whenever_the_first_takes_the_directory(rlhf, monkeypatch, is_extension):
+    """Node 0 takes its turn before the first file that node 1 looks at, then before the second, and so on."""
+    Path("runs/sft").mkdir(parents=True)
+    if is_extension:
+        rlhf("sft", "train.max_steps=2")
+        Path("runs/sft/checkpoints/step_00000002").mkdir(parents=True)
+    words = [*COMMANDS["sft"][1:], "train.max_steps=3", "run_dir=runs/sft", "launch.nodes=2", "launch.num_processes=1"]
+    first, second = (compose_stage("sft", [*words, f"launch.node_rank={node}"]) for node in range(2))
+    shutil.copytree("runs", "runs_before")
+    started = []
+    monkeypatch.setattr(job, "run_job", lambda _, launch: started.append(launch.node_rank) or JobResult(130))
+
+    def interleave(turn):
+        """Return whether node 1 has looked at more than `turn` files."""
+        looks = []
+        waiting = [first]
+
+        def run_first():
+            if waiting:
+                job.run_composed(waiting.pop())
+
+        def looking(look):
+            def call(path, *args, **kwargs):
+                if waiting and not started and path.is_relative_to("runs/sft"):
+                    looks.append(path)
+                    if len(looks) > turn:
+                        run_first()
+                return look(path, *args, **kwargs)
+
+            return call
+
+        with monkeypatch.context() as patch:
+            for name in ("is_file", "glob", "read_text"):
+                patch.setattr(Path, name, looking(getattr(Path, name)))
+            job.run_composed(second)
+        run_first()
+        return len(looks) > turn
+
+    for turn in itertools.count():
+        shutil.rmtree("runs")
+        shutil.copytree("runs_before", "runs")
+        started.clear()
+        has_interleaved = interleave(turn)
+        assert sorted(started) == [0, 1], turn
+        if not has_interleaved:
+            break
+    assert turn > 2
 
 
 def test_status_and_report_follow_the_chain(rlhf, capsys):
