@@ -38,6 +38,7 @@ from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.compiled.forwards import plain_kernels
 from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
+from rlhf_cli.runtime.gradient_buffers import GradientBuffers
 from rlhf_cli.runtime.host_memory import release_freed_memory
 from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.schema import DeepspeedConfig, OptimConfig
@@ -61,6 +62,7 @@ class Engine:
         self.shares_masters = shares_masters  # the weights are their own master weights
         self.is_in_place = is_in_place  # a step copies no gradients
         self._experts = ExpertWeights(inner.module)
+        self._gradient_buffers = GradientBuffers(inner.optimizer) if self.zero_stage == 3 else None
         self._has_gradients = False
         self.skipped = False  # whether the last step left the weights alone, because its gradient was not finite
 
@@ -112,6 +114,8 @@ class Engine:
         number of backward calls may come before a step, as long as it is the same on every rank. Every trainable
         parameter has to take part in the first one.
         """
+        if self._gradient_buffers is not None and not self._has_gradients:
+            self._gradient_buffers.allocate()
         # DeepSpeed averages over ranks, and a share of a sum wants adding up.
         self.inner.backward(loss * self.ranks.world_size, scale_wrt_gas=False)
         if not self._has_gradients:  # they were just allocated between the freed activations, which fragments those
@@ -128,6 +132,8 @@ class Engine:
             group["lr"] = lr
         self._release_cpu_memory()
         self.inner.step()
+        if self._gradient_buffers is not None:
+            self._gradient_buffers.release()
         self._has_gradients = False
         self._release_cpu_memory()
         self.skipped = not self.inner.was_step_applied()
@@ -148,6 +154,7 @@ class Engine:
         """
         inner, model = self.inner, self.module
         self.inner = self.unhooked = None  # type: ignore[assignment]
+        self._gradient_buffers = None
         inner.destroy()
         # What it leaves on the model would keep all of it alive, and have the next engine's backward pass run by it.
         for owner in [*model.modules(), *model.parameters()]:
@@ -368,7 +375,7 @@ def gathered_for_generation(engine: Engine) -> Iterator[nn.Module]:
 
 @contextmanager
 def offloaded(engine: Engine) -> Iterator[None]:
-    """Inside, the optimizer state and gradient buffers are in CPU memory, and under ZeRO-2 also the trained weights.
+    """Inside, the optimizer state is in CPU memory, and under ZeRO-2 also the trained weights.
 
     The engine must not be used inside. Views of its state (`zero_state.fragments`) are invalid afterwards.
     """
@@ -376,8 +383,7 @@ def offloaded(engine: Engine) -> Iterator[None]:
     if engine.zero_stage == 3:
         # They are only 1/N of the model, and DeepSpeed's layout for them assumes one group that has all parameters.
         states.remove(OffloadStateTypeEnum.lp_params)
-        if len({p.dtype for p in engine.module.parameters()}) > 1:  # it cannot move them if it keeps weights in fp32
-            states.remove(OffloadStateTypeEnum.lp_grads)
+        states -= {OffloadStateTypeEnum.lp_grads, OffloadStateTypeEnum.contiguous_grad_buffer}  # see GradientBuffers
     if engine.shares_masters:  # DeepSpeed would move them apart from the weights, as a second copy
         states.remove(OffloadStateTypeEnum.hp_params)
         in_place.unshare_master_weights(engine.inner.optimizer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import gc
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +19,7 @@ from rlhf_cli.models.load import DTYPES, load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import steps_in_place
 from rlhf_cli.runtime import engine as engines
+from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.frozen import FrozenModel
 from rlhf_cli.runtime.output.metrics import private_memory_gb
@@ -300,3 +302,23 @@ def test_fp16_without_hardware_is_the_users_error(monkeypatch: pytest.MonkeyPatc
     monkeypatch.setattr(engines.get_accelerator(), "is_fp16_supported", lambda: False)
     with pytest.raises(ModelError, match=r"^model\.dtype: fp16 does not run on this cpu; use bf16 or fp32$"):
         make(Ranks(0, 1, 0, torch.device("cpu")), 2, "fp16")
+
+
+def bytes_in_tensors():
+    storages = [found.untyped_storage() for found in gc.get_objects() if type(found) in (torch.Tensor, nn.Parameter)]
+    return sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
+
+
+def test_zero3_holds_gradients_only_during_a_step(ranks):
+    """Each of two ranks sums half of the 512 x 512 gradient in fp32, and has a bucket for all of it."""
+    engine = make(ranks, 3, "fp32", nn.Sequential(nn.Linear(512, 512, bias=False)))
+    zero_state.allocate_moments(engine)
+    sizes = [bytes_in_tensors()]
+    for _ in range(2):
+        engine.backward(engine.forward(torch.ones(1, 512)).sum())
+        engine.inner.empty_partition_cache()
+        sizes.append(bytes_in_tensors())
+        assert engine.step(1e-3) == pytest.approx(2 * 512)
+        sizes.append(bytes_in_tensors())
+    growth = np.array(sizes) - sizes[0]
+    assert growth / (4 * 512 * 512) == pytest.approx([0, 1.5, 0, 1.5, 0], abs=0.05)

@@ -9,8 +9,8 @@ that:
                 a size is `auto` and the GPU is unknown, the least that works is counted.
     score       the largest of: the reward models with one of their batches; the reference; a trained model. Sharded
                 models are gathered block by block.
-    train       for one trained model at a time: gradients and buckets (at rest under ZeRO-3, and those of all models
-                under ZeRO-1), gathered blocks, activations and head
+    train       for one trained model at a time: gradients and buckets (those of all models under ZeRO-1), gathered
+                blocks, activations and head
 """
 
 from __future__ import annotations
@@ -118,8 +118,6 @@ class Estimate:
             self._add_frozen(reward, frozen_placement(config, world_size))
         self._vllm_splits = self._plan_vllm(bundle, node_ranks or planned_node_ranks(config.launch, world_size))
 
-        if config.deepspeed.zero_stage == 3:
-            self.at_rest |= self._all_gradients()
         self.at_rest["optimizers"] = sum(needs.device["optimizer"] for _, needs in self.trained)
         self.at_rest["frozen"] = sum(self._resident(model) for model in self.frozen)
         if self.on_cpu:
@@ -265,10 +263,7 @@ class Estimate:
             passes = [{name: needs.device[name] for name in names if name in needs.device} for _, needs in self.trained]
             return max(passes, key=_total)
 
-        zero_stage = self.config.deepspeed.zero_stage
-        if zero_stage == 3:  # its gradients are counted at rest
-            return largest(*PASS_PARTS)
-        if zero_stage == 2:  # it frees a model's gradients at its step, before the next model's pass
+        if self.config.deepspeed.zero_stage >= 2:  # a model's gradients are freed at its step, before the next model's pass
             return largest(*GRADIENT_PARTS, *PASS_PARTS)
         return self._all_gradients() | largest(*PASS_PARTS)
 
@@ -300,7 +295,7 @@ class Estimate:
         if not self._vllm_splits or self.on_cpu or not self.config.generation.vllm.offload_trainer:
             return 0
         if self.config.deepspeed.zero_stage == 3:
-            return sum(self.at_rest[name] for name in ("optimizers", "gradients", "buckets"))
+            return self.at_rest["optimizers"]
         return self.at_rest["optimizers"] + self.dtype.itemsize * sum(m.trainable_params for _, m in self.trained)
 
     @property
