@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import platform
 import shutil
 import subprocess
 import sys
@@ -30,6 +31,11 @@ ROOT = BENCHMARKS.parents[1]
 TORCH = "2.13.0"  # the same in both environments, so that kernels do not differ
 SHOWN_CHARACTERS = 4000
 POLL_SECONDS = 0.02
+TRL = "trl[peft]==1.21.0"
+TRL_WITH_PPO = "trl[peft]==1.12.0"  # 1.13 removed the PPO trainer
+# The values that `keep_freed_memory` in rlhf_cli/runtime/distributed.py sets for our ranks.
+ALLOCATOR = dict.fromkeys(("MALLOC_MMAP_THRESHOLD_", "MALLOC_TRIM_THRESHOLD_"), str(2**31 - 1))
+OLDEST_TUNED_GLIBC = (2, 35)  # older ones reject the first value, and the second alone does harm
 
 # name -> (program, what differs). program: ours, whose settings differ, or NAME of peers/NAME.py, whose job does.
 Variants = Mapping[str, tuple[str, dict[str, Any]]]
@@ -91,6 +97,14 @@ def environment(threads: int, work: Path, gpu: bool = False) -> dict[str, str]:
         "PYTHONPATH": f"{ROOT}{os.pathsep}{BENCHMARKS}",
         **({} if gpu else {"CUDA_VISIBLE_DEVICES": ""}),
     }
+
+
+def peer_environment(env: Mapping[str, str]) -> dict[str, str]:
+    """Add the allocator setting that our ranks give themselves. As for them, a setting of the user's stays."""
+    library, version = platform.libc_ver()
+    is_tunable = library == "glibc" and tuple(map(int, version.split(".")[:2])) >= OLDEST_TUNED_GLIBC
+    is_set = any(name == "GLIBC_TUNABLES" or name.startswith("MALLOC_") for name in env)
+    return {**env, **ALLOCATOR} if is_tunable and not is_set else dict(env)
 
 
 def run(argv: Sequence[str | Path], env: Mapping[str, str], work: Path) -> str:
@@ -241,7 +255,8 @@ def compare(
                 probe.cpu_times = cpu_seconds
                 probe.imports_mib = imports
             else:
-                run_script(f"peers/{program}", job | changes, env, work, python if "trl" in program else None)
+                interpreter = python if "trl" in program else None
+                run_script(f"peers/{program}", job | changes, peer_environment(env), work, interpreter)
                 probe = Probe(**json.loads((work / job["result"]).read_text(encoding="utf-8")))
             if options.cpu_time:
                 probe.times = probe.cpu_times
@@ -254,7 +269,7 @@ def compare(
     else:
         measure(list(chosen))
     versions = {pair for found in probes.values() for pair in found[0].versions.items()}
-    print(f"\n{', '.join(f'{name} {version}' for name, version in sorted(versions))}\n")
+    print(f"\n{describe_cpu()}; {', '.join(f'{name} {version}' for name, version in sorted(versions))}\n")
     return probes
 
 
@@ -291,6 +306,22 @@ def markdown(rows: Sequence[Mapping[str, str]]) -> str:
     """A table with the keys as its heading."""
     lines = [list(rows[0]), ["---", *["---:"] * (len(rows[0]) - 1)], *(list(row.values()) for row in rows)]
     return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+
+
+def describe_cpu() -> str:
+    """Name the CPU. A virtual one often has only a brand, so add its family, model and widest vector instructions."""
+    lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
+    facts = {name.strip(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    cores = f"{os.cpu_count()} cores"
+    if "cpu family" not in facts:  # not x86
+        return f"{platform.machine()}, {cores}"
+    names = {"amx_tile": "AMX", "avx512f": "AVX-512", "avx2": "AVX2"}
+    vectors = next((name for flag, name in names.items() if flag in facts["flags"].split()), "no AVX2")
+    return f"{facts['model name']} (family {facts['cpu family']}, model {facts['model']}, {vectors}), {cores}"
+
+
+def describe_versions(versions: Mapping[str, str]) -> str:
+    return ", ".join(f"{name} {version}" for name, version in versions.items())
 
 
 def load() -> str:
