@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""Speed and memory of `rlhf ppo`, side by side with TRL's last PPOTrainer (trl.experimental.ppo of TRL 1.9.0).
+"""Speed and memory of `rlhf ppo`, side by side with TRL's last PPOTrainer (trl.experimental.ppo of TRL 1.12.0).
 
-    python scripts/benchmarks/ppo.py --trl-env ~/trl19-env               responses of full length, on CPU
-    python scripts/benchmarks/ppo.py --trl-env ~/trl19-env --ragged      prompts and responses of different lengths
-    python scripts/benchmarks/ppo.py --trl-env ~/trl19-env --model HuggingFaceTB/SmolLM2-135M-Instruct --data hh.jsonl
+    python scripts/benchmarks/ppo.py --trl-env ~/ppo-env                 responses of full length, on CPU
+    python scripts/benchmarks/ppo.py --trl-env ~/ppo-env --ragged        prompts and responses of different lengths
+    python scripts/benchmarks/ppo.py --trl-env ~/ppo-env --model HuggingFaceTB/SmolLM2-135M-Instruct --data hh.jsonl
     python scripts/benchmarks/ppo.py --mini-batches 4 --runs 1 --json figures.json
     python scripts/benchmarks/ppo.py --quick                             tiny, ours only: a minute, to see that it works
 
@@ -30,6 +30,7 @@ from statistics import median
 from typing import Any
 
 from harness.compare import (
+    TRL_WITH_PPO,
     add_common,
     add_numbers,
     check,
@@ -96,7 +97,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--ragged", action="store_true", help="a third of these lengths on average, all different")
     parser.add_argument("--model", help="a directory or Hub ID, in place of the random Llama")
     parser.add_argument("--data", type=Path, help="with --model: HH-RLHF pairs as JSON lines")
-    add_common(parser, VARIANTS, "ours,ours-hydra,trl", "trl[peft]==1.9.0")  # which has the last PPO
+    add_common(parser, VARIANTS, "ours,ours-hydra,trl", TRL_WITH_PPO)
     parser.add_argument("--quick", action="store_true", help="tiny sizes, our programs only")
     if parser.parse_known_args()[0].model:
         parser.set_defaults(**PRETRAINED)

@@ -1,4 +1,4 @@
-"""TRL's last PPOTrainer (trl.experimental.ppo in 1.9.0) on the same policy, reward model and prompts.
+"""TRL's last PPOTrainer (trl.experimental.ppo in 1.12.0) on the same policy, reward model and prompts.
 
 Runs in an environment of its own, which need not have our package. What is changed of TRL, so that both programs do the
 same: it takes the prompts in file order instead of shuffling them, and the reward model reads an EOS at the end of each
@@ -18,6 +18,7 @@ import torch.nn.functional as F
 import transformers
 import trl
 from datasets import Dataset
+from packaging.version import Version
 from torch.utils.data import DataLoader
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer, TrainerCallback
 from transformers.models.llama import modeling_llama  # noqa: F401  before memory is read: the import is lazy
@@ -64,8 +65,9 @@ class Watch(TrainerCallback):
     def on_log(self, *_: Any, logs: dict[str, Any], optimizer: Any, **__: Any) -> None:
         if "objective/kl" not in logs:
             return
-        # TRL counts a log-probability of 1 for each place behind a response.
-        entropy = logs["objective/entropy"] + max(self.lengths) - sum(self.lengths) / len(self.lengths)
+        entropy = logs["objective/entropy"]
+        if Version(trl.__version__) < Version("1.10"):  # it counts a log-probability of 1 for each padding token
+            entropy += max(self.lengths) - sum(self.lengths) / len(self.lengths)
         now = time.time()
         self.probe.metrics.append(
             {
