@@ -12,6 +12,7 @@ from typing import Any
 
 from harness import mfu
 from harness.compare import (
+    TRL,
     Variants,
     add_common,
     add_numbers,
@@ -38,6 +39,7 @@ SHAPE = {"hidden": 512, "layers": 8, "heads": 8, "vocab": 16384, "max-length": 5
 PAIRS = {"mean-prompt": 120, "mean-answer": 60}
 LENGTHS = {"sft": {"min-length": 16, "median-length": 120}, "rm": PAIRS, "dpo": PAIRS}
 WORK = {"steps": 8, "skip": 2, "global-batch": 32, "micro-batch": 8, "threads": 2, "runs": 3}
+OTHER_WORK = ("trl+packing", "trl-defaults")
 
 
 def main(stage: str, about: str, variants: Variants) -> int:
@@ -48,7 +50,7 @@ def main(stage: str, about: str, variants: Variants) -> int:
             return mfu.main(stage, options, settings_of(stage, options), env, work)
         job = {name: value for name, value in vars(options).items() if isinstance(value, int | float | str)}
         job |= {"stage": stage, "model": "model", "data": "in_order.jsonl", "result": "result.json", "packing": False,
-                "defaults": False}  # fmt: skip
+                "defaults": False, "batching": "sequential", "precompute": False}  # fmt: skip
         lengths = {"min_length": 1, "rows": options.steps * options.global_batch, "weights": True}
         if options.model is not None:
             lengths |= {"pretrained": local_model(options.model), "pairs": str(options.data.resolve())}
@@ -57,7 +59,7 @@ def main(stage: str, about: str, variants: Variants) -> int:
         settings, figures = settings_of(stage, options), {}
         if options.variants:
             changed = {
-                name: (program, changes | packed_batch(options, work) if changes == {"packing": True} else changes)
+                name: (program, changes | packed_batch(options, work) if changes.get("packing") else changes)
                 for name, (program, changes) in variants.items()
             }
             figures["comparison"] = compare(options, stage, changed, settings, job, env, work)
@@ -76,7 +78,7 @@ def parse(stage: str, about: str, variants: Variants) -> argparse.Namespace:
     parser.add_argument("--dtype", choices=("fp32", "bf16"), default="fp32")
     parser.add_argument("--model", help="a real model (Hub ID or directory) instead of the random one; needs --data")
     parser.add_argument("--data", type=Path, help="HH-RLHF pairs as JSON lines with `chosen` and `rejected`")
-    add_common(parser, variants, ",".join(variants), "trl[peft]==1.21.0")
+    add_common(parser, variants, ",".join(variants), TRL)
     parser.add_argument("--no-scaling", dest="scaling", action="store_false", help="leave 1 -> 2 ranks out")
     parser.add_argument(
         "--gpu", nargs="*", metavar="SHAPE", choices=list(mfu.SHAPES), help="1b 7b, or tiny (any machine)"
@@ -140,14 +142,16 @@ def describe(stage: str, options: argparse.Namespace) -> str:
 
 
 def comparison(stage: str, options: argparse.Namespace, probes: dict[str, list[Probe]]) -> str:
-    """Medians over runs; ratios are against TRL."""
-    base = "trl" if "trl" in probes else next(iter(probes))
+    """Medians over runs; ratios are against the fastest of TRL's variants that train on our rows in our precision."""
     speed = {name: median(speeds(found, options.skip)) for name, found in probes.items()}
+    overall = {name: median(speed_with_reference(run, options.skip) for run in found) for name, found in probes.items()}
+    candidates = [name for name in probes if name.startswith("trl") and not name.startswith(OTHER_WORK)]
+    base = max(candidates, key=lambda name: overall[name], default=next(iter(probes)))
     rows = []
     for name, found in probes.items():
         memory = memory_mib(found)
         pairs = {"pairs/s": f"{median(speeds(found, options.skip, 'samples')):,.2f}"} if stage != "sft" else {}
-        in_all = median(speed_with_reference(probe, options.skip) for probe in found) / speed[base]
+        in_all = overall[name] / overall[base]
         rows.append(
             {
                 "program": name,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+import time
 from typing import Any
 
 import torch
@@ -15,9 +16,7 @@ from trl import DPOConfig, DPOTrainer, RewardConfig, RewardTrainer, SFTConfig, S
 
 from harness.probe import Probe, high_water_mib, job_from_argv
 
-STAGES: dict[str, tuple[Any, Any]] = {
-    "sft": (SFTConfig, SFTTrainer), "rm": (RewardConfig, RewardTrainer), "dpo": (DPOConfig, DPOTrainer),
-}  # fmt: skip
+CONFIGS = {"sft": SFTConfig, "rm": RewardConfig, "dpo": DPOConfig}
 
 
 class Watch(TrainerCallback):
@@ -34,13 +33,49 @@ class Watch(TrainerCallback):
             self.probe.losses.append(float(logs["loss"]))
 
 
+class RebalancedTrainer(SFTTrainer):
+    def _get_train_sampler(self, *args: Any) -> Any:
+        """Keep the file's order, so that `batch_rebalance` regroups the same rows as our step has."""
+        sampler = super()._get_train_sampler(*args)
+        sampler.shuffle = False
+        return sampler
+
+
+class TimedDPOTrainer(DPOTrainer):
+    reference_seconds = 0.0
+
+    def _precompute_ref_logps(self, *args: Any) -> Any:
+        started = time.time()
+        rows = super()._precompute_ref_logps(*args)
+        self.reference_seconds = time.time() - started
+        return rows
+
+
+def trainer_class(job: dict[str, Any]) -> Any:
+    if job["batching"] == "rebalance":
+        return RebalancedTrainer
+    return {"sft": SFTTrainer, "rm": RewardTrainer, "dpo": TimedDPOTrainer}[job["stage"]]
+
+
+def sorted_within_steps(rows: Dataset, tokenizer: Any, step_size: int) -> Dataset:
+    """Sort each step's rows by length, as `group_by_length` would if it did not also move rows between steps."""
+
+    def padded_length(row: dict[str, str]) -> int:
+        texts = [row["text"]] if "text" in row else [row["prompt"] + row[side] for side in ("chosen", "rejected")]
+        return max(map(len, tokenizer(texts).input_ids))
+
+    lengths = [padded_length(row) for row in rows]
+    return rows.select(sorted(range(len(rows)), key=lambda index: (index // step_size, -lengths[index])))
+
+
 def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
     """TRL's own defaults, except for what all compared programs must have in common."""
+    micro_batch = 1 if job["batching"] == "single" else job["micro_batch"]
     shared = {
         "output_dir": scratch,
         "max_length": job["max_length"],
-        "per_device_train_batch_size": job["micro_batch"],
-        "gradient_accumulation_steps": job["global_batch"] // job["micro_batch"],
+        "per_device_train_batch_size": micro_batch,
+        "gradient_accumulation_steps": step_size(job) // micro_batch,
         "max_steps": job["steps"],
         "learning_rate": job["lr"],
         "lr_scheduler_type": "constant",
@@ -54,28 +89,40 @@ def settings(job: dict[str, Any], scratch: str) -> dict[str, Any]:
         "model_init_kwargs": {"dtype": "float32"},
     }
     if job["stage"] == "sft":
-        shared["packing"] = job["packing"]
+        shared |= {"packing": job["packing"], "padding_free": job["batching"] == "padding-free"}
+    if job["batching"] == "rebalance":
+        shared["train_sampling_strategy"] = "batch_rebalance"
+    if job["precompute"]:
+        shared["precompute_ref_log_probs"] = True
     if not job["defaults"]:
         shared |= {"gradient_checkpointing": False, "bf16": job["dtype"] == "bf16"}
     return shared
 
 
+def step_size(job: dict[str, Any]) -> int:
+    return job["global_batch"] // job["micro_batch"] * job["micro_batch"]
+
+
 def main(job: dict[str, Any]) -> None:
     versions = {m.__name__: m.__version__ for m in (torch, transformers, trl)}
     probe = Probe(high_water_mib(), versions=versions)
-    config, trainer_of_stage = STAGES[job["stage"]]
-    rows = load_dataset("json", data_files=job["data"], split="train")
+    tokenizer = AutoTokenizer.from_pretrained(job["model"])
+    size = step_size(job)
     with tempfile.TemporaryDirectory() as scratch:
-        trainer = trainer_of_stage(
+        # In a lasting cache, a second run would find DPO's reference log-probabilities.
+        rows = load_dataset("json", data_files=job["data"], split="train", cache_dir=scratch)
+        if job["batching"] == "sorted":
+            rows = sorted_within_steps(rows, tokenizer, size)
+        trainer = trainer_class(job)(
             model=job["model"],
-            args=config(**settings(job, scratch)),
+            args=CONFIGS[job["stage"]](**settings(job, scratch)),
             train_dataset=rows,
-            processing_class=AutoTokenizer.from_pretrained(job["model"]),
+            processing_class=tokenizer,
             callbacks=[Watch(probe)],
         )
         trainer.train()
-    lengths = row_lengths(job["stage"], trainer.train_dataset)
-    size = job["global_batch"] // job["micro_batch"] * job["micro_batch"]
+        lengths = row_lengths(job["stage"], trainer.train_dataset)
+    probe.reference_seconds = getattr(trainer, "reference_seconds", 0.0)
     # Fewer rows than steps x size means a second epoch in the same order, of which the last batch may be smaller.
     batches = [lengths[start : start + size] for start in range(0, len(lengths), size)]
     steps = [batches[step % len(batches)] for step in range(len(probe.times))]
