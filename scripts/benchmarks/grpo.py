@@ -9,6 +9,7 @@
 Both programs sample 8 responses per prompt at temperature 1 and train on them once, in fp32, without a KL penalty or
 gradient checkpointing. The reward differs within every group, so no response can be skipped. Time is CPU seconds of a
 whole iteration, the first left out; memory is the peak resident size of the training process, imports included.
+The variant `trl-continuous` generates with transformers' continuous batching. Ratios are against TRL's faster variant.
 
 --heavy-tail forces log-normal response lengths on both programs, the longest (--response) over 6 times the median, by
 forbidding the end token before a response's length and all others at it. Both generate as many responses at a time as
@@ -31,6 +32,7 @@ from typing import Any
 
 from harness.compare import (
     HARNESS,
+    TRL,
     Variants,
     add_common,
     add_numbers,
@@ -50,6 +52,7 @@ VARIANTS: Variants = {
     "ours-apart": ("ours", {"train.share_prompts": "never"}),
     "ours-no-lag": ("ours", {"ppo.lag": 0}),
     "trl": ("grpo_trl", {}),
+    "trl-continuous": ("grpo_trl", {"continuous": True}),
 }
 GROUP_SIZE = 8
 NUMBERS = {"prompts": 2, "response": 48, "micro-batch": 8, "mini-batches": 1, "steps": 3, "skip": 1, "runs": 1}
@@ -85,7 +88,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--full-length", action="store_true", help="forbid EOS, so that all responses are equally long")
     parser.add_argument("--heavy-tail", action="store_true", help="force log-normal response lengths")
     add_numbers(parser, NUMBERS | {"lag": 0, "threads": 1})
-    add_common(parser, VARIANTS, "ours,trl", "trl[peft]==1.21.0")
+    add_common(parser, VARIANTS, "ours,trl", TRL)
     parser.set_defaults(cpu_time=True)
     if parser.parse_args().heavy_tail:
         parser.set_defaults(**HEAVY_TAIL)
@@ -93,6 +96,8 @@ def parse() -> argparse.Namespace:
     check(parser, options, VARIANTS)
     if options.heavy_tail and options.full_length:
         parser.error("--heavy-tail and --full-length both set the lengths; choose one")
+    if options.heavy_tail and "trl-continuous" in options.variants:
+        parser.error("--heavy-tail cannot force the lengths of trl-continuous; use the variant trl")
     responses = options.prompts * GROUP_SIZE
     options.micro_batch = max(1, min(options.micro_batch, responses // options.mini_batches))
     if responses % (options.micro_batch * options.mini_batches):
@@ -140,9 +145,10 @@ def settings_of(job: dict[str, Any]) -> dict[str, Any]:
 
 
 def table(probes: dict[str, list[Probe]], skip: int) -> str:
-    """Medians over runs; ratios are against TRL, or else the first program."""
-    base = "trl" if "trl" in probes else next(iter(probes))
+    """Medians over runs; ratios are against TRL's fastest variant, or else the first program."""
     times = {name: median(seconds(p, skip) / (len(p.times) - skip) for p in runs) for name, runs in probes.items()}
+    candidates = [name for name in probes if name.startswith("trl")]
+    base = min(candidates, key=lambda name: times[name], default=next(iter(probes)))
     peaks = {name: median(probe.peak_mib for probe in runs) / 1024 for name, runs in probes.items()}
     rows = []
     for name, runs in probes.items():

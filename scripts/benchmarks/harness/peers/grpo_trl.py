@@ -16,6 +16,8 @@ from harness.grpo_lengths import force_ends, forced_lengths
 from harness.grpo_reward import score
 from harness.probe import Probe, high_water_mib, job_from_argv
 
+PAGE_TOKENS = 32  # responses share only the full pages of their prompt, and the default of 256 exceeds a prompt
+
 
 class Watch(transformers.TrainerCallback):
     """Notes the end of each iteration and the mean length of its responses."""
@@ -55,6 +57,32 @@ def force_lengths(trainer: trl.GRPOTrainer, longest: int) -> None:
     trainer.model.generate = forced
 
 
+def generation_settings(job: dict[str, Any], num_responses: int) -> dict[str, Any]:
+    if not job.get("continuous"):
+        return {"generation_kwargs": {"min_new_tokens": job["response"]} if job["full_length"] else None}
+    tokenizer = transformers.AutoTokenizer.from_pretrained(job["model"])
+    prompts = load_dataset("json", data_files=job["data"], split="train")["prompt"]
+    longest = max(len(tokenizer.apply_chat_template(row, add_generation_prompt=True).input_ids) for row in prompts)
+    return {
+        # Continuous batching ignores `min_new_tokens`, but generates to the limit without an end token.
+        "generation_kwargs": {"eos_token_id": -1} if job["full_length"] else None,
+        **continuous_batching(num_responses, longest, job["response"]),
+    }
+
+
+def continuous_batching(num_responses: int, prompt_tokens: int, response_tokens: int) -> dict[str, Any]:
+    """Return the settings for a KV cache that holds all responses. By default, it would take half of the memory."""
+    pages_per_response = (prompt_tokens + response_tokens) // PAGE_TOKENS + 2
+    # If one prompt is prefilled at a time, the other responses find its pages in the cache.
+    shares_pages = prompt_tokens > PAGE_TOKENS
+    sizes = {
+        "page_size": PAGE_TOKENS,
+        "num_blocks": num_responses * pages_per_response,
+        "max_batch_tokens": num_responses + prompt_tokens if shares_pages else num_responses * prompt_tokens,
+    }
+    return {"use_transformers_continuous_batching": True, "transformers_continuous_batching_config": sizes}
+
+
 def settings(job: dict[str, Any], scratch: str) -> trl.GRPOConfig:
     """TRL's own defaults, except for what both programs must have in common."""
     num_responses = job["prompts"] * job["group_size"]
@@ -69,7 +97,7 @@ def settings(job: dict[str, Any], scratch: str) -> trl.GRPOConfig:
         per_device_train_batch_size=job["micro_batch"],
         gradient_accumulation_steps=num_responses // job["mini_batches"] // job["micro_batch"],
         max_completion_length=job["response"],
-        generation_kwargs={"min_new_tokens": job["response"]} if job["full_length"] else None,
+        **generation_settings(job, num_responses),
         max_steps=job["steps"] * job["mini_batches"],
         beta=0.0,
         learning_rate=1e-6,
