@@ -256,8 +256,27 @@ def test_the_ratios_beside_trl(name, reference_seconds, speed):
     )
     theirs = Probe(imports_mib=50, peak_mib=400, times=[10, 14, 18], tokens=[10] * 3)
     workload = WORKLOADS[name]
-    row = table_row(workload, dict(zip(workload.variants, ([ours], [theirs]), strict=True)))
+    slower = Probe(peak_mib=200, times=[10, 15, 20], tokens=[10] * 3)
+    runs = {variant: [slower] for variant in workload.variants}
+    row = table_row(workload, runs | {workload.variants[0]: [ours], workload.variants[-1]: [theirs]})
     assert (row["speed ÷ TRL"], row["memory ÷ TRL"]) == (speed, "0.75")
+    assert row["TRL's fastest variant"] == workload.variants[-1]
+
+
+def test_a_peer_gets_the_allocator_setting_of_our_ranks(tmp_path):
+    from harness.compare import environment, peer_environment
+
+    from rlhf_cli.runtime.distributed import MOST_BYTES
+
+    with mock.patch.dict(os.environ, clear=True):
+        ours = environment(1, tmp_path)
+    assert not [name for name in ours if "MALLOC" in name], "our ranks would not make their own setting"
+    allocator = {"MALLOC_MMAP_THRESHOLD_": str(MOST_BYTES), "MALLOC_TRIM_THRESHOLD_": str(MOST_BYTES)}
+    with mock.patch("platform.libc_ver", return_value=("glibc", "2.35")):
+        assert peer_environment(ours) == ours | allocator
+        assert peer_environment({"MALLOC_ARENA_MAX": "1"}) == {"MALLOC_ARENA_MAX": "1"}
+    with mock.patch("platform.libc_ver", return_value=("glibc", "2.31")):
+        assert peer_environment(ours) == ours
 
 
 def test_programs_that_differ_make_the_comparison_void() -> None:
