@@ -52,6 +52,14 @@ class Trial(NamedTuple):
     distinct_2: float
 
 
+class ProgramFailed(SystemExit):
+    """The program ended with an error. `trial` is its state after its last iteration, if it finished one."""
+
+    def __init__(self, message: str, trial: Trial | None):
+        super().__init__(message)
+        self.trial = trial
+
+
 def race(command: Sequence[str], env: Mapping[str, str], run_dir: Path, goal: Goal) -> Trial:
     """Run a command until it arrives, takes too long or ends."""
     log = run_dir.with_name(f"{run_dir.name}.log")
@@ -76,8 +84,28 @@ def race(command: Sequence[str], env: Mapping[str, str], run_dir: Path, goal: Go
                 return trial
     if trial is None or process.returncode:
         output = log.read_text(encoding="utf-8")[-SHOWN_CHARACTERS:]
-        raise SystemExit(f"{run_dir.name} ended with {process.returncode}:\n{output}")
+        raise ProgramFailed(f"{run_dir.name} ended with {process.returncode}:\n{output}", trial)
     return trial
+
+
+def save_trial(path: Path, conditions: Mapping[str, Any], goal: Goal, trial: Trial) -> None:
+    """Store a finished trial with its `conditions`, which are everything that it depends on."""
+    is_abandoned = not trial.has_arrived and trial.seconds > goal.max_seconds
+    record = {"conditions": conditions, "is_abandoned": is_abandoned, "trial": trial._asdict()}
+    unfinished = path.with_name(f"{path.name}.partial")
+    unfinished.write_text(json.dumps(record, indent=1), encoding="utf-8")
+    unfinished.replace(path)
+
+
+def saved_trial(path: Path, conditions: Mapping[str, Any], goal: Goal) -> Trial | None:
+    """Return the stored trial, unless it had other conditions or was abandoned sooner than this goal allows."""
+    if not path.is_file():
+        return None
+    record = json.loads(path.read_bytes())
+    if record["conditions"] != conditions:
+        return None
+    trial = Trial(**record["trial"])
+    return None if record["is_abandoned"] and trial.seconds <= goal.max_seconds else trial
 
 
 def summarize(responses: Sequence[Response], goal: Goal, seconds: float, peak_mib: float) -> Trial:

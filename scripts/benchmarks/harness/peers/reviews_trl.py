@@ -18,6 +18,7 @@ from transformers import (
     set_seed,
 )
 
+from harness.peers.grpo_trl import continuous_batching
 from harness.probe import job_from_argv
 
 
@@ -146,8 +147,10 @@ def open_grpo(job: dict[str, Any], prompts: list[str], recorder: Recorder) -> An
             recorder.kl = (log_ratios * batch["completion_mask"]).sum(1).mean().item()
             return batch
 
+    longest = max(map(len, tokenizer(prompts).input_ids))
     settings = trl.GRPOConfig(
         **common_settings(job),
+        **(continuous_batching(job["batch"], longest, job["response"]) if job["continuous"] else {}),
         model_init_kwargs={"dtype": "float32"},
         num_generations=job["group_size"],
         generation_batch_size=job["batch"],
