@@ -3,10 +3,11 @@
 
     python scripts/benchmarks/lag.py --out runs/lag
     python scripts/benchmarks/lag.py --out runs/lag_reviews --reviews runs/reviews/seed0
+    python scripts/benchmarks/lag.py --out runs/lag_ppo --reviews runs/reviews/seed0 --method ppo --lags 0 1
 
-It runs GRPO with LoRA on sums and differences, with as many slots as responses per batch. A response ends at its first
-period, so the lengths vary, and is rewarded if it has the result. Finished runs in --out are reused, so other settings
-need another directory. For decode steps and time, see `grpo.py --heavy-tail`.
+It runs GRPO or PPO with LoRA on sums and differences, with as many slots as responses per batch. A response ends at its
+first period, so the lengths vary, and is rewarded if it has the result. Finished runs in --out are reused, so another
+method or other settings need another directory. For decode steps and time, see `grpo.py --heavy-tail`.
 
 --reviews takes the models and prompts of examples/reviews instead. It has slots for all batches in flight, as a GPU
 does, so most tokens come from an earlier policy.
@@ -63,7 +64,7 @@ def train(options: argparse.Namespace, name: str, settings: dict[str, Any]) -> P
         "logging.log_samples_every": 1,
     }
     arguments = [f"{key}={value}" for key, value in (common | settings).items()]
-    subprocess.run([sys.executable, "-m", "rlhf_cli", "grpo", *arguments], check=True, stdout=sys.stderr)
+    subprocess.run([sys.executable, "-m", "rlhf_cli", options.method, *arguments], check=True, stdout=sys.stderr)
     return run_dir
 
 
@@ -71,9 +72,8 @@ def read_rows(path: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in path.read_text(encoding="utf-8").split("\n")[:-1]]
 
 
-def per_iteration(runs: list[Path], name: str) -> float:
-    lines = [line for run in runs for line in read_rows(run / "metrics.jsonl") if line["step"]]
-    return mean(line[name] for line in lines)
+def per_iteration(lines: list[dict[str, Any]], name: str) -> float:
+    return mean(line[name] for line in lines if line["step"])
 
 
 def tail(runs: list[Path]) -> str:
@@ -83,7 +83,7 @@ def tail(runs: list[Path]) -> str:
     return f"{median(max(lengths) / median(lengths) for lengths in batches):.1f}"
 
 
-def review_settings(runs: Path, lag: int) -> dict[str, Any]:
+def review_settings(runs: Path, method: str, lag: int) -> dict[str, Any]:
     return {
         "model.path": runs / "sft",
         "lora.alpha": 128,
@@ -93,7 +93,7 @@ def review_settings(runs: Path, lag: int) -> dict[str, Any]:
         "generation.stop": "[]",
         "generation.max_new_tokens": 48,
         "generation.batch_size": BATCH_SIZE * (lag + 1),
-        "ppo.samples_per_prompt": 4,
+        "ppo.samples_per_prompt": 4 if method == "grpo" else 1,
         "eval.num_prompts": 64,
         "train.eval_every": 0,
     }
@@ -102,7 +102,7 @@ def review_settings(runs: Path, lag: int) -> dict[str, Any]:
 def measure(options: argparse.Namespace, lag: int) -> dict[str, str]:
     settings = {"ppo.lag": lag, "data.eval_path": options.out / "held_out.jsonl", "eval.num_prompts": NUM_HELD_OUT}
     if options.reviews:
-        settings |= review_settings(options.reviews, lag)
+        settings |= review_settings(options.reviews, options.method, lag)
     runs = [train(options, f"lag{lag}_seed{seed}", settings | {"train.seed": seed}) for seed in options.seeds]
     lines = [read_rows(run / "metrics.jsonl") for run in runs]
     after = [run[-1]["eval_reward"] for run in lines]
@@ -113,7 +113,9 @@ def measure(options: argparse.Namespace, lag: int) -> dict[str, str]:
         "reward after ± standard error": f"{mean(after):.2f} ± {error:.2f}",
         "by seed": ", ".join(f"{reward:.2f}" for reward in after),
         "KL": f"{mean(run[-1]['eval_kl'] for run in lines):.1f}",
-        "mean lag": f"{per_iteration(runs, 'rollout/lag'):.2f}",
+        "KL by seed": ", ".join(f"{run[-1]['eval_kl']:.1f}" for run in lines),
+        "tokens by seed": ", ".join(f"{run[-1]['eval_length']:.0f}" for run in lines),
+        "mean lag by seed": ", ".join(f"{per_iteration(run, 'rollout/lag'):.2f}" for run in lines),
         "longest ÷ median": tail(runs),
     }
 
@@ -121,6 +123,7 @@ def measure(options: argparse.Namespace, lag: int) -> dict[str, str]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--out", type=Path, required=True, help="directory for the data and the runs")
+    parser.add_argument("--method", choices=["grpo", "ppo"], default="grpo")
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--reviews", type=Path, help="the runs of one seed of examples/reviews")
     parser.add_argument("--lags", type=int, nargs="+", default=[0, 2])
