@@ -59,8 +59,6 @@ def test_hydra_7b_by_hand(llama: Path) -> None:
         "policy": eighth(2 * (PARAMS + ADAPTER)),
         "optimizers": eighth(12 * ADAPTER) + eighth(12 * critic),
         "critic": eighth(2 * critic),
-        "gradients": eighth(4 * ADAPTER) + eighth(4 * critic),
-        "buckets": 2 * (ADAPTER + critic),
         "frozen": 2 * critic,  # the reward adapter, whole on every rank; the base is counted with the policy
     }
     assert found.phases["score"]["gathered"] <= 2 * (10**9 + EDGE), "block by block"
@@ -84,8 +82,7 @@ def test_four_separate_7b_models_by_hand(llama: Path) -> None:
     found = ppo_7b(llama, "reward", refill=False, ema=0.99)
     assert found.at_rest == {
         "policy": eighth(2 * PARAMS), "optimizers": eighth(12 * PARAMS) + eighth(12 * CRITIC),
-        "critic": eighth(2 * CRITIC), "gradients": eighth(4 * PARAMS) + eighth(4 * CRITIC),
-        "buckets": 2 * 2 * 500_000_000, "average": eighth(4 * PARAMS),
+        "critic": eighth(2 * CRITIC), "average": eighth(4 * PARAMS),
         "frozen": eighth(2 * PARAMS) + eighth(2 * CRITIC),
     }  # fmt: skip
     assert found.phases["generate"] == {
@@ -94,6 +91,7 @@ def test_four_separate_7b_models_by_hand(llama: Path) -> None:
     }  # fmt: skip
     assert found.phases["score"]["gathered"] <= 2 * (10**9 + EDGE), "block by block"
     assert found.checkpoint == 12 * (PARAMS + CRITIC) + 4 * PARAMS
+    assert [found.phases["train"][name] for name in ("gradients", "buckets")] == [eighth(4 * PARAMS), 2 * 500_000_000]
     two = ppo_7b(llama, "reward", stage=2, frozen="offload")
     assert (two.at_rest["policy"], two.at_rest["frozen"]) == (2 * PARAMS, 0)
     assert two.host == found.at_rest["frozen"]

@@ -152,8 +152,9 @@ def test_a_small_gain_with_full_length_responses_does_not_move_the_update_to_the
 
 
 def test_a_small_gain_offloads_only_in_a_new_run_with_ample_cpu_memory(tmp_path):
-    search = open_search(tmp_path, MODELS["gpt-oss-20b"], "grpo", *QUICK, "train.micro_batch_size=2")
-    small = NODE._replace(host_bytes=48 * GIB)  # the trainer takes 45
+    words = [*QUICK, "train.micro_batch_size=2", "generation.max_new_tokens=16384"]
+    search = open_search(tmp_path, MODELS["gpt-oss-20b"], "grpo", *words)
+    small = NODE._replace(host_bytes=48 * GIB)  # the plan that offloads takes 34
     for release, node, is_offloaded in ((__version__, NODE, True), (__version__, small, False), ("0.7.0", NODE, False)):
         write_json(tmp_path / "manifest.json", {"started_by": release, "stage": "ppo"})
         choice = choose(search.workload, search.config, search.config, node, tmp_path)
