@@ -427,10 +427,15 @@ def enable_gradient_checkpointing(model: PreTrainedModel, fraction: float = 1.0)
     enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
     enable({"use_reentrant": False})
     if fraction < 1:
-        blocks = list(find_blocks(model))
-        for block in blocks[num_recomputed_blocks(fraction, len(blocks)) :]:
-            if isinstance(block, GradientCheckpointingLayer):
-                block.gradient_checkpointing = False
+        blocks = find_blocks(model)
+        recompute_first_blocks(blocks, num_recomputed_blocks(fraction, len(blocks)))
+
+
+def recompute_first_blocks(blocks: nn.ModuleList, count: int) -> None:
+    """Choose the recomputed blocks of the next forward passes, after `enable_gradient_checkpointing`."""
+    for number, block in enumerate(blocks):
+        if isinstance(block, GradientCheckpointingLayer):
+            block.gradient_checkpointing = number < count
 
 
 def turn_off_dropout(model: nn.Module) -> PretrainedConfig:

@@ -20,14 +20,13 @@ import numpy as np
 
 from rlhf_cli.data.batches import split_batch
 from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
+from rlhf_cli.models.layout.shared_prefix import PLACES_PER_TOKEN
 from rlhf_cli.rollout.sample import Sample
 
 # Sharing prompts has to save this fraction of the tokens. It gives up sorting by length and adds copies in attention.
 MIN_SAVING = 0.1
 # The same for a flat row, whose only cost is the copies.
 MIN_FLAT_SAVING = 0.03
-# So many places in attention's copies take at most the memory of one token's activations, in Llama's proportions.
-PLACES_PER_TOKEN = 8
 
 Rows = list[int]
 CountTokens = Callable[[Rows], int]

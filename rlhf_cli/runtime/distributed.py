@@ -223,6 +223,13 @@ def any_rank(flag: bool) -> bool:
     return bool(sum_over_ranks(torch.tensor(int(flag), device=device)))
 
 
+def max_over_ranks(number: int) -> int:
+    _finish_pending()
+    largest = torch.tensor(number, device="cuda" if dist.get_backend() == "nccl" else "cpu")
+    dist.all_reduce(largest, op=dist.ReduceOp.MAX)
+    return int(largest)
+
+
 def broadcast_object(value: T) -> T:
     """The value that rank 0 passed, on every rank."""
     _finish_pending()

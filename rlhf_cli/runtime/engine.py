@@ -32,6 +32,7 @@ from rlhf_cli.models.architecture import hidden_size, tower_parameters
 from rlhf_cli.models.expert_weights import ExpertWeights
 from rlhf_cli.models.lora import shared_copy
 from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_in_place
+from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.models.token_rows import ROWS
 from rlhf_cli.models.vision.inputs import FEATURES, IMAGES, vision_of
 from rlhf_cli.ops.fast_paths import fast_paths
@@ -40,6 +41,7 @@ from rlhf_cli.runtime.compiled.forwards import plain_kernels
 from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
 from rlhf_cli.runtime.gradient_buffers import GradientBuffers
 from rlhf_cli.runtime.host_memory import release_freed_memory
+from rlhf_cli.runtime.recomputation import Recomputation
 from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
 from rlhf_cli.schema import DeepspeedConfig, OptimConfig
 from rlhf_cli.schema.options import AUTO
@@ -61,6 +63,7 @@ class Engine:
         self.ranks = ranks
         self.shares_masters = shares_masters  # the weights are their own master weights
         self.is_in_place = is_in_place  # a step copies no gradients
+        self.recomputation: Recomputation | None = None  # None if all passes recompute the same blocks
         self._experts = ExpertWeights(inner.module)
         self._gradient_buffers = GradientBuffers(inner.optimizer) if self.zero_stage == 3 else None
         self._has_gradients = False
@@ -85,6 +88,8 @@ class Engine:
         """Call the model. The ranks of a sequence-parallel group pass the same inputs, and get the same output."""
         if self.ranks.sequence is not None:
             kwargs.setdefault("sequence_group", self.ranks.sequence)
+        if self.recomputation is not None and torch.is_grad_enabled():
+            self.recomputation.prepare(kwargs)
         vision = vision_of(self.module)
         if self.zero_stage == 3 and vision is not None and vision.frozen is not None:
             # Ranks have different numbers of new images, so the tower runs without DeepSpeed's hooks.
@@ -155,6 +160,7 @@ class Engine:
         inner, model = self.inner, self.module
         self.inner = self.unhooked = None  # type: ignore[assignment]
         self._gradient_buffers = None
+        self.recomputation = None
         inner.destroy()
         # What it leaves on the model would keep all of it alive, and have the next engine's backward pass run by it.
         for owner in [*model.modules(), *model.parameters()]:
@@ -173,6 +179,7 @@ def make_engine(
     deepspeed: DeepspeedConfig,
     dtype: torch.dtype,
     ranks: Ranks,
+    recomputation: PlannedRecomputation | None = None,
 ) -> Engine:
     """Put a model under DeepSpeed with AdamW over groups (from param_groups).
 
@@ -219,7 +226,11 @@ def make_engine(
         is_in_place = True
     if is_in_place:
         release_freed_memory()  # DeepSpeed's start leaves three times the weights, more than a step ever reuses
-    return Engine(inner, unhooked, ranks, shares_masters, is_in_place)
+    engine = Engine(inner, unhooked, ranks, shares_masters, is_in_place)
+    if recomputation is not None:
+        sharding = inner.optimizer.parameter_offload if engine.zero_stage == 3 else None
+        engine.recomputation = Recomputation(model, recomputation, sharding)
+    return engine
 
 
 def _sums_in_place(inner: Any, dtype: torch.dtype, ranks: Ranks) -> bool:

@@ -58,6 +58,7 @@ class RowLayout(ABC):
         num_calls: How often an attention layer has used the layout.
         windows: The sliding windows that they asked for.
         ignored: Arguments that they passed and that the layout cannot honor.
+        extra_tokens: So many more tokens would take as much memory as the layout's copies.
     """
 
     # Tensor arguments of attention functions that the layout does not affect. s_aux: attention sinks, per head.
@@ -67,6 +68,7 @@ class RowLayout(ABC):
         self.num_calls = 0
         self.windows: set[int] = set()
         self.ignored: set[str] = set()
+        self.extra_tokens = 0
 
     @abstractmethod
     def attend(self, kernels: Kernels, query: Tensor, key: Tensor, value: Tensor) -> Tensor:

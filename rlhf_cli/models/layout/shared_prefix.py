@@ -22,6 +22,9 @@ from torch import Tensor
 from rlhf_cli.models.layout.row_layout import Attend, Kernels, RowLayout
 from rlhf_cli.models.layout.varlen import Spans
 
+# So many places in attention's copies take at most the memory of one token's activations, in Llama's proportions.
+PLACES_PER_TOKEN = 8
+
 
 class PrefixGroup:
     """A prefix and the suffixes that follow it in the row."""
@@ -62,6 +65,9 @@ class PrefixLayout(RowLayout):
         self._lengths = groups
         self._device = device
         self.groups = [PrefixGroup(prefix_length, lengths, device) for prefix_length, lengths in groups]
+        places = sum(group.num_suffixes * (group.prefix_length + group.longest) for group in self.groups)
+        num_tokens = sum(group.prefix_length + group.num_suffix_tokens for group in self.groups)
+        self.extra_tokens = (places - num_tokens) // PLACES_PER_TOKEN
 
     def attend(self, kernels: Kernels, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
         """Queries (1, H, S, D), keys and values (1, K, S, D) -> (1, S, H, D)."""
