@@ -22,7 +22,16 @@ from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
-from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
+from rlhf_cli.plan.overrides import (
+    CHECKPOINTING,
+    OFFLOAD_TRAINER,
+    TILED_MLP,
+    TOKENS,
+    ConfigT,
+    Overrides,
+    as_arguments,
+    with_overrides,
+)
 from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.plan.slow_paths import report_offloading
 from rlhf_cli.run import out_of_memory
@@ -63,7 +72,7 @@ class Choice(NamedTuple):
     @property
     def overrides(self) -> Overrides:
         """The options with the settings that follow from them."""
-        return self.search.completed(self.options)
+        return self.search.completed(self.options) | self.search.recomputation_by_pass(self.options)
 
     @property
     def shown(self) -> Overrides:
@@ -82,6 +91,8 @@ class Choice(NamedTuple):
         reason = "chosen for a CPU" if gpu_bytes is None else f"chosen for GPUs of {gpu_bytes / 2**30:.0f} GiB"
         if self.failures.phases:
             reason += f", after running out of memory in {' and '.join(dict.fromkeys(self.failures.phases))}"
+        if self.options.get(CHECKPOINTING):
+            reason += "; shorter passes recompute fewer blocks"
         return rule.Choice(self.shown, reason)
 
 

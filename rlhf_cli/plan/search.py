@@ -30,6 +30,7 @@ from rlhf_cli.plan.overrides import (
     Overrides,
     with_overrides,
 )
+from rlhf_cli.plan.recomputation import LargestPass, plan_recomputation
 from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.rollout.vllm.memory import MemoryLimit
 from rlhf_cli.run.session import TrainingConfig
@@ -102,6 +103,9 @@ class Workload(Protocol):
 
     def needs(self, config: Any, gpu_bytes: int | None) -> Needs:
         """Estimate a config. Raises ConfigError or ModelError if the run would reject it."""
+
+    def largest_passes(self, config: Any) -> Sequence[LargestPass]:
+        """Return the largest training pass of each trained model."""
 
     def disk_needs(self, config: Any) -> DiskNeeds:
         """Estimate the files that a run of this config writes."""
@@ -205,6 +209,13 @@ class Search:
             options = options | {GENERATION_BATCH: BatchLimit(options[GENERATION_BATCH])}
         config = with_overrides(self.config, options)
         return options | self.workload.pass_options(config, self.unset, self.hardware.gpu_bytes is None)
+
+    def recomputation_by_pass(self, options: Overrides) -> Overrides:
+        """Return the setting under which shorter passes recompute less, if the plan has chosen to recompute blocks."""
+        if not options.get(CHECKPOINTING):
+            return {}
+        passes = self.workload.largest_passes(with_overrides(self.config, self.completed(options)))
+        return {CHECKPOINTING: plan_recomputation(passes, float(options[CHECKPOINTING]), self.workload.num_blocks)}
 
     def _plan(self, options: Overrides) -> Plan:
         config = with_overrides(self.config, self.completed(options))

@@ -34,6 +34,7 @@ from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.plan.disk import DiskNeeds, describe_disk
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
+from rlhf_cli.plan.recomputation import LargestPass
 from rlhf_cli.plan.search import Needs
 from rlhf_cli.plan.slow_paths import report_missing_paths
 from rlhf_cli.run.advice import few_steps, length_in_epochs
@@ -180,8 +181,7 @@ class SupervisedWorkload:
     def with_config(self, config: SupervisedConfig) -> SupervisedWorkload:
         return SupervisedWorkload(config, self.data, self.architecture, self.world_size, self.for_gpu)
 
-    def training_memory(self, config: SupervisedConfig) -> MemoryEstimate:
-        """Estimate a micro-batch of the longest rows."""
+    def largest_passes(self, config: SupervisedConfig) -> list[LargestPass]:
         num_rows, length = self.rows.largest_pass(config)
         training = self._memo.call(
             TrainingMemory,
@@ -198,6 +198,11 @@ class SupervisedWorkload:
             image_tokens=self._image_tokens,
             shell=self._shell,
         )
+        return [LargestPass(training, num_rows, length)]
+
+    def training_memory(self, config: SupervisedConfig) -> MemoryEstimate:
+        """Estimate a micro-batch of the longest rows."""
+        [(training, num_rows, length)] = self.largest_passes(config)
         image_rows = None
         if config.train.micro_batch_tokens is not None and self._image_tokens:  # all tokens may be those of images
             image_rows = num_rows * length / self._image_tokens

@@ -30,6 +30,7 @@ from rlhf_cli.models.load import (
     turn_off_dropout,
 )
 from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
+from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
@@ -332,7 +333,9 @@ class Models:
         self.writers[name] = ModelWriter(self.bundle, path if config.lora.enabled else None, saved_config)
         steps = None if self._checkpoint is None else zero_state.saved_steps(self._checkpoint / name)
         groups = engines.param_groups(model, config.optim.weight_decay, steps)
-        engine = engines.make_engine(model, groups, replace(config.optim, lr=lr), config.deepspeed, self.dtype, ranks)
+        optim = replace(config.optim, lr=lr)
+        recomputation = planned_recomputation(config.model.gradient_checkpointing)
+        engine = engines.make_engine(model, groups, optim, config.deepspeed, self.dtype, ranks, recomputation)
         engine.module.train()  # gradient checkpointing works in training mode only; dropout is off
         trainable, total = count_parameters(engine.module)
         precision = str(self.dtype).removeprefix("torch.")

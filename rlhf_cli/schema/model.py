@@ -111,7 +111,8 @@ class LoadedModelConfig(ReadModelConfig):
     gradient_checkpointing: bool | float | Literal["auto"] | None = opt(
         None,
         "recompute activations in the backward pass: less memory, up to a third slower; true = all blocks; a number ="
-        " that fraction of them; null = chosen to fit the GPU, and none on a CPU; auto = the same, but all on a CPU",
+        " that fraction of them; null = as few as fit the GPU in each pass, and none on a CPU; auto = the same, but all"
+        " on a CPU",
         ge=0,
         le=1,
         affects_result=False,

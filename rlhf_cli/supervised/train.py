@@ -5,7 +5,7 @@ A stage calls `prepare_run`, and then `train_model` with its `Objective`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,6 +20,7 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, plain_model
 from rlhf_cli.models.load import resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import set_dropout
+from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
@@ -192,11 +193,19 @@ def _first_engine(
 ) -> Engine:
     """Create the engine that training starts with. Its parameter groups match those of the checkpoint."""
     steps = None if checkpoint is None else zero_state.saved_steps(checkpoint / OPTIMIZER)
-    groups = param_groups(model, config.optim.weight_decay, steps)
     with memory_phase(LOADING):
-        engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks)
+        engine = _new_engine(config, model, dtype, run, steps)
     engine.module.train()
     return engine
+
+
+def _new_engine(
+    config: SupervisedConfig, model: nn.Module, dtype: torch.dtype, run: Run, steps: Mapping[str, int] | None
+) -> Engine:
+    """steps: See `param_groups`."""
+    groups = param_groups(model, config.optim.weight_decay, steps)
+    recomputation = planned_recomputation(config.model.gradient_checkpointing)
+    return make_engine(model, groups, config.optim, config.deepspeed, dtype, run.ranks, recomputation)
 
 
 def _record_start(loop: Loop) -> None:
@@ -333,8 +342,7 @@ def redraw_lisa(loop: Loop, config: SupervisedConfig, dtype: torch.dtype) -> Non
     optimizer_state = zero_state.hold_state(loop.engine)
     loop.engine.destroy()
     lisa_apply(plain_model(model), blocks)
-    groups = param_groups(model, config.optim.weight_decay, optimizer_state.steps)
-    loop.engine = make_engine(model, groups, config.optim, config.deepspeed, dtype, loop.run.ranks)
+    loop.engine = _new_engine(config, model, dtype, loop.run, optimizer_state.steps)
     zero_state.restore_state(loop.engine, optimizer_state)
     model.train()
     loop.run.say(f"step {step}: LISA trains blocks {blocks}")

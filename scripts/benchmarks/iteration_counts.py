@@ -54,9 +54,10 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
+from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.choice import choose
-from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
+from rlhf_cli.plan.overrides import CHECKPOINTING, with_micro_batch, with_overrides
 from rlhf_cli.plan.rl.memory import with_engine
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.search import Hardware
@@ -314,7 +315,14 @@ def reading(passes: Passes, needed: int, placement: Any) -> Phase:
 
 def training(steps: Sequence[Passes], needed: int, config: Any, num_trained: int) -> Phase:
     longest = [np.max(passes, 0) for passes in steps]
-    seconds = sum(cost.step_seconds(SIZE, num_trained, config, WORLD_SIZE, step.sum(), len(step)) for step in longest)
+    planned = planned_recomputation(config.model.gradient_checkpointing)
+    seconds = 0.0
+    for step in longest:
+        own = config
+        if planned is not None:
+            fraction = np.average([planned.fraction_for(tokens) for tokens in step], weights=step)
+            own = with_overrides(config, {CHECKPOINTING: float(fraction)})
+        seconds += cost.step_seconds(SIZE, num_trained, own, WORLD_SIZE, step.sum(), len(step))
     return Phase(int(sum(map(np.sum, steps))), needed, sum(map(len, longest)), seconds)
 
 

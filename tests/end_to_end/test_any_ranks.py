@@ -18,6 +18,7 @@ from rlhf_cli.runtime.distributed import any_rank, gather_objects
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.zero_state import fragments
 from rlhf_cli.stages.raft import rollout as raft_rollout
+from tests.support.by_pass import recomputing_only_above
 from tests.support.http_server import Server
 from tests.support.pairwise_inputs import grade
 from tests.support.rank_draws import NUM_RANKS, POLICIES, STAGES, Draw, score_request, write_models
@@ -72,6 +73,7 @@ def run_recording(ranks, stage, run_dir, options):
     with (
         mock.patch.object(Engine, "step", recording_step),
         mock.patch.object(raft_rollout, "PART", 7),
+        recomputing_only_above(48),
         mock.patch.dict(os.environ, RLHF_CACHE=f"{run_dir}.cache"),  # or one run would read the other's reference
     ):
         run_stage(stage, ranks, run_dir, options)

@@ -21,6 +21,7 @@ from rlhf_cli.runtime import checkpoint, manifest
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.supervised.loop import Loop
+from tests.support.by_pass import recomputing_only_above
 from tests.support.stage_cases import run_stage
 
 
@@ -87,6 +88,7 @@ def start(ranks, stage, run_dir, options, now, place=None, killed_dir=None) -> S
         stack.enter_context(mock.patch.object(sampler, "LOOKS_PER_POLL", 1))
         stack.enter_context(mock.patch.object(compiler, "compile_function", lambda function: function))  # for speed
         stack.enter_context(mock.patch.object(manifest, "utc_now", return_value=now))
+        stack.enter_context(recomputing_only_above(48))
         stack.enter_context(_observed(Engine, "step", count_step))
         stack.enter_context(_observed(checkpoint, "load", note_checkpoint))
         stack.enter_context(_observed(StopListener, "loop_started", listeners.append))

@@ -20,7 +20,7 @@ from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeCon
 
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
-from rlhf_cli.plan import choice
+from rlhf_cli.plan import choice, fit
 from rlhf_cli.plan.overrides import with_overrides
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.rl import scoring
@@ -290,6 +290,7 @@ def noting_plan(planned):
         search = chosen.search
         names = {"training": "train", "the reference": "reference"}
         planned.update({names.get(name, name): sum(sizes.values()) for name, sizes in chosen.plan.needs.phases.items()})
+        planned["train, with its margin"] = fit.with_margin(chosen.plan.needs.phases["training"])
         planned["options"] = chosen.arguments
         if isinstance(search.workload, RlWorkload):
             plan = search.workload.estimate(with_overrides(search.config, chosen.overrides), search.hardware.gpu_bytes)

@@ -31,6 +31,7 @@ from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.trainable import matching_patterns
 from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.fit import gib
+from rlhf_cli.plan.recomputation import LargestPass
 from rlhf_cli.plan.rl.models import PlannedFrozen, PlannedModels, PlannedTrained, find_models
 from rlhf_cli.plan.rl.sources import (
     AT_REST,
@@ -81,6 +82,7 @@ class Estimate:
         phases: What each phase adds to that, by purpose.
         host: Bytes that are offloaded to CPU memory.
         trained, frozen: The estimates of the policy and the critic, and of the reference and the reward models.
+        largest_passes: Those of the trained models.
         models: A line of the dry run for each model.
 
     Raises:
@@ -110,6 +112,7 @@ class Estimate:
         self.models: Rows = []
         self.trained: list[tuple[PretrainedConfig, memory.MemoryEstimate]] = []
         self.frozen: list[FrozenEstimate] = []
+        self.largest_passes: list[LargestPass] = []
         self.planned = planned or find_models(config, bundle, self.dtype)
         for trained in self.planned.trained:
             self._add_trained(trained)
@@ -263,7 +266,9 @@ class Estimate:
             passes = [{name: needs.device[name] for name in names if name in needs.device} for _, needs in self.trained]
             return max(passes, key=_total)
 
-        if self.config.deepspeed.zero_stage >= 2:  # a model's gradients are freed at its step, before the next model's pass
+        if (
+            self.config.deepspeed.zero_stage >= 2
+        ):  # a model's gradients are freed at its step, before the next model's pass
             return largest(*GRADIENT_PARTS, *PASS_PARTS)
         return self._all_gradients() | largest(*PASS_PARTS)
 
@@ -355,6 +360,7 @@ class Estimate:
             image_tokens=self.image_tokens,
             shell=self._shell(model.config),
         )
+        self.largest_passes.append(LargestPass(training, sequences, length))
         needs = training.estimate(sequences, config.model.recomputed_fraction)
         own = self.dtype.itemsize * needs.trainable_params
         own = self._share(own) if self.is_sharded else own

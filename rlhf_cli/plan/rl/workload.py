@@ -19,6 +19,7 @@ from rlhf_cli.plan.overrides import (
     Overrides,
     larger_groups,
 )
+from rlhf_cli.plan.recomputation import LargestPass
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.rl.models import find_models
 from rlhf_cli.plan.search import Needs
@@ -113,6 +114,9 @@ class RlWorkload:
             options,
             offload_seconds,
         )
+
+    def largest_passes(self, config: RlConfig) -> list[LargestPass]:
+        return self.estimate(config, None).largest_passes
 
     def disk_needs(self, config: RlConfig) -> DiskNeeds:
         estimate = self.estimate(config, None)

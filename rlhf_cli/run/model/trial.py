@@ -19,6 +19,8 @@ NUM_PASSES = 2  # ZeRO-2 holds the summed gradients only from a step's second pa
 def try_largest_pass(engines: Sequence[Engine], size: tuple[float, int], run: Run, per_token: bool) -> None:
     """Take a step that changes nothing with each engine, if the run's plan asks for it. Must be called on all ranks.
 
+    Where shorter passes recompute fewer blocks, it also has the largest of those that recompute the fewest.
+
     Args:
         size: The tokens of the pass in sequences of full length, and that length.
         per_token: A language model returns the log-probability of each token, instead of their sum.
@@ -27,19 +29,28 @@ def try_largest_pass(engines: Sequence[Engine], size: tuple[float, int], run: Ru
         return
     device = run.ranks.device
     num_rows, length = size
-    shape = (math.ceil(num_rows), round(num_rows * length) // math.ceil(num_rows))
+    shape = _shape_of(num_rows, length)
     has_gpu = device.type == "cuda"
     run.announce(f"trying the largest pass, {shape[0]} x {shape[1]:,} tokens")
     with memory_phase(TRIAL), torch.random.fork_rng([device] if has_gpu else []):
         for engine in engines:
             zero_state.allocate_moments(engine)
         for engine in engines:
-            for _ in range(NUM_PASSES):
-                engine.backward(0 * _summed_output(engine, shape, per_token))
+            shapes = [shape] * NUM_PASSES
+            if engine.recomputation is not None:
+                shapes += [
+                    _shape_of(limit.tokens / length, length) for limit in engine.recomputation.planned.limits[:1]
+                ]
+            for tried in shapes:
+                engine.backward(0 * _summed_output(engine, tried, per_token))
             zero_state.step_without_update(engine)
     if has_gpu:
         torch.cuda.empty_cache()
         torch.cuda.reset_peak_memory_stats(device)
+
+
+def _shape_of(num_rows: float, length: int) -> tuple[int, int]:
+    return math.ceil(num_rows), round(num_rows * length) // math.ceil(num_rows)
 
 
 def _summed_output(engine: Engine, shape: tuple[int, int], per_token: bool) -> torch.Tensor:

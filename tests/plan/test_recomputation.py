@@ -1,0 +1,107 @@
+"""Passes that recompute fewer blocks than the largest one stay within its memory."""
+
+import copy
+from concurrent.futures import ProcessPoolExecutor
+from unittest import mock
+
+import pytest
+import torch
+from transformers import LlamaConfig
+
+from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.models.memory.estimate import TrainingMemory
+from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.plan.choice import choose
+from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
+from rlhf_cli.plan.recomputation import LargestPass, plan_recomputation
+from rlhf_cli.plan.rl.workload import RlWorkload
+from rlhf_cli.plan.search import Hardware
+from rlhf_cli.rl import loop as rl_loop
+from rlhf_cli.run.model import trial
+from rlhf_cli.runtime import zero_state
+from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig
+from rlhf_cli.supervised import train as supervised
+from tests.support import simulated_plans
+from tests.support.dry_run_inputs import BUNDLE, write_model
+from tests.support.ranks import fork_context
+from tests.support.simulated_gpu import held
+from tests.support.simulated_runs import GIB, LLAMA3_1_8B, USABLE, Finished
+
+
+def largest_pass(num_blocks):
+    """Of 8,192 tokens, with a head that takes next to nothing."""
+    config = LlamaConfig(hidden_size=4096, num_hidden_layers=num_blocks, vocab_size=8)
+    settings = (ModelConfig(), LoraConfig(), DeepspeedConfig(), torch.bfloat16)
+    return LargestPass(TrainingMemory(config, *settings, world_size=8, length=1024, on_cpu=False), 8, 1024)
+
+
+def test_half_the_tokens_keep_about_twice_the_blocks():
+    planned = plan_recomputation([largest_pass(32)], 24 / 32, 32)
+    kept = [32 - 32 * planned.fraction_for(tokens) for tokens in (1, 2048, 4096, 8192, 50_000)]
+    assert kept == pytest.approx([32, 32, 18, 8, 8], abs=1)
+    assert kept[3:] == [8, 8]
+
+
+def test_the_limits_hold_for_all_trained_models():
+    models = [largest_pass(5), largest_pass(32)]
+    both, *own = (plan_recomputation(passes, 1.0, 32).limits for passes in (models, models[:1], models[1:]))
+    assert both == tuple(map(min, *own))
+    assert both != own[0]
+
+
+@pytest.mark.parametrize(("value", "is_by_pass"), [("null", True), ("auto", True), ("true", False), ("0.5", False)])
+def test_only_a_chosen_value_varies_by_pass(tmp_path, value, is_by_pass):
+    words = [f"model.path={write_model(tmp_path, copy.deepcopy(LLAMA3_1_8B))}", f"model.gradient_checkpointing={value}"]
+    words += ["reward.sources=[{type: rouge}]", "data.path=x", "data.max_prompt_length=1024"]
+    requested = compose_stage("ppo", [*words, "generation.max_new_tokens=8192"]).config
+    config = with_micro_batch(requested, 8)
+    choice = choose(RlWorkload(config, BUNDLE, 1024, 8, for_gpu=True), config, requested, Hardware(USABLE[80]), None)
+    planned = planned_recomputation(with_overrides(config, choice.overrides).model.gradient_checkpointing)
+    assert (planned is not None) == is_by_pass
+    assert ("shorter passes" in choice.line.reason) == is_by_pass
+    if is_by_pass:
+        assert planned.fraction_for(600) == 0 < planned.fraction_for(9216)
+
+
+def simulate_passes(stage, gib, *overrides):
+    """Return the planned bytes, the trial's peak, and by their tokens the peaks of passes at each limit."""
+    peaks = {}
+
+    def measure(engines, size, run, per_token):
+        trial.try_largest_pass(engines, size, run, per_token)
+        peaks["trial"] = held.peak
+        num_rows, length = size
+        limits = engines[0].recomputation.planned.limits
+        for num_tokens in (1, *(limit.tokens for limit in limits), round(num_rows * length)):
+            held.peak = held.now
+            for _ in range(2):  # with the summed gradients, and with prefetching
+                output = trial._summed_output(engines[0], trial._shape_of(num_tokens / length, length), per_token)
+                engines[0].backward(output)
+            peaks[num_tokens] = held.peak
+            zero_state.step_without_update(engines[0])
+        raise Finished
+
+    model = copy.deepcopy(LLAMA3_1_8B)
+    model.num_hidden_layers = 4
+    with mock.patch.object(supervised if stage == "sft" else rl_loop, "try_largest_pass", measure):
+        planned, _ = simulated_plans.simulate(stage, gib * GIB, 7000, model, *overrides)
+    return planned["train, with its margin"], peaks.pop("trial"), peaks
+
+
+@pytest.mark.distributed
+@pytest.mark.parametrize(
+    ("stage", "gib", "overrides"),
+    [
+        ("sft", 24, ["deepspeed=zero2", "train.micro_batch_tokens=32000", "data.max_length=8192"]),
+        ("ppo", 32, ["deepspeed=zero3", "train.micro_batch_tokens=32000"]),
+    ],
+)
+def test_simulated_passes_of_every_length_stay_within_the_plan(stage, gib, overrides):
+    with ProcessPoolExecutor(1, fork_context()) as pool:
+        planned, of_trial, peaks = pool.submit(
+            simulate_passes, stage, gib, "model.tiled_mlp=false", *overrides
+        ).result()
+    assert len(peaks) >= 4
+    assert max(peaks.values()) <= planned
+    assert min(list(peaks.values())[1:]) > 0.85 * planned, "a pass recomputes no more than it must"
+    assert max(peaks.values()) <= 1.02 * of_trial
