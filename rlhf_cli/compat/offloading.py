@@ -20,4 +20,4 @@ def has_former_penalty(config: TrainingStageConfig, run_dir: Path | None) -> boo
     with suppress(ModelError):  # the run replaces a corrupt manifest
         if run_dir is not None and started_before(run_dir, "0.8.0"):
             return True
-    return config.defaults_of in ("0.5.0", "0.6.0")
+    return config.defaults_of in ("0.5.0", "0.6.0", "0.7.0")

@@ -25,11 +25,14 @@ class OldDefaults(NamedTuple):
     reward_source: dict[str, Any]
 
 
-OPTIONS_0_6: Rows = [
-    ("ppo", "ppo.kl_coef", 0.05),
-    ("ppo distill", "optim.lr", 0.0),
+OPTIONS_0_7: Rows = [
     (EVERY_STAGE, "generation.vllm.tensor_parallel", 1),
     (EVERY_STAGE, "generation.vllm.offload_trainer", False),
+]
+OPTIONS_0_6: Rows = [
+    *OPTIONS_0_7,
+    ("ppo", "ppo.kl_coef", 0.05),
+    ("ppo distill", "optim.lr", 0.0),
 ]
 NORMALIZED_RECIPES = "ppo/hh_pairs ppo/hh_rlhf_llama_7b ppo/instructgpt_ptx ppo/quickstart"
 PPO_RECIPES = f"{NORMALIZED_RECIPES} ppo/imdb_sentiment ppo/shakespeare_happy"
@@ -87,4 +90,5 @@ FILES_0_5: Rows = [
 BY_RELEASE = {
     "0.5.0": OldDefaults(OPTIONS_0_5, FILES_0_5, {"max_length": 2048}),
     "0.6.0": OldDefaults(OPTIONS_0_6, FILES_0_6, {}),
+    "0.7.0": OldDefaults(OPTIONS_0_7, [], {}),
 }

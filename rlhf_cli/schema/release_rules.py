@@ -50,4 +50,4 @@ RULES_0_5 = RULES_0_6._replace(
     limits_decide_in_ppo=False,
     more_raft_limits=("length_drift",),
 )
-BY_RELEASE = {None: ReleaseRules(), "0.6.0": RULES_0_6, "0.5.0": RULES_0_5}
+BY_RELEASE = {None: ReleaseRules(), "0.7.0": ReleaseRules(), "0.6.0": RULES_0_6, "0.5.0": RULES_0_5}

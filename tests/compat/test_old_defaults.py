@@ -22,6 +22,7 @@ from tests.support.stored_runs import accepted_plan, take_directory
 
 RELEASED = json.loads(lzma.decompress((FOLDER / "0.5.0.settings.xz").read_bytes()))
 RELEASED_0_6 = json.loads(lzma.decompress((FOLDER / "0.6.0.settings.xz").read_bytes()))
+RELEASED_0_7 = json.loads(lzma.decompress((FOLDER / "0.7.0.settings.xz").read_bytes()))
 OLD = "defaults_of=0.5.0"
 REWARD = "reward.sources=[{path:org/rm}]"
 # The limits that discarded healthy policies, or warned of them, are not restored.
@@ -86,6 +87,25 @@ def test_the_defaults_and_recipes_of_0_6_0_are_restored():
     for command in filter(is_tried, RELEASED_0_6):
         expected = {} if RELEASED_0_6[command]["defaults_of"] else {"defaults_of": (None, "0.6.0")}
         assert differences(command, "defaults_of=0.6.0", released=RELEASED_0_6) == expected, command
+
+
+@pytest.mark.slow
+def test_the_defaults_and_recipes_of_0_7_0_are_restored():
+    is_tried = re.compile(r"[\w-]+$|.*reward\.sources|(ppo|grpo|raft) conf=").match
+    for command in filter(is_tried, RELEASED_0_7):
+        found = differences(command, "defaults_of=0.7.0", released=RELEASED_0_7)
+        assert found == {"defaults_of": (None, "0.7.0")}, command
+
+
+@pytest.mark.parametrize("resume", ["auto", "redo"])
+@pytest.mark.parametrize("more", [[], ["defaults_of=0.7.0"]])
+def test_a_run_of_0_7_0_resumes_with_or_without_the_option(tmp_path, more, resume):
+    words = [REWARD, f"run_dir={tmp_path}", f"resume={resume}"]
+    origin = compose_stage("ppo", words).origin._replace(chosen=None)
+    take_directory(tmp_path, "new", copy.deepcopy(RELEASED_0_7[f"ppo {REWARD}"]), origin).close()
+    (tmp_path / "manifest.json").write_text('{"started_by": "0.7.0"}')
+    (tmp_path / "checkpoints/step_00000001").mkdir(parents=True)
+    assert accepted_plan(tmp_path, compose_stage("ppo", [*words, *more]).values, resume).step is Step.RESUME
 
 
 def test_a_recipe_within_a_project_is_restored_for_its_own_stage(tmp_path):

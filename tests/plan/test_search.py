@@ -315,3 +315,10 @@ def test_runs_train_alike_with_any_budget(tmp_path, run_on_ranks, stage, words):
     usual = runs.run("usual", stage, *words)
     for name in ("loss", "grad_norm", "eval_loss"):
         assert logged(tmp_path / "budget", name) == pytest.approx(logged(usual, name), rel=1e-4, abs=1e-6)
+
+
+def test_the_defaults_of_0_7_0_offload_only_for_twice_the_speed(plan_8b):
+    penalties = [
+        plan_8b(f"raft defaults_of={release}", 80).search.light_offload_penalty for release in ("null", "0.7.0")
+    ]
+    assert penalties == [1.08, 2]
