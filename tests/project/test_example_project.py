@@ -118,6 +118,8 @@ def test_the_size_for_8_gpus_equals_the_recipes_so_nothing_of_the_toy_is_in_it(s
         "rm": ["model.path=runs/gpus8/sft", "lora=r16", "optim.lr=5e-5"],  # the recipe's own override for LoRA
     }
     shared = [f"data.path={actual['data.path']}", f"run_dir=runs/gpus8/{stage}"]
+    if stage == "ppo":  # the recipe stays on-policy, as it was released
+        shared.append("ppo.lag=1")
     assert actual == options(stage, "conf=qwen3_8b", *inputs.get(stage, policy), *shared)
     assert actual["launch.num_processes"] == 8
 

@@ -20,7 +20,8 @@ stages:
   ppo:
     data: {max_prompt_length: 1024}
     generation: {max_new_tokens: 1024, engine: auto}
-    ppo: {num_iterations: 60, rollout_batch_size: 1024, num_mini_batches: 8, ppo_epochs: 1}
+    # With a lag, the next batch is generated while the longest responses finish.
+    ppo: {num_iterations: 60, rollout_batch_size: 1024, num_mini_batches: 8, ppo_epochs: 1, lag: 1}
     eval: {num_prompts: 256}
   raft:
     data: {max_prompt_length: 1024}
