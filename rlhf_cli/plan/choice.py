@@ -22,16 +22,7 @@ from rlhf_cli.models.load import DTYPES, resolve_dtype
 from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
-from rlhf_cli.plan.overrides import (
-    CHECKPOINTING,
-    OFFLOAD_TRAINER,
-    TILED_MLP,
-    TOKENS,
-    ConfigT,
-    Overrides,
-    as_arguments,
-    with_overrides,
-)
+from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
 from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.plan.slow_paths import report_offloading
 from rlhf_cli.run import out_of_memory
@@ -91,7 +82,7 @@ class Choice(NamedTuple):
         reason = "chosen for a CPU" if gpu_bytes is None else f"chosen for GPUs of {gpu_bytes / 2**30:.0f} GiB"
         if self.failures.phases:
             reason += f", after running out of memory in {' and '.join(dict.fromkeys(self.failures.phases))}"
-        if self.options.get(CHECKPOINTING):
+        if self.search.recomputation_by_pass(self.options):
             reason += "; shorter passes recompute fewer blocks"
         return rule.Choice(self.shown, reason)
 
@@ -129,6 +120,8 @@ def choose(
         counts[shrunk] += 1
         if counts[shrunk] <= MAX_RESTARTS and (step := search.smaller(plan, shrunk, counts[shrunk] == MAX_RESTARTS)):
             search, plan = step
+        elif shrunk == TRAINING and search.recomputation_by_pass(plan.options):  # a short pass may have failed
+            search = replace(search, recomputes_by_pass=False)
         elif phase == TRIAL:  # the run may never see so large a pass
             has_failed_trial = True
         else:

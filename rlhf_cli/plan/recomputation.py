@@ -19,12 +19,12 @@ class LargestPass(NamedTuple):
     num_rows: float
     length: int
 
-    def most_tokens(self, fraction: float, planned_fraction: float) -> int:
-        """Return the most tokens with which a pass at `fraction` needs no more memory than this one."""
-        planned = self._bytes(self.num_rows, planned_fraction)
+    def most_tokens(self, fraction: float, planned_fraction: float, excess_bytes: float) -> int:
+        """Return the most tokens with which a pass at `fraction` needs no more than this one, less `excess_bytes`."""
+        available = self._bytes(self.num_rows, planned_fraction) - excess_bytes
 
         def is_too_large(num_tokens: int) -> bool:
-            return self._bytes(num_tokens / self.length, fraction) > planned
+            return self._bytes(num_tokens / self.length, fraction) > available
 
         return bisect_left(range(1, math.ceil(self.num_rows * self.length) + 1), True, key=is_too_large)
 
@@ -34,8 +34,17 @@ class LargestPass(NamedTuple):
         return fit.with_margin({purpose: sizes[purpose] for purpose in ("activations", "head")})
 
 
-def plan_recomputation(passes: Sequence[LargestPass], fraction: float, num_blocks: int) -> PlannedRecomputation:
-    """Return the limits that hold for all trained models, whose largest passes recompute this fraction."""
+def plan_recomputation(
+    passes: Sequence[LargestPass], fraction: float, num_blocks: int, excess_bytes: float = 0.0
+) -> PlannedRecomputation:
+    """Return the limits that hold for all trained models, whose largest passes recompute this fraction.
+
+    Args:
+        excess_bytes: By how much these passes exceed the memory that a plan may fill. Such a run can still succeed if
+            its sequences stay shorter.
+    """
     lower = [count / num_blocks for count in range(num_blocks) if count / num_blocks < fraction]
-    limits = [PassLimit(min(largest.most_tokens(own, fraction) for largest in passes), own) for own in lower]
+    limits = [
+        PassLimit(min(largest.most_tokens(own, fraction, excess_bytes) for largest in passes), own) for own in lower
+    ]
     return PlannedRecomputation(fraction, [limit for limit in limits if limit.tokens])

@@ -136,6 +136,7 @@ class Search:
         unset: The options to choose.
         max_bytes, max_sizes: Limits from plans that ran out of memory, by phase and by batch size option.
         vllm_limit: The override that limits vLLM, after it has run out of memory.
+        recomputes_by_pass: False after training has run out of memory with the smallest plan.
     """
 
     workload: Workload
@@ -145,6 +146,7 @@ class Search:
     max_bytes: Mapping[str, float] = field(default_factory=dict)
     max_sizes: Mapping[str, int] = field(default_factory=dict)
     vllm_limit: Overrides = field(default_factory=dict)
+    recomputes_by_pass: bool = True
     light_offload_penalty: float = LIGHT_OFFLOAD_PENALTY
 
     def fastest(self) -> Plan:
@@ -211,11 +213,13 @@ class Search:
         return options | self.workload.pass_options(config, self.unset, self.hardware.gpu_bytes is None)
 
     def recomputation_by_pass(self, options: Overrides) -> Overrides:
-        """Return the setting under which shorter passes recompute less, if the plan has chosen to recompute blocks."""
-        if not options.get(CHECKPOINTING):
+        """Return the setting under which shorter passes recompute less than a plan has chosen; {} if none can."""
+        if not (self.recomputes_by_pass and options.get(CHECKPOINTING)):
             return {}
         passes = self.workload.largest_passes(with_overrides(self.config, self.completed(options)))
-        return {CHECKPOINTING: plan_recomputation(passes, float(options[CHECKPOINTING]), self.workload.num_blocks)}
+        excess = self._phase_excess(self._plan(options), TRAINING)
+        planned = plan_recomputation(passes, float(options[CHECKPOINTING]), self.workload.num_blocks, excess)
+        return {CHECKPOINTING: planned} if planned.limits else {}
 
     def _plan(self, options: Overrides) -> Plan:
         config = with_overrides(self.config, self.completed(options))
@@ -287,10 +291,13 @@ class Search:
         beyond_gpu = total if plan.needs.problem else 0.0
         excess = 0.0
         for phase, sizes in plan.needs.phases.items():
-            limit = min(fit.usable_bytes(total), self.max_bytes.get(phase, math.inf))
-            excess += max(0.0, fit.with_margin(sizes) - limit)
+            excess += self._phase_excess(plan, phase)
             beyond_gpu += max(0.0, fit.peak_bytes(sizes) - total)
         return excess + 1000 * beyond_gpu
+
+    def _phase_excess(self, plan: Plan, phase: str) -> float:
+        limit = min(fit.usable_bytes(self.hardware.gpu_bytes or math.inf), self.max_bytes.get(phase, math.inf))
+        return max(0.0, fit.with_margin(plan.needs.phases[phase]) - limit)
 
     @property
     def _pass_option(self) -> str:

@@ -15,7 +15,7 @@ from torch import Tensor
 class GradientBuffers:
     """The summed gradients and the buckets of a ZeRO-3 optimizer, which it releases at once.
 
-    DeepSpeed's tensor objects stay. A released one is empty, so using it raises an error instead of reading old values.
+    DeepSpeed's tensor objects stay. A released one has no elements, so nothing can read freed memory through it.
     """
 
     def __init__(self, zero: Any):

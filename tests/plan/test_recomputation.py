@@ -9,8 +9,10 @@ import torch
 from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.files import write_json
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import choose
 from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
 from rlhf_cli.plan.recomputation import LargestPass, plan_recomputation
@@ -18,8 +20,11 @@ from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.search import Hardware
 from rlhf_cli.rl import loop as rl_loop
 from rlhf_cli.run.model import trial
+from rlhf_cli.run.out_of_memory import read_failures
 from rlhf_cli.runtime import zero_state
+from rlhf_cli.runtime.distributed import TRAINING, TRIAL
 from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig
+from rlhf_cli.store.layout import OUT_OF_MEMORY
 from rlhf_cli.supervised import train as supervised
 from tests.support import simulated_plans
 from tests.support.dry_run_inputs import BUNDLE, write_model
@@ -49,18 +54,54 @@ def test_the_limits_hold_for_all_trained_models():
     assert both != own[0]
 
 
+def plan_ppo(folder, gib, *words, failed=()):
+    """Return the choice for an 8B model on 8 GPUs, after its runs have run out of memory in these phases."""
+    usual = [f"model.path={write_model(folder / 'model', copy.deepcopy(LLAMA3_1_8B))}", "data.path=x"]
+    usual += ["reward.sources=[{type: rouge}]", "data.max_prompt_length=1024", "generation.max_new_tokens=8192"]
+    requested = compose_stage("ppo", [*usual, *words]).config
+    config = with_micro_batch(requested, 8)
+    conditions = read_failures(None, requested, 8, USABLE[gib]).conditions
+    write_json(folder / OUT_OF_MEMORY, {"version": 1, "conditions": conditions, "phases": list(failed)})
+    return choose(RlWorkload(config, BUNDLE, 1024, 8, for_gpu=True), config, requested, Hardware(USABLE[gib]), folder)
+
+
+def recomputation_of(choice):
+    return planned_recomputation(choice.overrides.get("model.gradient_checkpointing"))
+
+
 @pytest.mark.parametrize(("value", "is_by_pass"), [("null", True), ("auto", True), ("true", False), ("0.5", False)])
 def test_only_a_chosen_value_varies_by_pass(tmp_path, value, is_by_pass):
-    words = [f"model.path={write_model(tmp_path, copy.deepcopy(LLAMA3_1_8B))}", f"model.gradient_checkpointing={value}"]
-    words += ["reward.sources=[{type: rouge}]", "data.path=x", "data.max_prompt_length=1024"]
-    requested = compose_stage("ppo", [*words, "generation.max_new_tokens=8192"]).config
-    config = with_micro_batch(requested, 8)
-    choice = choose(RlWorkload(config, BUNDLE, 1024, 8, for_gpu=True), config, requested, Hardware(USABLE[80]), None)
-    planned = planned_recomputation(with_overrides(config, choice.overrides).model.gradient_checkpointing)
+    choice = plan_ppo(tmp_path, 80, f"model.gradient_checkpointing={value}")
+    planned = recomputation_of(choice)
     assert (planned is not None) == is_by_pass
     assert ("shorter passes" in choice.line.reason) == is_by_pass
     if is_by_pass:
         assert planned.fraction_for(600) == 0 < planned.fraction_for(9216)
+
+
+def test_short_passes_fit_the_gpu_even_if_the_largest_does_not(tmp_path):
+    """Such a run only warns, because its responses may never get that long."""
+    choice = plan_ppo(tmp_path, 40, "generation.max_new_tokens=16384", "train.micro_batch_size=8")
+    phase = choice.plan.needs.phases[TRAINING]
+    assert sum(phase.values()) > USABLE[40]
+    config = with_overrides(choice.search.config, choice.overrides)
+    memory, _, length = choice.search.workload.largest_passes(config)[0]
+    limits = recomputation_of(choice).limits
+    assert limits
+    for tokens, fraction in limits:
+        sizes = memory.estimate(tokens / length, fraction).device
+        assert fit.with_margin(phase | {name: sizes[name] for name in ("activations", "head")}) <= 0.9 * USABLE[40]
+
+
+@pytest.mark.parametrize("phase", [TRAINING, TRIAL])
+def test_the_last_plan_recomputes_alike_in_every_pass(tmp_path, phase):
+    fixed = ["train.micro_batch_size=8", "deepspeed=zero3", "model.tiled_mlp=true", "ppo.frozen=offload"]
+    fixed += ["lora=r16", "generation.max_new_tokens=16384"]
+    first, second = (plan_ppo(tmp_path, 40, *fixed, failed=[phase] * count) for count in range(2))
+    assert first.options == second.options
+    assert recomputation_of(first) is not None
+    assert recomputation_of(second) is None
+    assert not second.has_failed_trial
 
 
 def simulate_passes(stage, gib, *overrides):
