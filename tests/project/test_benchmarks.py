@@ -89,6 +89,26 @@ def test_label_efficiency(tmp_path):
         printed([*words, "--labels", "19"], {}, tmp_path)
 
 
+@pytest.mark.slow
+def test_recomputation(tmp_path):
+    write_chat_model(tmp_path / "model", chat_bpe())
+    words = [
+        str(BENCHMARKS / "recomputation.py"),
+        "--model",
+        "model",
+        "--length",
+        "8",
+        "--fraction",
+        "1",
+        "--runs",
+        "1",
+    ]
+    shown = subprocess.run([sys.executable, *words, "--rows", "1", "16"], capture_output=True, text=True, check=True)
+    fixed, by_pass = rows(shown.stdout)
+    assert (fixed["recomputed"], by_pass["recomputed"]) == ("100%", "94%")
+    assert fixed["gradient norm"] == by_pass["gradient norm"]
+
+
 def test_label_curve(tmp_path):
     write_chat_model(tmp_path / "model", chat_bpe())
     rankings = [{"prompt": f"Q{i}", "responses": ["yes", "no"], "scores": [3, 1]} for i in range(16)]
