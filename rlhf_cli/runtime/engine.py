@@ -228,8 +228,7 @@ def make_engine(
         release_freed_memory()  # DeepSpeed's start leaves three times the weights, more than a step ever reuses
     engine = Engine(inner, unhooked, ranks, shares_masters, is_in_place)
     if recomputation is not None:
-        sharding = inner.optimizer.parameter_offload if engine.zero_stage == 3 else None
-        engine.recomputation = Recomputation(model, recomputation, sharding)
+        engine.recomputation = Recomputation(inner, recomputation)
     return engine
 
 

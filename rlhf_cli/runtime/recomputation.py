@@ -15,7 +15,6 @@ from typing import Any
 
 from deepspeed.runtime.zero.offload_config import OffloadDeviceEnum
 from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedParameterCoordinator
-from torch import nn
 
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.layout.row_layout import LAYOUT
@@ -29,13 +28,13 @@ class Recomputation:
     """Sets the recomputed blocks of a model after `enable_gradient_checkpointing`.
 
     Args:
-        sharding: ZeRO-3's `parameter_offload`; None for other stages.
+        inner: DeepSpeed's engine.
     """
 
-    def __init__(self, model: nn.Module, planned: PlannedRecomputation, sharding: Any):
+    def __init__(self, inner: Any, planned: PlannedRecomputation):
         self.planned = planned
-        self._blocks = find_blocks(plain_model(model))
-        self._sharding = sharding
+        self._blocks = find_blocks(plain_model(inner.module))
+        self._sharding = inner.optimizer.parameter_offload if inner.zero_optimization_stage() == 3 else None
         self._coordinators: dict[int, PartitionedParameterCoordinator] = {}
 
     def prepare(self, inputs: Mapping[str, Any]) -> None:
