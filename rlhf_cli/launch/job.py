@@ -14,9 +14,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli import notices
+from rlhf_cli.automatic.composed import CHOICES
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import check_request
-from rlhf_cli.config.choices import CHOICES, record_choices
+from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.errors import (
