@@ -105,3 +105,13 @@ def test_a_run_restarts_after_the_allocator_fails(node, rlhf, tmp_path):
     assert read_manifest(found)["memory_plan"]["out_of_memory"] != []
     assert torch.OutOfMemoryError.__name__ in "".join(log.read_text() for log in found.glob("logs/**/*.log"))
     assert_same_training(found, rlhf(None, "cpu", SFT, *words))
+
+
+def test_short_passes_recompute_less_under_zero3(node, rlhf, tmp_path):
+    """The GPUs are too small for the budget's activations. Only the trial's passes are that large."""
+    write_model(tmp_path / "model", intermediate_size=4096)
+    words = ["train.micro_batch_tokens=4000", "model.tiled_mlp=false", "model.compile=false"]
+    gpus = node._replace(num_gpus=2, gpu_bytes=int(1.35 * GIB))
+    found = rlhf(gpus, "gpu", SFT, *words, "deepspeed=zero3", "launch.num_processes=2")
+    assert "shorter passes recompute fewer blocks" in " ".join((found / "logs/rank_0.log").read_text().split())
+    assert_same_training(found, rlhf(None, "cpu", SFT, *words))
