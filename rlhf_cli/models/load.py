@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import json
-import math
 import re
 import sys
 import time
@@ -29,7 +28,6 @@ from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerB
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
 from transformers.integrations import is_deepspeed_zero3_enabled
-from transformers.modeling_layers import GradientCheckpointingLayer
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, cached_file
 
 from rlhf_cli.artifacts import at_key, check_weights, is_hub_id
@@ -38,7 +36,6 @@ from rlhf_cli.models.architecture import caps_attention, context_length, plain_m
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
 from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.router import suspend_router_outputs
-from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
 from rlhf_cli.schema.model import MOST_LAYERS
 from rlhf_cli.store.layout import CONFIG
@@ -400,42 +397,6 @@ def explain_load_error(error: Exception, path: Path | str, what: str) -> ModelEr
 
 
 # --- training mode
-
-
-def check_gradient_checkpointing(model: PreTrainedModel) -> None:
-    """Raise ModelError unless the model supports it."""
-    if not model.supports_gradient_checkpointing:
-        raise ModelError(f"model.gradient_checkpointing: {type(model).__name__} does not support it; set it to false")
-
-
-def num_recomputed_blocks(fraction: float, num_blocks: int) -> int:
-    """The number of blocks that make up at least this fraction."""
-    return math.ceil(round(fraction * num_blocks, 6))  # 0.1 x 30 is a little more than 3
-
-
-def enable_gradient_checkpointing(model: PreTrainedModel, fraction: float = 1.0) -> None:
-    """Recompute the blocks' activations in the backward. Call on the plain model, before or after adding adapters.
-
-    Not the re-entrant kind, which gives adapters behind frozen embeddings no gradient.
-
-    Args:
-        fraction: Of the decoder's blocks. The first ones are chosen, since they are recomputed after the activations
-            of the others have been freed. A model whose blocks have no switch of their own recomputes all.
-    """
-    check_gradient_checkpointing(model)
-    # transformers 5.20, the last one for Python 3.10, knows it by its older name.
-    enable = getattr(model, "activation_checkpointing_enable", None) or model.gradient_checkpointing_enable
-    enable({"use_reentrant": False})
-    if fraction < 1:
-        blocks = find_blocks(model)
-        recompute_first_blocks(blocks, num_recomputed_blocks(fraction, len(blocks)))
-
-
-def recompute_first_blocks(blocks: nn.ModuleList, count: int) -> None:
-    """Choose the recomputed blocks of the next forward passes, after `enable_gradient_checkpointing`."""
-    for number, block in enumerate(blocks):
-        if isinstance(block, GradientCheckpointingLayer):
-            block.gradient_checkpointing = number < count
 
 
 def turn_off_dropout(model: nn.Module) -> PretrainedConfig:

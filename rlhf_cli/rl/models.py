@@ -23,14 +23,9 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.heads.reward_head import ScoreScale
-from rlhf_cli.models.load import (
-    enable_gradient_checkpointing,
-    num_positions,
-    resolve_dtype,
-    turn_off_dropout,
-)
+from rlhf_cli.models.load import num_positions, resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora import frozen_snapshot, load_adapter, shared_copy
-from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing, planned_recomputation
 from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters

@@ -18,8 +18,7 @@ from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedPara
 
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.layout.row_layout import LAYOUT
-from rlhf_cli.models.load import num_recomputed_blocks, recompute_first_blocks
-from rlhf_cli.models.recomputation import PlannedRecomputation
+from rlhf_cli.models.recomputation import PlannedRecomputation, num_recomputed_blocks, recompute_first_blocks
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.runtime.distributed import max_over_ranks
 

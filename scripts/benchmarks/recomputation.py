@@ -20,9 +20,9 @@ import torch
 from harness.compare import load, markdown
 
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy
+from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.memory.estimate import TrainingMemory
-from rlhf_cli.models.recomputation import PlannedRecomputation
+from rlhf_cli.models.recomputation import PlannedRecomputation, enable_gradient_checkpointing
 from rlhf_cli.plan.recomputation import LargestPass, plan_recomputation
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.engine import Engine, make_engine, param_groups

@@ -17,9 +17,10 @@ from transformers import LlamaConfig
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch import worker
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, new_model
+from rlhf_cli.models.load import load_policy, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import TrainingMemory
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime import distributed

@@ -15,7 +15,7 @@ from rlhf_cli.models.layout.documents import Documents, documents_min_length, ta
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.recurrent import num_attention_layers
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout, _Select
-from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
 from tests.support import flash_stand_in

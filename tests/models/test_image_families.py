@@ -19,8 +19,8 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.save.processor import apply_processor
 from rlhf_cli.models.trainable import apply_trainable

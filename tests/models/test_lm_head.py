@@ -14,8 +14,9 @@ from transformers import PreTrainedModel
 
 from rlhf_cli.models.heads import lm_head
 from rlhf_cli.models.heads.lm_head import IGNORED, enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing, new_model
+from rlhf_cli.models.load import new_model
 from rlhf_cli.models.lora.adapter import add_lora, plain_model
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops.logprobs import IDENTITY, LogitTransform, linear_logprobs
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.schema import LoraConfig

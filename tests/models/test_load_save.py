@@ -20,16 +20,9 @@ from transformers import (
 )
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.models.load import (
-    enable_gradient_checkpointing,
-    grow_embeddings,
-    load_config,
-    load_policy,
-    new_model,
-    resolve_dtype,
-    turn_off_dropout,
-)
+from rlhf_cli.models.load import grow_embeddings, load_config, load_policy, new_model, resolve_dtype, turn_off_dropout
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.save import save_model
 from rlhf_cli.schema import LoraConfig, ModelConfig
 from tests.support.families import write_family

@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
 from rlhf_cli.rollout.builtin.long_rope import with_long_rope
 from rlhf_cli.rollout.builtin.sampler import generate

@@ -15,8 +15,9 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.documents import use_documents
 from rlhf_cli.models.layout.recurrent import why_no_borders
 from rlhf_cli.models.layout.row_layout import enable_layouts
-from rlhf_cli.models.load import enable_gradient_checkpointing, meta_model
+from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.runtime.compiled import probe

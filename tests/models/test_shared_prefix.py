@@ -9,7 +9,8 @@ from transformers import AttentionInterface, AttentionMaskInterface, AutoModelFo
 from transformers.masking_utils import flash_attention_mask
 
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing, turn_off_dropout
+from rlhf_cli.models.load import turn_off_dropout
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.rl import forward
 from rlhf_cli.rl.forward import CPU, collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rl.micro_batches import Batching, plan_micro_batches

@@ -13,8 +13,9 @@ from rlhf_cli.models.layout.row_layout import enable_layouts
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.layout.varlen_sinks import sink_kernel
-from rlhf_cli.models.load import enable_gradient_checkpointing, load_policy, meta_model
+from rlhf_cli.models.load import load_policy, meta_model
 from rlhf_cli.models.memory import block_sizes
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.schema import ReadModelConfig
 from tests.support import flash_stand_in
 from tests.support.families import automatic_model, family_config, write_family

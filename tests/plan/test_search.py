@@ -18,7 +18,8 @@ from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.files import write_rows
 from rlhf_cli.launch import agent
 from rlhf_cli.models.heads.reward_head import reward_config
-from rlhf_cli.models.load import enable_gradient_checkpointing, meta_model
+from rlhf_cli.models.load import meta_model
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import find_blocks
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import check, choose

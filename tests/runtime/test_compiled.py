@@ -13,8 +13,8 @@ from transformers import CONFIG_MAPPING, AutoModelForCausalLM
 
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler, fused, onednn
 from rlhf_cli.runtime.compiled import probe
 from rlhf_cli.runtime.distributed import Ranks

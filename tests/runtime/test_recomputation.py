@@ -9,9 +9,9 @@ from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedPara
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.row_layout import enable_layouts
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
-from rlhf_cli.models.load import enable_gradient_checkpointing, new_model
+from rlhf_cli.models.load import new_model
 from rlhf_cli.models.lora.adapter import add_lora
-from rlhf_cli.models.recomputation import PassLimit, PlannedRecomputation
+from rlhf_cli.models.recomputation import PassLimit, PlannedRecomputation, enable_gradient_checkpointing
 from rlhf_cli.runtime.engine import make_engine, param_groups
 from rlhf_cli.schema import LoraConfig
 from tests.support.dist_cases import ODD, VOCABULARY, first_moments, optim_config, token_loss_sum, zero_config

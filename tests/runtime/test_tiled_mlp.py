@@ -11,8 +11,8 @@ from deepspeed.runtime.zero.partitioned_param_coordinator import PartitionedPara
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.dense_mlps import NUM_TILES, dense_mlps
-from rlhf_cli.models.load import enable_gradient_checkpointing
 from rlhf_cli.models.lora import add_lora
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import apply_trainable
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.schema import LoraConfig, TrainableConfig

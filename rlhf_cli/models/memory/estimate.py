@@ -40,12 +40,13 @@ from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.dense_mlps import dense_mlps
 from rlhf_cli.models.heads.lm_head import logit_transform
 from rlhf_cli.models.layout.documents import why_no_documents
-from rlhf_cli.models.load import check_gradient_checkpointing, meta_model, num_recomputed_blocks
+from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.lora.plan import expert_parameters, linear_modules, plan_lora
 from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
+from rlhf_cli.models.recomputation import check_gradient_checkpointing, num_recomputed_blocks
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
 from rlhf_cli.ops.logprobs import chunk_rows
 from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig

@@ -14,7 +14,8 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length, grow_vocab_size
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing, make_config, new_model, resolve_dtype
+from rlhf_cli.models.load import make_config, new_model, resolve_dtype
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images

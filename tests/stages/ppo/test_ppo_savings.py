@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM
 
 from rlhf_cli.models import router
 from rlhf_cli.models.heads.lm_head import enable_loss
-from rlhf_cli.models.load import enable_gradient_checkpointing
+from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.rl.generation import deal_requests
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.request import Request
