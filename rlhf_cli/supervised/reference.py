@@ -17,11 +17,10 @@ from pathlib import Path
 
 import numpy as np
 import torch
-import transformers
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.compat.release import started_before
+from rlhf_cli.compat.reference_keys import kernel_key
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
 from rlhf_cli.data.mismatches import Mismatches
@@ -30,7 +29,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.files import digest_tree
 from rlhf_cli.models import long_rope
-from rlhf_cli.models.architecture import caps_attention, text_config
+from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.load import meta_model, resolve_dtype
@@ -105,12 +104,10 @@ def _cache_entry(
         if config.lora.enabled and config.lora.factored_experts:
             content.append("factored_experts")
     content += [rows.digest for rows in mismatches.values()]
-    # Kernels round differently, which would count as a reward. Older runs resume with the entry that they began with.
-    if not broadcast_object(started_before(run.run_dir, "0.5.0") if run.ranks.is_main else None):
-        content += [settings.attn_implementation, transformers.__version__]
-    elif caps_attention(policy_config(start, settings)):  # with transformers 5.20, that entry lacks the cap
-        content.append("soft cap")
-    content += _own_computations(policy_config(start, settings), settings.attn_implementation)
+    architecture = policy_config(start, settings)
+    # Kernels round differently, which would count as a reward.
+    content += kernel_key(run.run_dir, architecture, settings.attn_implementation, run.ranks.is_main)
+    content += _own_computations(architecture, settings.attn_implementation)
     if wants_compiling(settings.compile, run.ranks.device):
         content.append("compiled")
     if settings.varlen_attention and dtype.itemsize < 4:
