@@ -11,6 +11,7 @@ from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.errors import CheckpointError
 
 PreparedT = TypeVar("PreparedT", PreparedText, PreparedComparisons, PreparedPrompts)
 # (data options, the cache entry to open or None to parse the files) -> the data
@@ -56,3 +57,26 @@ class Record(NamedTuple):
 
 def parser_version() -> str:
     return f"{__version__}/{cache.READING}"
+
+
+def record_of(prepared: PreparedT, run_digest: str, options: dict[str, Any]) -> Record:
+    entry = prepared.entry.name if prepared.entry else None
+    return Record(run_digest, parser_version(), prepared.digest, entry, prepared.info, options)
+
+
+def data_changed(run_dir: Path, changed: list[str]) -> CheckpointError:
+    what = ", ".join(changed) or "its files, its tokenizer or its chat template"
+    problem = f"the data has changed since {run_dir} was started ({what})"
+    return CheckpointError(f"{problem}; restore it, or use another run_dir")
+
+
+def edited_files(old: Record, new: Record) -> list[str]:
+    """Single files only: releases differ in which files of a directory they read."""
+    edited = []
+    for then, now in zip(old.sources, new.sources, strict=False):
+        is_same = then.get("digest") == now["digest"]
+        if not is_same and Path(now["path"]).expanduser().is_file():
+            edited.append(now["path"])
+        elif is_same and then.get("images_digest") != now.get("images_digest"):
+            edited.append(f"the images of {now['path']}")
+    return edited

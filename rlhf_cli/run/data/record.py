@@ -7,27 +7,27 @@ run of an earlier parser, see `compat/old_data.py`.
 from __future__ import annotations
 
 import json
-import shutil
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
-from rlhf_cli.compat.old_data import changed_counts, open_original, original_entry, parse_leniently
-from rlhf_cli.compat.old_tables import has_misread_rows, report_changed_cells
-from rlhf_cli.compat.release import started_before
-from rlhf_cli.data.prepare.prompts import PreparedPrompts
-from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, parser_version
+from rlhf_cli.compat.old_data import (
+    ResumedRun,
+    has_possible_parser,
+    load_with_other_date,
+    load_with_other_parser,
+    original_entry,
+    record_from_manifest,
+)
+from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.files import write_json
-from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import from_main, gather_objects, local_first
-from rlhf_cli.schema import RlConfig
 from rlhf_cli.store.layout import has_iterations
-from rlhf_cli.store.manifest import read_manifest, utc_now
 
 RECORD = "data.json"
 RECORD_VERSION = 1
@@ -63,15 +63,11 @@ def _load(
     """The data, with the digest that the run's checkpoints know it by."""
     if record is None:
         prepared = prepare(data, None)
-        record = _record_of(prepared, prepared.digest, {})
+        record = record_of(prepared, prepared.digest, {})
     elif record.has_current_parser:
         prepared, record = _load_unchanged(run, data, prepare, record, entry)
-    elif record.has_comparable_digest:
-        if isinstance(run.config, RlConfig):
-            report_changed_cells(run.config, record)
-        prepared, record = _load_comparable(run, data, prepare, record, entry)
     else:
-        prepared, record = _migrate(run, data, prepare, record, entry)
+        prepared, record = load_with_other_parser(_resumed(run), data, prepare, record, entry)
     if run.ranks.is_main:
         _write_record(run.run_dir, role, record)
     return prepared._replace(digest=record.run_digest)
@@ -82,114 +78,19 @@ def _load_unchanged(
 ) -> tuple[PreparedT, Record]:
     """Prepare the data with the parser that started the run. Raises CheckpointError when its inputs have changed."""
     prepared = prepare(replace(data, **old.options), None)
-    new = _record_of(prepared, old.run_digest, old.options)
+    new = record_of(prepared, old.run_digest, old.options)
     if old.differs_only_in_date(new):
-        if not started_before(run.run_dir, "0.4.0"):
-            raise _data_changed(run, ["the date in its chat template, which is template_time in its manifest"])
-        # Release 0.3.0 took its tokens from the cache whichever date they held, and did not record that date.
-        return _migrate(run, data, prepare, old, entry)
+        return load_with_other_date(_resumed(run), data, prepare, old, entry)
     if new.digest != old.digest:
-        raise _data_changed(run, _edited_files(old, new))
+        raise data_changed(run.run_dir, edited_files(old, new))
     return prepared, new
 
 
-def _load_comparable(
-    run: Run, data: Any, prepare: Prepare[PreparedT], old: Record, entry: Path | None
-) -> tuple[PreparedT, Record]:
-    """Check the run's inputs, then prefer its original tokens. Raises CheckpointError when the inputs have changed."""
-    try:
-        prepared = prepare(replace(data, **old.options), None)
-    except DataError:  # a new run would reject these files
-        return _migrate(run, data, prepare, old, entry)
-    new = _record_of(prepared, old.run_digest, old.options)
-    if _has_other_inputs(old, new, isinstance(prepared, PreparedPrompts), data):
-        raise _data_changed(run, _edited_files(old, new))
-    is_same = new.digest == old.digest and not any(changed_counts(old, new)) and _entry_parts(old) == _entry_parts(new)
-    if entry is not None or not is_same:  # DPO's cached reference belongs to the original entry
-        return _migrate(run, data, prepare, old, entry)
-    return prepared, new
-
-
-def _has_other_inputs(old: Record, new: Record, is_prompts: bool, data: Any) -> bool:
-    """Whether files, options, tokenizer or template differ, rather than the parser or the date."""
-    if new.digest == old.digest or not is_prompts:
-        return new.digest != old.digest
-    # The digest of prompts is that of their contents. Their entry's name identifies the inputs and the rows.
-    sources = list(zip(old.sources, new.sources, strict=False))
-    if any(then.get("digest") != now["digest"] for then, now in sources):
-        return True
-    has_same_rows = all(then.get("kept") == now["kept"] for then, now in sources)
-    return has_same_rows and _entry_parts(old)[:1] != _entry_parts(new)[:1] and not has_misread_rows(data)
-
-
-def _entry_parts(record: Record) -> list[str]:
-    """The digest and, if the template prints it, the date in the name of the cache entry."""
-    return (record.entry or "").split("-")[:-1]
-
-
-def _migrate(
-    run: Run, data: Any, prepare: Prepare[PreparedT], old: Record, entry: Path | None
-) -> tuple[PreparedT, Record]:
-    """Open the tokens of an earlier release, or else parse again. Raises CheckpointError when a file was edited."""
-    if entry is not None and (original := open_original(data, prepare, old, entry)) is not None:
-        run.say("data: another release started this run, so it continues on its original tokens from the cache")
-        return original, old._replace(entry=entry.name, sources=original.info)
-    prepared, options = parse_leniently(data, prepare, old)
-    new = _record_of(prepared, old.run_digest, options)
-    if edited := _edited_files(old, new):
-        raise _data_changed(run, edited)
-
-    changes = list(changed_counts(old, new))
-    is_prompts = isinstance(prepared, PreparedPrompts)
-    if is_prompts and new.digest != old.digest:
-        _report_change(run, changes or ["the counts are the same, but some prompts or their columns differ"])
-    elif changes:
-        _report_change(run, changes)
-    elif not is_prompts:
-        outcome = "the numbers of rows and tokens are unchanged" if old.sources else "it cannot be compared with them"
-        run.say(f"data: the tokens that this run started with are not cached, so the data was parsed again; {outcome}")
-    return prepared, new
-
-
-def _data_changed(run: Run, changed: list[str]) -> CheckpointError:
-    what = ", ".join(changed) or "its files, its tokenizer or its chat template"
-    problem = f"the data has changed since {run.run_dir} was started ({what})"
-    return CheckpointError(f"{problem}; restore it, or use another run_dir")
-
-
-def _edited_files(old: Record, new: Record) -> list[str]:
-    """Single files only: releases differ in which files of a directory they read."""
-    edited = []
-    for then, now in zip(old.sources, new.sources, strict=False):
-        is_same = then.get("digest") == now["digest"]
-        if not is_same and Path(now["path"]).expanduser().is_file():
-            edited.append(now["path"])
-        elif is_same and then.get("images_digest") != now.get("images_digest"):
-            edited.append(f"the images of {now['path']}")
-    return edited
-
-
-def _report_change(run: Run, changes: list[str]) -> None:
-    notify(
-        "data_changed",
-        "the tokens that this run started with are not cached, and the data is now parsed differently"
-        f" ({'; '.join(changes)}). The run continues on the corrected data; the order of rows and the length of an"
-        " epoch may change.",
-    )
-    if run.ranks.is_main:
-        earlier = read_manifest(run.run_dir).get("data_changes") or []
-        run.update_manifest(data_changes=[*earlier, {"time": utc_now(), "changes": changes}])
-        # The responses of an unfinished RAFT iteration belong to the old prompts.
-        for folder in run.run_dir.glob("samples/.iteration_*"):
-            shutil.rmtree(folder)
+def _resumed(run: Run) -> ResumedRun:
+    return ResumedRun(run.run_dir, run.config, run.ranks.is_main, run.say)
 
 
 # --- the file
-
-
-def _record_of(prepared: PreparedT, run_digest: str, options: dict[str, Any]) -> Record:
-    entry = prepared.entry.name if prepared.entry else None
-    return Record(run_digest, parser_version(), prepared.digest, entry, prepared.info, options)
 
 
 def _read_all(run_dir: Path) -> dict[str, Record]:
@@ -245,15 +146,14 @@ def read_record(run_dir: Path, role: Role) -> Record | None:
     if not digests:
         return None
     record = _read_all(run_dir).get(role)
-    if record is not None and record.run_digest in digests:
-        if record.has_current_parser or started_before(run_dir):
-            return record
-        raise _unusable(run_dir, f"names the parser {record.parser}, which did not start this run")
-    if not started_before(run_dir, "0.3.0"):
+    if record is None or record.run_digest not in digests:
+        record = record_from_manifest(run_dir, role, digests[0])
+    if record is None:
         exists = (run_dir / RECORD).exists()
         raise _unusable(run_dir, f"lacks this run's record of {role!r}" if exists else "is missing")
-    sources = read_manifest(run_dir).get("data") or [] if role == "data" else []
-    return Record(digests[0], None, digests[0], None, sources, {})
+    if not has_possible_parser(run_dir, record):
+        raise _unusable(run_dir, f"names the parser {record.parser}, which did not start this run")
+    return record
 
 
 def _stored_digests(run_dir: Path) -> Iterator[str]:
