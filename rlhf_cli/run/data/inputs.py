@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.artifacts import find
-from rlhf_cli.compat.old_data import with_text_first
-from rlhf_cli.compat.release import started_before
-from rlhf_cli.compat.score_tokens import earlier_token
+from rlhf_cli.compat.added_pad import pad_as_started
+from rlhf_cli.compat.old_data import options_as_started
+from rlhf_cli.compat.score_tokens import token_as_started
+from rlhf_cli.compat.transcripts import template_as_started
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons, comparison_texts, prepare_comparisons
 from rlhf_cli.data.prepare.feedback import prepare_feedback
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, ToolsOfRow, prepare_prompts
@@ -32,7 +33,6 @@ from rlhf_cli.data.render.templates import (
 )
 from rlhf_cli.files import directory_aside
 from rlhf_cli.models.heads import reward_head
-from rlhf_cli.models.heads.score_token import starting_score_token
 from rlhf_cli.models.load import (
     load_config,
 )
@@ -40,8 +40,6 @@ from rlhf_cli.models.save import save_new_tokenizer
 from rlhf_cli.models.tokenizer import (
     PAD,
     add_extra_tokens,
-    add_pad,
-    ensure_pad,
     load_tokenizer,
     tokenizer_digest,
     tokenizer_of,
@@ -58,19 +56,16 @@ from rlhf_cli.run.data.shown_inputs import (
     training_inputs,
 )
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.distributed import broadcast_object, local_first, long_work
-from rlhf_cli.runtime.manifest import ADDED_PAD
+from rlhf_cli.runtime.distributed import local_first, long_work
 from rlhf_cli.schema import (
     FeedbackDataConfig,
     LoadedModelConfig,
     PreferenceDataConfig,
     PromptDataConfig,
-    RlConfig,
     SupervisedConfig,
 )
 from rlhf_cli.schema.data import TokenSourceConfig
 from rlhf_cli.schema.model import ModelConfig, TokenizerConfig
-from rlhf_cli.store.manifest import read_manifest
 
 Dataset = PreparedText | PreparedComparisons
 
@@ -134,10 +129,9 @@ def pretrained_tokenizer_bundle(
         (reward_head.load_reward_config if scores else load_config)(found.path, revision, model.trust_remote_code)
     tokenizer = tokenizer_of(found, revision, model.trust_remote_code)
     had_template = bool(tokenizer.chat_template)
-    token = _score_token(model, tokenizer, template, run) if scores else OWN_TOKEN
-    if run is not None and broadcast_object(read_manifest(run.run_dir).get("schema_version")) == ADDED_PAD:
-        add_pad(tokenizer)  # as it was when the run began
-    elif ensure_pad(tokenizer, apart=scores and token.pad_id != tokenizer.eos_token_id):
+    run_dir = None if run is None else run.run_dir
+    token = token_as_started(model, tokenizer, template, run_dir) if scores else OWN_TOKEN
+    if pad_as_started(tokenizer, run_dir, apart=scores and token.pad_id != tokenizer.eos_token_id):
         report = print if run is None else run.say
         report(f"padding: the tokenizer has no usable pad token, so {PAD} is added ({len(tokenizer)} tokens)")
     new_tokens = add_extra_tokens(tokenizer, settings.extra_tokens)
@@ -148,27 +142,12 @@ def pretrained_tokenizer_bundle(
     resolved = resolve_model_template(template, stored, tokenizer, processor, expects_images)
     resolved = _as_started(as_trained(resolved, found.manifest), run)
     if scores and tokenizer.chat_template and not had_template:  # it has its processor's now
-        token = _score_token(model, tokenizer, template, run)
+        token = token_as_started(model, tokenizer, template, run_dir)
     return TokenizerBundle(tokenizer, resolved, new_tokens, processor, score_token=token)
 
 
 def _as_started(template: Template, run: Run | None) -> Template:
-    """A resumed run and a branch keep the form of transcripts that their weights were trained on."""
-    if run is None or not template.keeps_transcripts:
-        return template
-    if broadcast_object(started_before(run.run_dir, "0.8.0")):
-        return template.without_marks()
-    parent = run.config.models.continued_run if isinstance(run.config, RlConfig) else None
-    return template if parent is None else as_trained(template, read_manifest(Path(parent).expanduser()))
-
-
-def _score_token(model: LoadedModelConfig, tokenizer: Any, template: TemplateChoice, run: Run | None) -> ScoreToken:
-    if run is not None and broadcast_object(started_before(run.run_dir, "0.7.0")):
-        return OWN_TOKEN  # those releases trained every head at EOS
-    token = starting_score_token(model, tokenizer, template if isinstance(template, str) else template.template)
-    if run is not None and broadcast_object(started_before(run.run_dir, "0.8.0")):
-        return earlier_token(token, tokenizer)
-    return token
+    return template if run is None else template_as_started(template, run.run_dir, run.config)
 
 
 AddRows = Callable[[Any, TokenizerBundle], Any]  # appends training rows that a stage makes from the prepared ones
@@ -196,8 +175,7 @@ def load_rows(data: TokenSourceConfig, bundle: TokenizerBundle, run: Run, role: 
     def prepare(options: TokenSourceConfig, entry: Path | None) -> Any:
         return prepare_rows(options, bundle, run.say if run.ranks.is_main else print, entry)
 
-    if broadcast_object(started_before(run.run_dir, "0.7.0")):
-        data = with_text_first(data)
+    data = options_as_started(data, run.run_dir)
     if role is not None:
         return load_on_all_ranks(run, role, data, prepare)
     with local_first(run.ranks):

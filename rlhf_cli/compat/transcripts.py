@@ -1,0 +1,21 @@
+"""Releases before 0.8.0 joined the turns of a Human/Assistant transcript without its marks."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from rlhf_cli.compat.release import started_before
+from rlhf_cli.data.render.templates import Template, as_trained
+from rlhf_cli.runtime.distributed import broadcast_object
+from rlhf_cli.schema import RlConfig, StageConfig
+from rlhf_cli.store.manifest import read_manifest
+
+
+def template_as_started(template: Template, run_dir: Path, config: StageConfig) -> Template:
+    """A resumed run and a branch keep the form of transcripts that their weights were trained on. All ranks call it."""
+    if not template.keeps_transcripts:
+        return template
+    if broadcast_object(started_before(run_dir, "0.8.0")):
+        return template.without_marks()
+    parent = config.models.continued_run if isinstance(config, RlConfig) else None
+    return template if parent is None else as_trained(template, read_manifest(Path(parent).expanduser()))
