@@ -12,6 +12,7 @@ from rlhf_cli.compat.corrected_inputs import has_other_frame, reads_other_tokens
 from rlhf_cli.compat.foreign_references import has_foreign_references
 from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.compat.release import last_started_before, started_before
+from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.compat.score_tokens import earlier_token
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
@@ -114,6 +115,22 @@ def corrections_of_0_8(
         "booleans": has_corrected_booleans(rewards, (text.columns for text in texts()), has_episode_code),
     }
     return [name for name in applies if applies[name]]
+
+
+def score_revisions(run_dir: Path, rewards: Rewards, texts: Texts) -> dict[str, Any]:
+    """The entries in the key of the stored scores of `rlhf score` that outdate those of an earlier release."""
+
+    def has_plain_text() -> bool:
+        return any(isinstance(text.prompt, str) for text in texts())
+
+    revised: dict[str, Any] = {"revised_models": rewards.revised_models} if rewards.revised_models else {}
+    if has_misread_inputs(run_dir, rewards.sources, texts()):
+        revised["model_inputs"] = 2
+    if started_before(run_dir, "0.7.0") and has_corrected_model(rewards, has_plain_text):
+        revised["model_inputs"] = 3
+    if started_before(run_dir, "0.8.0") and (names := corrections_of_0_8(rewards, texts, run_dir)):
+        revised["corrections"] = names
+    return revised
 
 
 def _corrections_of_0_7(config: Any, rewards: Rewards, format: ResponseFormat, texts: Texts) -> list[str]:

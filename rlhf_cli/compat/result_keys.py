@@ -5,11 +5,15 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
+import shutil
 from collections.abc import Collection, Mapping
+from pathlib import Path
 from typing import Any
 
 from rlhf_cli import schema
+from rlhf_cli.compat.release import started_before
 from rlhf_cli.schema.effects import CALL_OPTIONS
+from rlhf_cli.store.layout import OLD_PARTS, PARTS
 
 # The options that always enter a digest. One that is added to a section enters it only when it differs from its value
 # for older runs, so that adding an option leaves all stored results valid. Never extend these lists.
@@ -42,6 +46,26 @@ def result_keys(made_from: Any) -> list[str]:
         _essential(made_from, omitted=(*SECOND_RELEASE_OPTIONS, *IMAGE_OPTIONS)),
     ]
     return [hashlib.sha256(json.dumps(form, sort_keys=True).encode()).hexdigest()[:16] for form in forms]
+
+
+def earlier_keys(run_dir: Path, made_from: Any) -> list[str]:
+    """The names that the run's release may have given to these results. Those of 0.1.0 are first moved to PARTS."""
+    key, *old_keys = result_keys(made_from)  # releases up to 0.5.0 knew the inputs by their paths
+    if not started_before(run_dir, "0.3.0"):
+        return [key]
+    _move_old_parts(run_dir)
+    return [key, *old_keys]
+
+
+def _move_old_parts(run_dir: Path) -> None:
+    old = run_dir / OLD_PARTS
+    if not old.is_dir():
+        return
+    (run_dir / PARTS).mkdir(exist_ok=True)
+    for folder in old.iterdir():
+        if not (run_dir / PARTS / folder.name).exists():
+            folder.rename(run_dir / PARTS / folder.name)
+    shutil.rmtree(old)
 
 
 def _essential(value: Any, omitted: Collection[str]) -> Any:

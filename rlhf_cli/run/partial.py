@@ -9,8 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rlhf_cli.compat.release import started_before
-from rlhf_cli.compat.result_keys import result_keys
+from rlhf_cli.compat.result_keys import earlier_keys, result_keys
 from rlhf_cli.files import digest_file, digest_tree, write_json
 from rlhf_cli.notices import KEPT, kept_with, notify
 from rlhf_cli.run.session import Run
@@ -18,7 +17,7 @@ from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.inputs import code_digests, named_inputs, recorded_inputs
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import to_dict
-from rlhf_cli.store.layout import OLD_PARTS, PARTS, PARTS_VERSION, PARTS_VERSION_FILE
+from rlhf_cli.store.layout import PARTS, PARTS_VERSION, PARTS_VERSION_FILE
 from rlhf_cli.store.manifest import read_manifest
 
 MADE = "made.json"
@@ -34,11 +33,8 @@ def open_unfinished(run: Run, made_from: Any, *, alone: bool = True) -> Path:
     made_from: plain values, digests of files and models among them. alone: results of all other inputs are removed.
     """
     root = run.run_dir / PARTS
-    key, *old_keys = result_keys(made_from)  # releases up to 0.5.0 knew the inputs by their paths
-    folders = [root / result_keys(_without_paths(made_from, _contents(run)))[0], root / key]
-    if started_before(run.run_dir, "0.3.0"):
-        _move_old_parts(run.run_dir)
-        folders += [root / old_key for old_key in old_keys]
+    key = result_keys(_without_paths(made_from, _contents(run)))[0]
+    folders = [root / name for name in (key, *earlier_keys(run.run_dir, made_from))]
     # Results keep the name that an earlier release gave them, because the names of others are derived from it.
     parts = next((folder for folder in folders if folder.is_dir()), folders[0])
     others = [path for path in root.glob("*") if path.is_dir() and path != parts]
@@ -67,17 +63,6 @@ def _without_paths(value: Any, contents: dict[str, str]) -> Any:
     if isinstance(value, str) and (path := value.partition(":")[0]) in contents:
         return contents[path] + value.removeprefix(path)
     return value
-
-
-def _move_old_parts(run_dir: Path) -> None:
-    old = run_dir / OLD_PARTS
-    if not old.is_dir():
-        return
-    (run_dir / PARTS).mkdir(exist_ok=True)
-    for folder in old.iterdir():
-        if not (run_dir / PARTS / folder.name).exists():
-            folder.rename(run_dir / PARTS / folder.name)
-    shutil.rmtree(old)
 
 
 def input_digest(run: Run, path: str | None) -> str:

@@ -22,9 +22,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import GRADING
-from rlhf_cli.compat.verdicts import import_verdicts
+from rlhf_cli.compat.verdicts import restore_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
 from rlhf_cli.environment.dry_run import try_episode
@@ -409,9 +408,9 @@ def judge_all(
     step = config.evaluate.samples_per_prompt
     for candidate in candidates[1:]:
         pairs = [pair_of(a, b, settings) for a, b in zip(first.texts[::step], candidate.texts[::step], strict=True)]
-        if run.ranks.is_main and not judge.options and started_before(run.run_dir, "0.3.0"):
-            made_from = [JUDGE, first.folder.name, candidate.folder.name, settings.url, settings.model, judge.prompt]
-            import_verdicts(open_unfinished(run, made_from, alone=False), judge, pairs, store)
+        if run.ranks.is_main:
+            responses = (first.folder, candidate.folder)
+            restore_verdicts(run.run_dir, responses, judge, pairs, store, partial(open_unfinished, run, alone=False))
         compared = compare(pairs)
         candidate.judged = 1 - compared.shares
         candidate.agreement = {"asked": compared.asked, "agreed": compared.agreed}

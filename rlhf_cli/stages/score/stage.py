@@ -14,9 +14,7 @@ from typing import Any
 
 import torch
 
-from rlhf_cli.compat.corrected_rewards import corrections_of_0_8, has_corrected_model
-from rlhf_cli.compat.release import started_before
-from rlhf_cli.compat.reward_inputs import has_misread_inputs
+from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.notices import kept_with, notify
@@ -82,7 +80,7 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     if ranks.is_main:
         shown = reward_inputs(config.reward, rewards.sources, _first_texts(config, rewards))
         show_inputs(run.display, EXAMPLE, shown, is_detail=True)
-    revised = from_main(lambda: _revisions(run, rewards))
+    revised = from_main(lambda: score_revisions(run_dir, rewards, lambda: _all_texts(config)))
     parts = broadcast_object(open_unfinished(run, made_from(run, info, images) | revised) if ranks.is_main else Path())
     from_main(lambda: discard_outdated_parts(run, sources, parts, whole_groups=rewards.needs_groups))
 
@@ -132,23 +130,8 @@ def score(config: ScoreConfig, run: Run[ScoreConfig]) -> dict[str, float]:
     return metrics
 
 
-def _revisions(run: Run[ScoreConfig], rewards: Rewards) -> dict[str, Any]:
-    """The entries in the key of the stored scores that outdate those of an earlier release."""
-
-    def texts() -> Iterator[ScoredText]:
-        return (text for _, own in scorable_rows(run.config.data) for text in own)
-
-    def has_plain_text() -> bool:
-        return any(isinstance(text.prompt, str) for text in texts())
-
-    revised: dict[str, Any] = {"revised_models": rewards.revised_models} if rewards.revised_models else {}
-    if has_misread_inputs(run.run_dir, rewards.sources, texts()):
-        revised["model_inputs"] = 2
-    if started_before(run.run_dir, "0.7.0") and has_corrected_model(rewards, has_plain_text):
-        revised["model_inputs"] = 3
-    if started_before(run.run_dir, "0.8.0") and (names := corrections_of_0_8(rewards, texts, run.run_dir)):
-        revised["corrections"] = names
-    return revised
+def _all_texts(config: ScoreConfig) -> Iterator[ScoredText]:
+    return (text for _, texts in scorable_rows(config.data) for text in texts)
 
 
 def _first_texts(config: ScoreConfig, rewards: Rewards) -> list[ScoredText]:
