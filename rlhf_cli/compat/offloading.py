@@ -16,8 +16,9 @@ from rlhf_cli.schema.stages.base import TrainingStageConfig
 FORMER_PENALTY = 2.0
 
 
-def has_former_penalty(config: TrainingStageConfig, run_dir: Path | None) -> bool:
+def offload_penalty(config: TrainingStageConfig, run_dir: Path | None, current: float) -> float:
+    """Return the factor on the time of a plan with light offloading. `current` is that of a new run."""
     with suppress(ModelError):  # the run replaces a corrupt manifest
         if run_dir is not None and started_before(run_dir, "0.8.0"):
-            return True
-    return config.defaults_of in ("0.5.0", "0.6.0", "0.7.0")
+            return FORMER_PENALTY
+    return FORMER_PENALTY if config.defaults_of in ("0.5.0", "0.6.0", "0.7.0") else current

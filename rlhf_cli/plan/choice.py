@@ -16,7 +16,7 @@ import torch
 from rlhf_cli.automatic import rule
 from rlhf_cli.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
 from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.compat.offloading import FORMER_PENALTY, has_former_penalty
+from rlhf_cli.compat.offloading import offload_penalty
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.load import DTYPES, resolve_dtype
@@ -24,7 +24,7 @@ from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
 from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
-from rlhf_cli.plan.search import Hardware, Plan, Search, Workload, offloads
+from rlhf_cli.plan.search import LIGHT_OFFLOAD_PENALTY, Hardware, Plan, Search, Workload, offloads
 from rlhf_cli.plan.slow_paths import report_offloading
 from rlhf_cli.run import out_of_memory
 from rlhf_cli.run.automatic import show_block
@@ -120,9 +120,9 @@ def choose(
         RunFailed: The smallest plan has run out of memory.
     """
     on_cpu = hardware.gpu_bytes is None
-    search = Search(workload, config, overrides.unset_options(requested, on_cpu), hardware)
-    if has_former_penalty(requested, run_dir):
-        search = replace(search, light_offload_penalty=FORMER_PENALTY)
+    unset = overrides.unset_options(requested, on_cpu)
+    penalty = offload_penalty(requested, run_dir, LIGHT_OFFLOAD_PENALTY)
+    search = Search(workload, config, unset, hardware, light_offload_penalty=penalty)
     engine = {}
     if isinstance(requested, RlConfig) and requested.generation.engine == AUTO and not (on_cpu or search.can_fit()):
         builtin = replace(search, config=with_overrides(config, {ENGINE: "own"}))
