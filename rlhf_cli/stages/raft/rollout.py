@@ -172,16 +172,10 @@ def _generate(
 
 def _stored_parts(loop: IterationLoop[RaftState], store: ResponseStore, group_size: int) -> dict[range, Row | None]:
     """The responses of each part, and its scores if they are stored."""
-    stored = broadcast_object(store.scores() if loop.run.ranks.is_main else {})
     size = math.ceil(PART / group_size) * group_size if loop.models.rewards.needs_groups else PART
     responses = range(len(store.prompts))
-    parts = {}
-    for first in responses[::size]:
-        part = responses[first : first + size]
-        # Releases before 0.6.0 stored parts that split groups, which are scored again.
-        is_stored = first in stored and {*map(len, stored[first]["by_source"].values())} == {len(part)}
-        parts[part] = stored[first] if is_stored else None
-    return parts
+    parts = [responses[first : first + size] for first in responses[::size]]
+    return broadcast_object(store.scores_of(parts) if loop.run.ranks.is_main else {})
 
 
 def _score(
@@ -198,7 +192,7 @@ def _score(
     for part, stored in parts.items():
         if stored is not None:
             rows.append(stored)
-            rewards.restore_stats(stored.get("stats", {}))  # stored since 0.4.0
+            rewards.restore_stats(stored["stats"])
             continue
         by_source = scoring.source_values(loop.models, samples[part.start : part.stop], early)
         lists = {name: values.tolist() for name, values in by_source.items()}

@@ -97,8 +97,20 @@ class ResponseStore:
             file.write(json.dumps(part) + "\n")
 
     def scores(self) -> dict[int, Row]:
-        """first -> what add_scores kept."""
-        return {part["first"]: part for part in storage.complete_rows(self.partial / "scored.jsonl")}
+        """first -> what add_scores kept. Releases before 0.4.0 stored no `stats`."""
+        return {part["first"]: {"stats": {}} | part for part in storage.complete_rows(self.partial / "scored.jsonl")}
+
+    def scores_of(self, parts: Sequence[range]) -> dict[range, Row | None]:
+        """What add_scores kept for exactly the responses of each part, or else None.
+
+        Releases before 0.6.0 stored parts that split groups, which are scored again.
+        """
+        stored = self.scores()
+        found = {}
+        for part in parts:
+            is_stored = part.start in stored and {*map(len, stored[part.start]["by_source"].values())} == {len(part)}
+            found[part] = stored[part.start] if is_stored else None
+        return found
 
     def finish(self, rows: Sequence[Row], reward_stats: Row | None = None, gap: EngineGap | None = None) -> None:
         """Replace the parts by the final files. Rank 0 only."""
