@@ -11,7 +11,7 @@ from markupsafe import Markup
 from rlhf_cli import __version__
 from rlhf_cli.errors import DataError, require_local, visible
 from rlhf_cli.files import write_text
-from rlhf_cli.notices import RESULT, WARNING, Notice, stored_notices
+from rlhf_cli.notices import RESULT, WARNING
 from rlhf_cli.report.chain import draw_chain, make_chain
 from rlhf_cli.report.comparison import comparison_blocks
 from rlhf_cli.report.curves import chart_groups
@@ -32,7 +32,7 @@ from rlhf_cli.report.results import (
     utc_words,
     without_empty_columns,
 )
-from rlhf_cli.report.runs import RunRecord, entries, find_runs, read_runs
+from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.report.settings import automatic_values, differences, settings
 from rlhf_cli.report.svg import as_svg
 from rlhf_cli.runtime.output import plots
@@ -180,13 +180,5 @@ def _verdict(run: RunRecord) -> object:
 
 
 def describe_notices(run: RunRecord, severity: str) -> list[str]:
-    """Describe a run's notices of one severity, also those that older releases stored elsewhere."""
-    notices = stored_notices(run.manifest)
-    codes = {notice.name for notice in notices}
-    # Before 0.4.0, only metrics.jsonl had the alarms.
-    notices += [Notice(alarm.name, int(alarm.step), "") for alarm in plots.alarms([run]) if alarm.name not in codes]
-    if not codes & {"eval_leakage", "inherited_leakage"}:
-        for leak in entries(run.manifest, "eval_rows_seen"):
-            text = f"{leak.get('rows')} held-out rows were trained on in {leak.get('run_dir')}"
-            notices += [Notice("inherited_leakage", 0, text)] if leak.get("rows") else []
-    return [f"{run.name}: {notice.details}" for notice in notices if notice.kind.severity == severity]
+    """Describe a run's notices of one severity."""
+    return [f"{run.name}: {notice.details}" for notice in run.notices if notice.kind.severity == severity]

@@ -325,12 +325,7 @@ def provenance(runs: Sequence[RunRecord]) -> Table:
         return "\n".join(f"{e['path']} ({e.get('kept', '?')} of {e.get('rows', '?')} rows)" for e in named) or None
 
     def versions(run: RunRecord) -> Cell:
-        found = run.manifest.get("versions")
-        if not isinstance(found, dict):
-            return None
-        if found.get("rlhf-cli") == "0.1.0":  # three releases stored this number
-            found = found | {"rlhf-cli": "0.3.0 or earlier"}
-        return ", ".join(f"{k} {v}" for k, v in found.items())
+        return None if run.versions is None else ", ".join(f"{k} {v}" for k, v in run.versions.items())
 
     columns = {
         "status": lambda run: run.status,

@@ -18,9 +18,9 @@ from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
 from rlhf_cli.files import read_rows, read_yaml
-from rlhf_cli.notices import CORRECTED_REWARD, has_collapsed, stored_notices
+from rlhf_cli.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.report.images import image_key, row_images
-from rlhf_cli.runtime.output.plots import Row, RunMetrics, as_number
+from rlhf_cli.runtime.output.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
@@ -180,6 +180,29 @@ class RunRecord(RunMetrics):
         """Whether model/ is known to be the last policy, without a caveat. Releases up to 0.6.0 did not store this."""
         stored = self.manifest.get("selection")
         return isinstance(stored, dict) and bool(stored.get("routine"))
+
+    @property
+    def notices(self) -> list[Notice]:
+        """Also those that older releases stored elsewhere."""
+        notices = stored_notices(self.manifest)
+        codes = {notice.name for notice in notices}
+        # Before 0.4.0, only metrics.jsonl had the alarms.
+        notices += [Notice(alarm.name, int(alarm.step), "") for alarm in alarms([self]) if alarm.name not in codes]
+        if not codes & {"eval_leakage", "inherited_leakage"}:
+            for leak in entries(self.manifest, "eval_rows_seen"):
+                text = f"{leak.get('rows')} held-out rows were trained on in {leak.get('run_dir')}"
+                notices += [Notice("inherited_leakage", 0, text)] if leak.get("rows") else []
+        return notices
+
+    @property
+    def versions(self) -> Row | None:
+        """Of the packages, by name; None if the manifest has none."""
+        found = self.manifest.get("versions")
+        if not isinstance(found, dict):
+            return None
+        if found.get("rlhf-cli") == "0.1.0":  # three releases stored this number
+            return found | {"rlhf-cli": "0.3.0 or earlier"}
+        return found
 
     def last(self, *names: str) -> float | None:
         """That of the model which a finished run has made, and which need not be the last one; else the newest."""
