@@ -6,11 +6,11 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from hydra._internal.defaults_list import Overrides, _create_defaults_list
 from hydra.core.override_parser.types import Override
 from hydra.errors import ConfigCompositionException, MissingConfigException
 
 from rlhf_cli.config.hints.messages import HYDRA_PLUGIN, NO_PLUGINS
+from rlhf_cli.config.hydra_internals import Overrides, expand_defaults
 from rlhf_cli.config.recipes import default_choices, options, wrong_choice
 from rlhf_cli.config.search_path import ConfigFile, SearchPath, is_shipped_group
 from rlhf_cli.errors import ConfigError, Problem
@@ -113,7 +113,7 @@ def _expand(
     typed_choices = dict(overrides.override_choices)
 
     def expand(name: str) -> list[Entry]:
-        results, _ = _create_defaults_list(search, name, overrides, prepend_hydra=False, skip_missing=False)
+        results = expand_defaults(search, name, overrides)
         overrides.append_group_defaults = []  # Hydra appends them to every root
         return [Entry(search.files[str(r.config_path)], r.package or "", r.override_key) for r in results]
 

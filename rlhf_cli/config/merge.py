@@ -10,11 +10,11 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from omegaconf import DictConfig, ListConfig, OmegaConf
-from omegaconf.basecontainer import BaseContainer
 from omegaconf.errors import OmegaConfBaseException
 from omegaconf.resolvers import oc
 
 from rlhf_cli.config.applicable import has_option
+from rlhf_cli.config.hydra_internals import using_resolvers
 from rlhf_cli.config.layers import BY_STAGE, VARS, Layer
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.config.words import ANY_VALUE, Words, list_of
@@ -106,9 +106,9 @@ def merge(stage: StageInfo, layers: Sequence[Layer], words: Words, hydra: Mappin
     # Set and restore the resolvers in this thread: the worker thread keeps running after a timeout.
     try:
         if BY_STAGE in config:
-            with _resolvers({"oc.env": _as_reference, "now": _not_shared, "hydra": shared_hydra_value}):
+            with using_resolvers({"oc.env": _as_reference, "now": _not_shared, "hydra": shared_hydra_value}):
                 within(SLOWEST, lambda: _guard_other_stages(stage, config))
-        with _resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value, "not_shared": _not_shared}):
+        with using_resolvers({"oc.env": _as_reference, "now": time, "hydra": hydra_value, "not_shared": _not_shared}):
             values = within(SLOWEST, resolve)
             num_patterns = len(patterns)
             if patterns and "run_dir" in values:
@@ -311,16 +311,3 @@ def _resolved(
 def _as_reference(name: str, *default: Any) -> Any:
     """`oc.env`, which leaves a variable that is set for `filled`, so that its value is never stored."""
     return f"${{oc.env:{name}}}" if name in os.environ else oc.env(name, *default)
-
-
-@contextmanager
-def _resolvers(functions: Mapping[str, Callable[..., Any]]) -> Iterator[None]:
-    """Resolvers are global, and a program that calls the API may have its own."""
-    before = dict(BaseContainer._resolvers)
-    for name, function in functions.items():
-        OmegaConf.register_new_resolver(name, function, replace=True)
-    try:
-        yield
-    finally:
-        BaseContainer._resolvers.clear()
-        BaseContainer._resolvers.update(before)

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from hydra._internal.config_repository import ConfigRepository
 from hydra.plugins.config_source import ConfigResult, ConfigSource
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
 from rlhf_cli.config import recipes
+from rlhf_cli.config.hydra_internals import Repository, header_package
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.files import UTF16_MARKS, read_yaml
 from rlhf_cli.schema import STAGES
@@ -50,7 +50,7 @@ class ConfigFile:
         defaults = values.pop("defaults", None) or []
         file.defaults = defaults if isinstance(defaults, list) else [defaults]
         with suppress(ValueError):  # a comment that only resembles a header
-            file.package = ConfigSource._get_header_dict(file.text)["package"]
+            file.package = header_package(file.text)
         return file
 
     @cached_property
@@ -93,7 +93,7 @@ def _walk(node: yaml.Node | None, prefix: str) -> Iterator[tuple[str, tuple[int,
         yield from _walk(child, name)
 
 
-class SearchPath(ConfigRepository):
+class SearchPath(Repository):
     """The user's directories followed by the shipped configs. Hydra's own sources would parse YAML less strictly.
 
     Attributes:
@@ -161,7 +161,7 @@ class SearchPath(ConfigRepository):
         entries = []
         try:
             if file.defaults:
-                entries = self._create_defaults_list(str(file.path), OmegaConf.create(file.defaults))
+                entries = self.parse_defaults(str(file.path), file.defaults)
         except (ValueError, AssertionError, OmegaConfBaseException):
             wrong = "each entry must be the name of a file, `_self_`, `GROUP: OPTION` or `override GROUP: OPTION`"
             self.problems.append(Problem("defaults", f"{wrong}, with numbers in quotes (in {file.place('defaults')})"))
