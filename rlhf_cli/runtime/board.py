@@ -11,9 +11,8 @@ import time
 from typing import Literal, NamedTuple
 
 import torch.distributed as dist
-from torch.distributed import distributed_c10d
 
-from rlhf_cli.runtime.distributed import launch_timeout
+from rlhf_cli.runtime.distributed import launch_timeout, prefixed_store
 
 # The store is visited after this fraction of the time so far, within these limits. A FileStore grows with every write.
 PERIOD_FRACTION = 0.03
@@ -40,8 +39,7 @@ class Board:
         self.entries = [Entry()] * (dist.get_world_size() if dist.is_initialized() else 1)
         self._store = None
         if len(self.entries) > 1:
-            store = distributed_c10d._get_default_store()
-            self._store = dist.PrefixStore(f"board/{next(self._numbers)}", store)  # type: ignore[attr-defined]
+            self._store = prefixed_store(f"board/{next(self._numbers)}")
         self._timeout = launch_timeout()
         self._started = time.monotonic()
         self._last_visit = self._started

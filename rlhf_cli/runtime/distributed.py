@@ -290,6 +290,11 @@ def local_first(ranks: Ranks) -> Iterator[None]:
             yield
 
 
+def prefixed_store(prefix: str) -> Any:
+    """The part of the process group's store whose keys have this prefix."""
+    return dist.PrefixStore(prefix, distributed_c10d._get_default_store())  # type: ignore[attr-defined]
+
+
 class _Rendezvous:
     """A barrier on the process group's store. All ranks must create theirs in the same order."""
 
@@ -297,8 +302,7 @@ class _Rendezvous:
 
     def __init__(self) -> None:
         _finish_pending()
-        store = distributed_c10d._get_default_store()
-        self._store = dist.PrefixStore(f"rendezvous/{next(self._numbers)}", store)  # type: ignore[attr-defined]
+        self._store = prefixed_store(f"rendezvous/{next(self._numbers)}")
         self._timeout = launch_timeout()
 
     @contextmanager
