@@ -14,6 +14,7 @@ from torch import Tensor
 from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.data.arrays import ComparisonRows
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 
 MODEL_TYPES = ("llama", "mistral", "qwen2", "qwen3", "gpt2", "gpt_neox", "opt")
 MAX_TOKENS = 4096
@@ -25,7 +26,7 @@ def can_share(config: PretrainedConfig, sides: Sequence[ComparisonRows]) -> bool
     window = getattr(config, "use_sliding_window", True) and getattr(config, "sliding_window", None)
     return (
         config.model_type in MODEL_TYPES
-        and config._attn_implementation in ("sdpa", "eager")
+        and attention_implementation(config) in ("sdpa", "eager")
         and not getattr(config, "auto_map", None)
         and not window
         and all(kind == "full_attention" for kind in getattr(config, "layer_types", None) or [])
@@ -66,6 +67,6 @@ def _mask(segments: Tensor, model: PreTrainedModel) -> Tensor:
     earlier = torch.ones(segments.shape[1], segments.shape[1], dtype=torch.bool, device=segments.device).tril()
     keys = segments[:, None, :]
     seen = (earlier & ((keys == 0) | (keys == segments[:, :, None])))[:, None]
-    if model.config._attn_implementation != "eager":
+    if attention_implementation(model.config) != "eager":
         return seen
     return torch.zeros_like(seen, dtype=model.dtype).masked_fill(~seen, torch.finfo(model.dtype).min)

@@ -22,6 +22,7 @@ from rlhf_cli.export.merge import MergeInputs, find_inputs, in_fp32, load_base_w
 from rlhf_cli.export.probes import CONVERSATIONS
 from rlhf_cli.files import CARD, check_space
 from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import is_dequantizable, load_config, load_policy
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED
 from rlhf_cli.models.save import base
@@ -178,7 +179,7 @@ def write_full_model(source: Source, work: Path, display: Display, link_weights:
     patterns = [*wanted, *(base.CODE_FILES if trusts else ())]
     folder = Path(source.found.path)
     if not source.found.is_local:
-        commit = getattr(source.config, "_commit_hash", None) or source.settings.revision
+        commit = commit_hash(source.config) or source.settings.revision
         skipped = [DUPLICATE_WEIGHTS, "*/*.safetensors"]
         folder = Path(
             snapshot_download(

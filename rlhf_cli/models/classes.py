@@ -15,6 +15,7 @@ from transformers.models.auto import modeling_auto as auto
 
 from rlhf_cli.models.architecture import is_wrapper, text_config
 from rlhf_cli.models.heads.pooled_head import is_pooled, widen_head
+from rlhf_cli.models.internals.of_transformers import COMMIT_HASH, IGNORED_TENSORS, build_model, ignored_tensors
 
 CLASSIFIER = "ForSequenceClassification"
 AUTO_CAUSAL_LM = "AutoModelForCausalLM"
@@ -78,7 +79,7 @@ def without_towers(config: PretrainedConfig) -> PretrainedConfig:
         return config
     text = copy.deepcopy(text_config(config))
     text.name_or_path = config.name_or_path
-    for name in ("quantization_config", "_commit_hash"):
+    for name in ("quantization_config", COMMIT_HASH):
         if getattr(config, name, None) is not None:
             setattr(text, name, getattr(config, name))
     return text
@@ -114,7 +115,7 @@ class _GenericClassifier(GenericForSequenceClassification):
     @classmethod
     def from_config(cls, config: PretrainedConfig, **options: Any) -> PreTrainedModel:
         options.pop("trust_remote_code", None)
-        return cls._from_config(config, **options)
+        return build_model(cls, config, **options)
 
 
 @cache
@@ -141,7 +142,7 @@ def _generic_classifier(language_model: type[PreTrainedModel]) -> type[PreTraine
         "renamings": {renaming.source_patterns[0]: renaming.target_patterns[0] for renaming in renamings},
         "base_model_prefix": language_model.base_model_prefix or "model",
         "config_class": language_model.config_class,
-        "_keys_to_ignore_on_load_unexpected": language_model._keys_to_ignore_on_load_unexpected,  # draft layers, say
+        IGNORED_TENSORS: ignored_tensors(language_model),  # draft layers, say
         # transformers renames a family's checkpoint tensors only for classes from its own modules.
         "__module__": language_model.__module__,
     }

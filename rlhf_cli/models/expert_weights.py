@@ -19,6 +19,7 @@ import torch
 from peft.tuners.lora import ParamWrapper
 from torch import Tensor, nn
 
+from rlhf_cli.models.internals.of_torch import tensor_version, view_base
 from rlhf_cli.models.lora.adapter import REBUILD
 from rlhf_cli.models.lora.plan import expert_parameters
 
@@ -54,11 +55,11 @@ class ExpertWeights:
         return torch.autograd.graph.saved_tensors_hooks(self._pack, _unpack)
 
     def _pack(self, tensor: Tensor) -> _Reference | _Kept:
-        weight = tensor if tensor._base is None else tensor._base
+        weight = view_base(tensor)
         source = weight.detach if id(weight) in self._sharded else getattr(weight, REBUILD, None)
         if source is None:
             # An output would refer to itself unless it is detached. A sharded parameter would stay gathered if it were.
-            return _Kept(tensor if hasattr(tensor, "ds_id") else tensor.detach(), tensor._version)
+            return _Kept(tensor if hasattr(tensor, "ds_id") else tensor.detach(), tensor_version(tensor))
         return _Reference(
             source, tensor.size(), tensor.stride(), int(tensor.storage_offset() - weight.storage_offset())
         )
@@ -67,7 +68,9 @@ class ExpertWeights:
 def _unpack(saved: _Reference | _Kept) -> Tensor:
     if isinstance(saved, _Kept):
         # Autograd skips this check for tensors that went through hooks.
-        assert saved.tensor._version == saved.version, "a tensor that the backward pass needs was changed in place"
+        assert tensor_version(saved.tensor) == saved.version, (
+            "a tensor that the backward pass needs was changed in place"
+        )
         return saved.tensor
     weight = saved.source()
     return weight.as_strided(saved.size, saved.stride, weight.storage_offset() + saved.offset)

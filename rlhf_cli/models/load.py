@@ -23,7 +23,6 @@ from huggingface_hub import is_offline_mode, try_to_load_from_cache
 from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 from huggingface_hub.utils.tqdm import tqdm
 from torch import nn
-from torch.nn.modules.dropout import _DropoutNd
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, WeightRenaming, dot_natural_key, rename_source_key
@@ -34,6 +33,15 @@ from rlhf_cli.artifacts import at_key, check_weights, is_hub_id
 from rlhf_cli.errors import ModelError, UnknownStructure, install_hint
 from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
+from rlhf_cli.models.internals.of_torch import is_dropout
+from rlhf_cli.models.internals.of_transformers import (
+    COMMIT_HASH,
+    attention_implementation,
+    has_loaded_adapter,
+    ignored_tensors,
+    set_commit_hash,
+    weight_conversions,
+)
 from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
@@ -84,7 +92,7 @@ def read_config(path: Path | str, revision: str | None = None, trust_remote_code
     if not Path(path).expanduser().is_dir():
         cached = try_to_load_from_cache(str(path), CONFIG, revision=revision)
         if isinstance(cached, str):  # .../snapshots/COMMIT/config.json
-            config._commit_hash = Path(cached).parent.name  # for save_adapter; never written to config.json
+            set_commit_hash(config, Path(cached).parent.name)  # for save_adapter
     return config
 
 
@@ -93,7 +101,7 @@ def _with_nested_text_config(config: PretrainedConfig, revision: str | None) -> 
     stored, _ = PretrainedConfig.get_config_dict(config.name_or_path, revision=revision)
     if stored.get("text_config"):
         return config
-    outer = type(config)().to_dict().keys() | {"torch_dtype", "quantization_config", "_commit_hash"}
+    outer = type(config)().to_dict().keys() | {"torch_dtype", "quantization_config", COMMIT_HASH}
     text = {key: stored.pop(key) for key in list(stored) if key not in outer}
     return type(config).from_dict(stored | {"text_config": text}, name_or_path=config.name_or_path)
 
@@ -133,7 +141,7 @@ def num_positions(config: PretrainedConfig) -> int:
 
 def model_from_config(config: PretrainedConfig, **options: Any) -> PreTrainedModel:
     """The model that a config describes, with random weights. Raises ModelError where transformers cannot make it."""
-    is_automatic = not options.get("attn_implementation", config._attn_implementation)
+    is_automatic = not options.get("attn_implementation", attention_implementation(config))
     if caps_attention(config) and is_automatic:
         options["attn_implementation"] = "eager"
     if type(config).__module__.startswith("transformers_modules."):  # the model's own code is trusted already
@@ -253,7 +261,7 @@ def load_weights(
         )
     except Exception as error:
         raise explain_load_error(error, path, "model") from error
-    if getattr(loaded, "_hf_peft_config_loaded", False):  # transformers adds it without a warning
+    if has_loaded_adapter(loaded):  # transformers adds it without a warning
         raise ModelError(f"{path} holds both a model and a LoRA adapter; use a directory with only one of them")
     for name, stored, expected in sorted(report["mismatched_keys"]):
         raise ModelError(
@@ -278,11 +286,11 @@ def _stored_names(path: Path | str, revision: str | None) -> list[str]:
 
 def _unexpected_names(model: PreTrainedModel, stored: list[str]) -> set[str]:
     """The stored tensors that have no place in the model. transformers reports none after a sharded load."""
-    transforms = getattr(model, "_weight_conversions", None) or get_model_conversion_mapping(model)
+    transforms = weight_conversions(model) or get_model_conversion_mapping(model)
     renamings = [transform for transform in transforms if isinstance(transform, WeightRenaming)]
     converters = [transform for transform in transforms if isinstance(transform, WeightConverter)]
     expected = model.state_dict()
-    ignored = model._keys_to_ignore_on_load_unexpected or ()
+    ignored = ignored_tensors(model) or ()
     prefix = model.base_model_prefix
     names = {rename_source_key(name, renamings, converters, prefix, expected)[0] for name in stored}
     return {name for name in names - expected.keys() if not any(re.search(pattern, name) for pattern in ignored)}
@@ -410,7 +418,7 @@ def turn_off_dropout(model: nn.Module) -> PretrainedConfig:
     before = copy.deepcopy(config)
     # Some architectures read their config in the forward pass (Falcon's hidden_dropout).
     for holder in (*model.modules(), config, config.get_text_config()):
-        if isinstance(holder, _DropoutNd):
+        if is_dropout(holder):
             holder.p = 0.0
         for name, value in list(vars(holder).items()):
             if isinstance(value, float) and RANDOM.search(name):

@@ -17,10 +17,10 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.utils._pytree import tree_map
 from transformers import PretrainedConfig
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_torch import map_tensors
 
 ALWAYS_LONG = "always_long_rope"  # the attribute of a model
 
@@ -88,7 +88,7 @@ def by_length(model: nn.Module, lengths: Tensor | None) -> Iterator[None]:
         short = rotary.forward(states, position_ids.clamp(max=limit - 1), *args, **kwargs)
         long = rotary.forward(states, F.pad(position_ids, (0, 1), value=limit), *args, **kwargs)
         is_long = (position_ids + 1 if lengths is None else lengths)[..., None] > longest_short
-        return tree_map(lambda of_long, of_short: of_long[:, :-1].where(is_long, of_short), long, short)
+        return map_tensors(lambda of_long, of_short: of_long[:, :-1].where(is_long, of_short), long, short)
 
     def replace_output(rotary: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> Any:
         return choose(rotary, *args, **kwargs)

@@ -17,6 +17,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from rlhf_cli.models.internals.of_torch import has_own_parameter
 from rlhf_cli.ops.logprobs import ReplacedRows
 
 ROWS = "token_rows"
@@ -24,18 +25,18 @@ ROWS = "token_rows"
 
 def rows_of(layer: nn.Module | None) -> ReplacedRows | None:
     """The layer's replaced rows, if it has any."""
-    if layer is None or ROWS not in layer._parameters:
+    if layer is None or not has_own_parameter(layer, ROWS):
         return None
     values = layer.get_parameter(ROWS)
     return ReplacedRows(layer.get_buffer("token_ids").to(values.device), values)
 
 
 def replaced_ids(layer: nn.Module | None) -> list[int]:
-    return [] if layer is None or ROWS not in layer._parameters else layer.get_buffer("token_ids").tolist()
+    return [] if layer is None or not has_own_parameter(layer, ROWS) else layer.get_buffer("token_ids").tolist()
 
 
 def layers_with_rows(model: nn.Module) -> dict[str, Any]:
-    return {name: module for name, module in model.named_modules() if ROWS in module._parameters}
+    return {name: module for name, module in model.named_modules() if has_own_parameter(module, ROWS)}
 
 
 def can_replace_rows(layer: nn.Module | None) -> bool:

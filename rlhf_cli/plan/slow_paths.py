@@ -10,6 +10,7 @@ from collections.abc import Callable
 from transformers import PreTrainedModel
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.kernels import slow_kernels
 from rlhf_cli.models.layout.row_layout import why_no_layout
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
@@ -72,9 +73,9 @@ def _unfused_scores(shell: PreTrainedModel, length: float) -> float:
     text = architecture.text_config(shell)
     layers = cached_layers(shell.config)
     keys = 0.0
-    if text._attn_implementation == "eager":
+    if attention_implementation(text) == "eager":
         keys = length * len(layers)
-    elif text._attn_implementation == BLOCKWISE and architecture.caps_attention(shell):
+    elif attention_implementation(text) == BLOCKWISE and architecture.caps_attention(shell):
         keys = sum(min(length / 2, layer.window) for layer in layers)
     return keys and keys * text.num_attention_heads
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar, cast
 
 from rlhf_cli.artifacts import is_hub_id
 from rlhf_cli.data.read.sources import with_recorded_commits
+from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import read_config
 from rlhf_cli.runtime.distributed import Ranks, broadcast_object
 from rlhf_cli.store.manifest import read_manifest, update_manifest
@@ -50,6 +51,6 @@ def commit_of(model: Any, run_dir: Path) -> str | None:
     commits, name = read_manifest(run_dir)["commits"], f"{model.path}@{model.revision or 'main'}"
     if name not in commits:
         found = read_config(model.path, model.revision, model.trust_remote_code)
-        commits[name] = getattr(found, "_commit_hash", None)
+        commits[name] = commit_hash(found)
         update_manifest(run_dir, commits=commits)
     return commits[name] or model.revision

@@ -12,7 +12,6 @@ import logging
 import warnings
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from types import SimpleNamespace
 from typing import Any
 
 import deepspeed as ds
@@ -25,11 +24,11 @@ from deepspeed.runtime.zero.offload_config import OffloadStateTypeEnum
 from deepspeed.runtime.zero.partition_parameters import ZeroParamStatus
 from pydantic import ValidationError
 from torch import nn
-from transformers.core_model_loading import Transpose
 
 from rlhf_cli.errors import ConfigError, ModelError, Problem
 from rlhf_cli.models.architecture import hidden_size, tower_parameters
 from rlhf_cli.models.expert_weights import ExpertWeights
+from rlhf_cli.models.internals.of_transformers import transposing_by_shape
 from rlhf_cli.models.lora import shared_copy
 from rlhf_cli.models.memory.estimate import SPARE, shares_master_weights, steps_in_place
 from rlhf_cli.models.recomputation import PlannedRecomputation
@@ -277,7 +276,7 @@ def sharded_loading(deepspeed: DeepspeedConfig, dtype: torch.dtype) -> Iterator[
 
     alive = HfDeepSpeedConfig(ds_config(deepspeed, dtype, max_grad_norm=0.0))
     try:
-        with _exact_ranges(), _transposing_by_full_shape():
+        with _exact_ranges(), transposing_by_shape(full_shape):
             yield
     finally:
         unset_hf_deepspeed_config()
@@ -301,24 +300,6 @@ def _exact_ranges() -> Iterator[None]:
         yield
     finally:
         partition_parameters.zero_wrapper_for_fp_tensor_constructor = wrap
-
-
-@contextmanager
-def _transposing_by_full_shape() -> Iterator[None]:
-    """transformers transposes Qwen3-VL MoE's experts if their shape differs, as a placeholder's always does."""
-    convert = Transpose.convert
-
-    def convert_unsharded(*args: Any, model: Any = None, **kwargs: Any) -> Any:
-        def get_parameter(name: str) -> torch.Tensor:
-            return torch.empty(full_shape(model.get_parameter(name)), device="meta")
-
-        return convert(*args, model=SimpleNamespace(get_parameter=get_parameter), **kwargs)
-
-    Transpose.convert = convert_unsharded
-    try:
-        yield
-    finally:
-        Transpose.convert = convert
 
 
 # --- gathered weights

@@ -31,6 +31,7 @@ from rlhf_cli.export.projector import projector_name, write_projector
 from rlhf_cli.export.source import Source, open_source, write_full_model
 from rlhf_cli.export.tokenizer_files import prepare_for_transformers
 from rlhf_cli.files import digest_file, digest_tree, directory_aside, write_json
+from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.merge import warn_of_idle_adapter
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED, warn_of_lost_change
 from rlhf_cli.runtime import manifest
@@ -229,7 +230,7 @@ def _check_rows(checks: list[dict[str, Any]]) -> list[tuple[str, str]]:
 def _origin(source: Source) -> dict[str, Any]:
     """The manifest's entries for what the export is made of."""
     path = Path(source.found.path)
-    digest = digest_tree(path) if source.found.is_local else getattr(source.config, "_commit_hash", None)
+    digest = digest_tree(path) if source.found.is_local else commit_hash(source.config)
     inputs = source.inputs
     if inputs is None:
         return {"parents": [parent_entry("policy", path, digest)]}

@@ -31,6 +31,7 @@ from rlhf_cli.files import digest_tree
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
@@ -121,7 +122,7 @@ def _own_computations(architecture: PretrainedConfig, attention: str) -> list[st
     """The parts of a model that are not computed by transformers' code alone, as they were up to 0.7.0."""
     parts = [] if long_rope.switch_length(architecture) is None else ["LongRoPE by row"]
     with suppress(UnknownStructure):
-        if attention == "auto" and text_config(meta_model(architecture))._attn_implementation == BLOCKWISE:
+        if attention == "auto" and attention_implementation(text_config(meta_model(architecture))) == BLOCKWISE:
             parts.append(BLOCKWISE)
     return parts
 

@@ -23,6 +23,7 @@ from rlhf_cli.data.render.score_token import (
     TOKEN,
 )
 from rlhf_cli.errors import ModelError
+from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import local_folder
 from rlhf_cli.store.manifest import read_json_object
 from rlhf_cli.stored_heads import (
@@ -116,7 +117,7 @@ def head_weight(head: StoredHead) -> Tensor:
 
 def base_head_weight(base: PretrainedConfig) -> Tensor | None:
     """The stored head (1, H) of an adapter's base, if it has one. The loaded one may be sharded."""
-    folder = local_folder(base.name_or_path, getattr(base, "_commit_hash", None))
+    folder = local_folder(base.name_or_path, commit_hash(base))
     if folder is None:
         return None
     head = find_head(folder)

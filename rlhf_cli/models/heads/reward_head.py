@@ -40,6 +40,7 @@ from rlhf_cli.models.heads.foreign_head import SCALE
 from rlhf_cli.models.heads.lm_head import probe_head
 from rlhf_cli.models.heads.pooled_head import has_pooled_weight, is_pooled, pooled_features, widen_head
 from rlhf_cli.models.heads.unused_tensors import check_all_used
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout.documents import with_documents
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, own_columns
 from rlhf_cli.models.lora import shared_copy, wrapped_copies
@@ -333,7 +334,8 @@ def shared_classifier(base: PreTrainedModel, labels: Sequence[str] | None, seed:
 
     base: as for shared_copy; transformers must have a sequence classifier of its kind. labels None: one score.
     """
-    made = load.meta_model(reward_config(base.config, labels), attn_implementation=base.config._attn_implementation)
+    kernel = attention_implementation(base.config)
+    made = load.meta_model(reward_config(base.config, labels), attn_implementation=kernel)
     assert type(made.base_model) is type(base.base_model), f"{type(made).__name__} has another backbone than its LM"
     setattr(made, made.base_model_prefix, shared_copy(base.base_model))
     weight = next(base.parameters())

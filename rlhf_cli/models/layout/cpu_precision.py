@@ -12,6 +12,8 @@ from functools import cache
 import torch
 from torch import Tensor
 
+from rlhf_cli.models.internals.of_torch import cpu_has_amx
+
 
 def prefers_fp32(states: Tensor, others: Iterable[object] = ()) -> bool:
     """Whether to widen queries like `states`. others: arguments such as a mask or bias, which would not be widened."""
@@ -22,4 +24,4 @@ def prefers_fp32(states: Tensor, others: Iterable[object] = ()) -> bool:
 
 @cache
 def _is_x86_without_amx() -> bool:
-    return torch.backends.cpu.get_cpu_capability().startswith("AVX") and not torch.cpu._is_amx_tile_supported()
+    return torch.backends.cpu.get_cpu_capability().startswith("AVX") and not cpu_has_amx()

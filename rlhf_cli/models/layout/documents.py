@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout import long_rows
 from rlhf_cli.models.layout.recurrent import enable_borders
 from rlhf_cli.models.layout.row_layout import LAYOUT, Kernels, RowLayout, why_no_layout
@@ -94,7 +95,7 @@ def why_no_documents(model: nn.Module) -> str | None:
 
 
 def _uses_flash(model: nn.Module) -> bool:
-    return "flash" in (architecture.text_config(model)._attn_implementation or "")
+    return "flash" in (attention_implementation(architecture.text_config(model)) or "")
 
 
 def use_documents(model: nn.Module, min_length: int | None) -> None:

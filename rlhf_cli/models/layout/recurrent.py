@@ -12,6 +12,11 @@ from transformers import PretrainedConfig
 from transformers.cache_utils import DynamicCache
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_transformers import (
+    can_switch_attention,
+    declares_attention_interface,
+    wrap_model_function,
+)
 from rlhf_cli.models.layout.scans import SCANS, RestartingScan
 
 # Layers of transformers' cache, by name since older versions lack some. A block without a cache of its own has a dummy.
@@ -54,9 +59,9 @@ def num_attention_layers(model: nn.Module | PretrainedConfig) -> int:
 def uses_attention_interface(model: nn.Module) -> bool:
     """Whether attention goes through transformers' interface. Most hybrids use it without declaring that."""
     plain = architecture.plain_model(model)
-    if getattr(plain, "_supports_attention_backend", False):
+    if declares_attention_interface(plain):
         return True
-    return has_states(plain.config) and bool(plain._can_set_attn_implementation())
+    return has_states(plain.config) and can_switch_attention(plain)
 
 
 def why_no_borders(model: nn.Module) -> str | None:
@@ -84,8 +89,7 @@ def enable_borders(model: nn.Module) -> bool:
 def _replace_scans(model: nn.Module) -> None:
     for module in _python_modules(model):
         for name in SCANS.keys() & vars(module).keys():
-            if not isinstance(function := getattr(module, name), RestartingScan):
-                setattr(module, name, RestartingScan(function, SCANS[name]))
+            wrap_model_function(module, name, RestartingScan, SCANS[name])
 
 
 def _python_modules(model: nn.Module) -> set[ModuleType]:

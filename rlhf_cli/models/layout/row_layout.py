@@ -17,11 +17,12 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from transformers import AttentionInterface, PreTrainedModel
+from transformers import PreTrainedModel
 from transformers.cache_utils import DynamicCache
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_transformers import attention_implementation, wrap_attention
 from rlhf_cli.models.layout.causal_attention import causal_attention
 from rlhf_cli.models.layout.cpu_precision import prefers_fp32
 from rlhf_cli.models.layout.kernel_checks import Heads, fast_kernels
@@ -85,7 +86,7 @@ def why_no_layout(model: nn.Module, with_borders: bool = False) -> str | None:
     Args:
         with_borders: The layout keeps each document in one piece, so recurrent layers only have to restart at it.
     """
-    kernel = architecture.text_config(model)._attn_implementation
+    kernel = attention_implementation(architecture.text_config(model))
     if (reason := why_not_probed(model)) is not None:
         return reason
     if not with_borders and not ATTENTION_LAYERS.issuperset(cache_layers(architecture.text_config(model))):
@@ -124,10 +125,9 @@ def sliding_windows(model: nn.Module) -> set[int]:
 
 def enable_layouts(model: nn.Module) -> None:
     """Make the attention function that the model uses accept a layout."""
-    kernel = architecture.text_config(model)._attn_implementation
-    attention = ALL_ATTENTION_FUNCTIONS[kernel]
-    if getattr(attention, "func", None) is not _attention:
-        AttentionInterface.register(kernel, partial(_attention, attention, kernel))
+    kernel = attention_implementation(architecture.text_config(model))
+    assert kernel is not None
+    wrap_attention(kernel, _attention)
 
 
 def _is_flash(kernel: str | None) -> bool:

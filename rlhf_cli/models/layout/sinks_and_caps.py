@@ -16,11 +16,18 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from transformers import AttentionInterface, AttentionMaskInterface, PreTrainedModel
+from transformers import PreTrainedModel
 from transformers.masking_utils import sdpa_mask
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_transformers import (
+    attention_implementation,
+    declares_attention_interface,
+    register_attention,
+    set_attention_implementation,
+    supports_flash_attention,
+)
 from rlhf_cli.models.layout.blockwise import Blockwise
 from rlhf_cli.models.layout.kernel_checks import TOLERANCE, Heads
 from rlhf_cli.models.layout.varlen import AttendVarlen, Spans
@@ -33,7 +40,7 @@ BLOCKWISE = "rlhf_blockwise"  # transformers treats names with "sdpa" or "flash"
 def replace_eager_attention(model: PreTrainedModel) -> None:
     """Give this function to a model that needs it, if it computes what the model's own does. Reads no weights."""
     config = architecture.text_config(model)
-    if config._attn_implementation != "eager" or not _needs_no_mask(model):
+    if attention_implementation(config) != "eager" or not _needs_no_mask(model):
         return
     has_sinks = architecture.has_sinks(model)
     has_cap = architecture.caps_attention(model)
@@ -45,9 +52,8 @@ def replace_eager_attention(model: PreTrainedModel) -> None:
         notify("slow_path", f"{name} keeps eager attention, whose memory is quadratic in the length", subject=name)
         return
     if BLOCKWISE not in ALL_ATTENTION_FUNCTIONS:  # `enable_layouts` may have wrapped it
-        AttentionInterface.register(BLOCKWISE, _attention)
-        AttentionMaskInterface.register(BLOCKWISE, _mask)
-    config._attn_implementation = BLOCKWISE
+        register_attention(BLOCKWISE, _attention, _mask)
+    set_attention_implementation(config, BLOCKWISE)
 
 
 def layer_formula(arguments: dict[str, Any]) -> Blockwise:
@@ -71,7 +77,7 @@ def fused_kernel(formula: Blockwise, heads: Heads) -> AttendVarlen | None:
 
 def _needs_no_mask(model: PreTrainedModel) -> bool:
     """Whether a model is a causal decoder whose layers pass their windows, as flash attention requires."""
-    if not (model._supports_attention_backend and model._supports_flash_attn) or model.config.is_encoder_decoder:
+    if not (declares_attention_interface(model) and supports_flash_attention(model)) or model.config.is_encoder_decoder:
         return False
     layers_are_causal = all(getattr(module, "is_causal", True) for module in model.modules())
     return layers_are_causal and architecture.is_causal(model.config) and not architecture.has_remote_code(model)

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from rlhf_cli.models.internals.of_torch import varlen_backward, varlen_forward
 from rlhf_cli.models.layout import varlen
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.varlen import AttendVarlen, Spans
@@ -54,10 +55,7 @@ class _WithSinks(torch.autograd.Function):
         ctx: Any, query: Tensor, key: Tensor, value: Tensor, sinks: Tensor, spans: Spans, options: dict[str, Any]
     ) -> Tensor:
         is_grouped = query.shape[1] != key.shape[1]
-        output: Tensor
-        output, log_sums, random_state = torch.ops.torch_attn._varlen_attn(
-            query, key, value, *spans, enable_gqa=is_grouped, **options
-        )
+        output, log_sums, random_state = varlen_forward(query, key, value, *spans, enable_gqa=is_grouped, **options)
         output.mul_((log_sums - sinks).sigmoid().T[..., None])
         ctx.save_for_backward(query, key, value, output, torch.logaddexp(log_sums, sinks), sinks, random_state)
         ctx.spans = spans
@@ -67,7 +65,7 @@ class _WithSinks(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
         *states, output, log_sums, sinks, random_state = ctx.saved_tensors
-        of_states = torch.ops.torch_attn._varlen_attn_backward(
+        of_states = varlen_backward(
             gradient.contiguous(), *states, output, log_sums, *ctx.spans, rng_state=random_state, **ctx.options
         )
         of_sinks = None

@@ -46,6 +46,7 @@ from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG
 from rlhf_cli.models.heads.pooled_head import has_pooled_weight, is_pooled, widen_head
 from rlhf_cli.models.heads.unused_tensors import check_all_used
+from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora import stored
 from rlhf_cli.models.lora.merge import Origin, adapted_layers
 from rlhf_cli.models.lora.plan import peft_targets, plan_lora, reinterpret_names
@@ -395,7 +396,7 @@ def save_adapter(
     assert not missing, f"trained parameters that were not gathered: {missing[:3]}"
     settings = model.peft_config[ADAPTER_NAME]
     settings.base_model_name_or_path = base_path
-    settings.revision = getattr(plain_model(model).config, "_commit_hash", None)  # of a base on the hub
+    settings.revision = commit_hash(plain_model(model).config)  # of a base on the hub
     with directory_aside(directory) as aside:
         model.save_pretrained(str(aside), state_dict=state_dict, save_embedding_layers=False)
         # PEFT writes sets in an order that differs between processes, which would give equal adapters other digests.

@@ -19,6 +19,7 @@ import torch.nn.functional as F
 from peft.tuners.lora import ParamWrapper
 from torch import Tensor, nn
 
+from rlhf_cli.models.internals.of_transformers import GATE_METHOD, apply_gate
 from rlhf_cli.models.lora.adapter import ADAPTER_NAME
 
 ALIGNMENT = 8  # a grouped product needs rows of a multiple of 16 bytes
@@ -56,7 +57,7 @@ def _is_supported(outermost: ParamWrapper) -> bool:
     if not hasattr(F, "grouped_mm"):  # before torch 2.10
         return False
     experts = outermost.get_base_layer()
-    if not all(hasattr(experts, name) for name in ("has_gate", "has_bias", "is_transposed", "_apply_gate")):
+    if not all(hasattr(experts, name) for name in ("has_gate", "has_bias", "is_transposed", GATE_METHOD)):
         return False
     weights = {"gate_up_proj" if experts.has_gate else "up_proj", "down_proj"}
     adapted = {wrapper.parameter_name for wrapper in _wrappers(outermost)}
@@ -109,7 +110,7 @@ def _adapted_experts(experts: Any, hidden_states: Tensor, top_k_index: Tensor, t
 
     routed = hidden_states[order // top_k]
     if experts.has_gate:
-        routed = experts._apply_gate(project(routed, "gate_up_proj"))
+        routed = apply_gate(experts, project(routed, "gate_up_proj"))
     else:
         routed = experts.act_fn(project(routed, "up_proj"))
     routed = project(routed, "down_proj") * top_k_weights.flatten()[order, None]

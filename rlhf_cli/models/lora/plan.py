@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from peft import LoraConfig as PeftLoraConfig
-from peft.tuners.tuners_utils import _check_lora_target_modules_mamba
 from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
 from torch import nn
 from transformers import PreTrainedModel
@@ -23,6 +22,7 @@ from transformers.pytorch_utils import Conv1D
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import head, is_trained_vision, text_modules
+from rlhf_cli.models.internals.of_peft import is_forbidden_target
 from rlhf_cli.schema import LoraConfig
 
 ALL_LINEAR = "all-linear"
@@ -114,7 +114,7 @@ def _select_layers(model: PreTrainedModel, text: Mapping[str, nn.Module], lora: 
     candidates = [name for name in linear_modules(model, with_head=True) if name in text]
     linear, experts = _match_names(model, lora, candidates, experts)
     for name in linear:
-        if _is_forbidden(model, name):
+        if is_forbidden_target(model, _leaf(name)):
             raise ModelError(
                 f"lora.target_modules: PEFT cannot adapt {name}, since Mamba's kernels read its weight directly;"
                 f" remove it, or use {ALL_LINEAR}"
@@ -236,19 +236,11 @@ def _why_not_by_default(model: PreTrainedModel, name: str) -> str | None:
     """Why all-linear leaves out a linear layer; None if it adapts it."""
     parent = model.get_submodule(name.rpartition(".")[0])
     is_in_mamba = hasattr(parent, "A_log") and hasattr(parent, "D")
-    if _is_forbidden(model, name) or (is_in_mamba and _leaf(name) != "in_proj"):
+    if is_forbidden_target(model, _leaf(name)) or (is_in_mamba and _leaf(name) != "in_proj"):
         return "Mamba's kernels would bypass the adapter"
     if "router" in type(model.get_submodule(name)).__name__.lower():  # a subclass of Linear that returns a tuple
         return "routers"
     return None
-
-
-def _is_forbidden(model: PreTrainedModel, name: str) -> bool:
-    try:
-        _check_lora_target_modules_mamba(PeftLoraConfig(), model, _leaf(name))
-    except ValueError:
-        return True
-    return False
 
 
 def reinterpret_names(config: PeftLoraConfig, model: PreTrainedModel) -> None:

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
 
-from peft.utils.other import TrainableTokensWrapper, _get_module_names_tied_with_embedding
+from peft.utils.other import TrainableTokensWrapper
 from torch import Tensor, nn
 
 from rlhf_cli.models.architecture import has_tied_head, head, plain_model, vocab_size
+from rlhf_cli.models.internals.of_peft import finds_tied_layers
 from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX
 from rlhf_cli.models.token_rows import ROWS, can_replace_rows, layers_with_rows, replace_rows, replaced_ids
 
@@ -25,7 +26,7 @@ def _fits_peft(model: nn.Module, layers: list[Any]) -> bool:
     """Whether PEFT computes the same with replaced rows in these layers. It drops a head's bias, and ties by config."""
     is_tied = len(layers) == 2 and layers[0].weight is layers[1].weight
     is_plain = all(can_replace_rows(layer) and getattr(layer, "bias", None) is None for layer in layers)
-    is_tied_for_peft = has_tied_head(model) and bool(_get_module_names_tied_with_embedding(plain_model(model)))
+    is_tied_for_peft = has_tied_head(model) and finds_tied_layers(plain_model(model))
     return is_plain and is_tied == has_tied_head(model) == is_tied_for_peft
 
 

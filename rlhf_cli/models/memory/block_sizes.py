@@ -34,6 +34,7 @@ from transformers import PretrainedConfig
 
 from rlhf_cli.models import architecture
 from rlhf_cli.models.dense_mlps import NUM_TILES
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout.blockwise import block_size
 from rlhf_cli.models.layout.sequence_shard import exchanged_heads
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
@@ -87,7 +88,7 @@ def gradients_per_position(shell: Any, tiled: Collection[nn.Module] = ()) -> int
 
 def scores_per_position(shell: Any, dtype: torch.dtype, length: int) -> int:
     """The numbers per position that blockwise attention needs briefly. A fused kernel may fall back to it."""
-    if architecture.text_config(shell)._attn_implementation != BLOCKWISE:
+    if attention_implementation(architecture.text_config(shell)) != BLOCKWISE:
         return 0
     heads = max(_attention_shape(layer)[0] for layer in _layer_configs(shell.config))
     return SCORE_BYTES * heads * min(length, block_size(heads)) // dtype.itemsize
@@ -221,15 +222,15 @@ def _mixing(
     if sequence_parallel > 1:
         exchanged = exchanged_heads(heads, kv, sequence_parallel)
         total = 2 * (exchanged.queries + exchanged.keys) * max(key_size, value_size) + heads * value_size
-    elif config._attn_implementation == "sdpa" and (needs_mask or (lacks_flash and kv < heads)):
+    elif attention_implementation(config) == "sdpa" and (needs_mask or (lacks_flash and kv < heads)):
         total = 2 * heads * (key_size + value_size)
         if not by_document:
             total += length if needs_mask else 2 * heads * length
-    elif config._attn_implementation == BLOCKWISE and needs_mask and not by_document:
+    elif attention_implementation(config) == BLOCKWISE and needs_mask and not by_document:
         total += length // 2  # a boolean mask
     if any(name.endswith("q_norm") for name, _ in block.named_modules()):
         total += 3 * (heads + kv) * key_size
-    if config._attn_implementation == "eager":
+    if attention_implementation(config) == "eager":
         total += 3 * heads * length
     return total
 

@@ -15,6 +15,7 @@ from transformers import PretrainedConfig, PreTrainedTokenizerBase
 from rlhf_cli.artifacts import is_hub_id
 from rlhf_cli.files import write_json
 from rlhf_cli.models.architecture import is_wrapper
+from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.notices import notify
 from rlhf_cli.store.layout import CONFIG
 
@@ -53,7 +54,7 @@ def model_folder(config: PretrainedConfig) -> Path | None:
     """The directory with the files that a model was loaded from; None for a new model."""
     patterns = (GENERATION_CONFIG, PROCESSOR_TEMPLATE, *PROCESSOR_FILES, *TOKENIZER_FILES, *LICENSE_FILES)
     code = CODE_FILES if getattr(config, "auto_map", None) else ()
-    return _folder(config.name_or_path, getattr(config, "_commit_hash", None), (*patterns, *code))
+    return _folder(config.name_or_path, commit_hash(config), (*patterns, *code))
 
 
 def tokenizer_folder(tokenizer: PreTrainedTokenizerBase) -> Path | None:

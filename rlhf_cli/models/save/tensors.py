@@ -16,6 +16,7 @@ from transformers.core_model_loading import WeightConverter, dot_natural_key, re
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
 from rlhf_cli.models.classes import is_classifier
+from rlhf_cli.models.internals.of_transformers import ignored_tensors, using_weight_conversions
 from rlhf_cli.models.save.base import read_settings
 from rlhf_cli.store.layout import CONFIG
 
@@ -67,11 +68,8 @@ def as_in_base(shell: PreTrainedModel, state_dict: dict[str, Tensor], base: Path
     named = {name: tensors[name] for name in new}
     named |= {prefix + loading.renamed[name]: tensor for name, tensor in tensors.items() if name in loading.renamed}
     if loading.converted:
-        shell._weight_conversions = loading.transforms
-        try:
+        with using_weight_conversions(shell, loading.transforms):
             named |= revert_weight_conversion(shell, {name: tensors[name] for name in loading.converted})
-        finally:
-            del shell._weight_conversions
         named |= _transposed_as_in_base(named, files)
     written = _trace_loading(shell, named)
     if written.unused or written.found != tensors.keys():
@@ -162,7 +160,7 @@ def _unloaded_tensors(shell: PreTrainedModel, files: dict[str, Path], base: Path
     settings = read_settings(base / CONFIG)
     if is_classifier(shell.config) or settings.get("quantization_config"):
         return {}
-    skipped = shell._keys_to_ignore_on_load_unexpected or ()
+    skipped = ignored_tensors(shell) or ()
     rows_before = (settings.get("text_config") or settings).get("vocab_size")
     has_grown = rows_before != shell.config.get_text_config().vocab_size
     tensors = {}

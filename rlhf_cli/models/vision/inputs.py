@@ -22,6 +22,8 @@ from transformers.modeling_outputs import BaseModelOutputWithPooling
 from rlhf_cli.data.images import Images, load_image
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_torch import remove_forward_hooks
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.vision.features import Features, FrozenTower, probe_image, run_tower
 from rlhf_cli.models.vision.processor import ENCODED, Processor
 
@@ -115,7 +117,7 @@ def enable_images(
         raise ModelError(f"{processor.name}: the data has images, but the model was loaded without its vision tower")
     if ENCODED not in inspect.signature(architecture.backbone(model).forward).parameters:
         raise ModelError(f"{processor.name}: images need a newer transformers; run pip install -U 'transformers<6'")
-    kernel = architecture.text_config(model)._attn_implementation or ""
+    kernel = attention_implementation(architecture.text_config(model)) or ""
     if "flash" in kernel and has_bidirectional_images(model):
         raise ModelError(
             f"model.attn_implementation: the image tokens of {processor.name} attend in both directions, which {kernel}"
@@ -176,9 +178,7 @@ def _remove_gradient_hooks(model: nn.Module) -> None:
     """With gradient checkpointing, transformers makes a tower's input need a gradient, even if the tower is frozen."""
     text = set(architecture.text_modules(model).values())
     for module in set(architecture.plain_model(model).modules()) - text:
-        for key, hook in list(module._forward_hooks.items()):
-            if getattr(hook, "__name__", None) == "make_inputs_require_grads":
-                del module._forward_hooks[key]
+        remove_forward_hooks(module, "make_inputs_require_grads")
 
 
 def _documents(is_image: Tensor, position_ids: Tensor, features: Sequence[Features]) -> Iterator[Document]:

@@ -6,7 +6,6 @@ import importlib
 import inspect
 import json
 import re
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import cached_property
@@ -26,6 +25,7 @@ from transformers.utils import is_torchvision_available
 
 from rlhf_cli.artifacts import Artifact
 from rlhf_cli.errors import ModelError
+from rlhf_cli.models.internals.of_transformers import older_processor_defaults, pillow_as_torchvision_backend
 from rlhf_cli.models.load import explain_load_error, read_config
 from rlhf_cli.models.save.base import PROCESSOR_FILES
 from rlhf_cli.models.tokenizer import load_tokenizer
@@ -252,7 +252,7 @@ def _token_obstacle(inner: Any) -> str | None:
 
 def _call_defaults(kind: Any) -> Mapping[str, Any]:
     """The image settings that a processor passes in each call, whatever its image processor has stored."""
-    older = getattr(kind.valid_processor_kwargs, "_defaults", {})  # transformers 5.20
+    older = older_processor_defaults(kind)
     return dict(getattr(kind, "images_kwargs", None) or older.get("images_kwargs", {}))
 
 
@@ -282,9 +282,7 @@ def processor_class(model_type: str, stored_name: str | None = None) -> Any:
     with ExitStack() as stack:
         if name in ("gemma4", "pixtral") and not is_torchvision_available():
             # They import helpers from the torchvision backend. The pillow backend has the same.
-            backend = f"{package}.image_processing_{name}"
-            sys.modules[backend] = importlib.import_module(f"{package}.image_processing_pil_{name}")
-            stack.callback(sys.modules.pop, backend)
+            stack.enter_context(pillow_as_torchvision_backend(name))
         return getattr(importlib.import_module(f"{package}.processing_{name}"), str(class_name))
 
 

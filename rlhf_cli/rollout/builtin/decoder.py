@@ -19,6 +19,7 @@ from transformers.cache_utils import Cache, DynamicCache
 from rlhf_cli.data.images import Images
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout import recurrent
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.row_layout import sliding_windows
@@ -469,7 +470,7 @@ def takes_final_mask(model: Any, num_columns: int) -> bool:
     Otherwise transformers makes the masks, in each step anew, from one of (n, C).
     """
     narrowest = min(sliding_windows(model), default=num_columns)
-    is_boolean = model.config._attn_implementation in ("sdpa", SINGLE_QUERY)
+    is_boolean = attention_implementation(model.config) in ("sdpa", SINGLE_QUERY)
     return recurrent.uses_attention_interface(model) and is_boolean and narrowest >= num_columns
 
 

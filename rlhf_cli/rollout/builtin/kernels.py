@@ -9,11 +9,17 @@ from typing import Any
 import torch
 from peft.tuners.lora import ParamWrapper
 from torch import Tensor, nn
-from transformers import AttentionInterface, AttentionMaskInterface
 from transformers.integrations.sdpa_attention import sdpa_attention_forward
 from transformers.masking_utils import sdpa_mask
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_torch import cpu_has_amx
+from rlhf_cli.models.internals.of_transformers import (
+    attention_implementation,
+    register_attention,
+    set_attention_implementation,
+    supports_sdpa,
+)
 from rlhf_cli.models.layout.recurrent import uses_attention_interface
 from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.lora import merged_copies, merged_copy_bytes
@@ -71,23 +77,22 @@ def fast_decoding_attention(model: Any) -> Iterator[None]:
     A model whose attention the fused kernel cannot compute (soft-capping, sinks) uses models/layout/sinks_and_caps.py.
     """
     config, weight = model.config, next(model.parameters())
-    before = chosen = config._attn_implementation
+    before = chosen = attention_implementation(config)
     if uses_attention_interface(model):
-        if "flash" in before:  # also kernels from the Hub, such as kernels-community/flash-attn3
-            supports_sdpa = model._supports_sdpa and architecture.decoder(model)._supports_sdpa
-            chosen = "sdpa" if supports_sdpa and not architecture.caps_attention(model) else "eager"
+        if "flash" in (before or ""):  # also kernels from the Hub, such as kernels-community/flash-attn3
+            has_sdpa = supports_sdpa(model) and supports_sdpa(architecture.decoder(model))
+            chosen = "sdpa" if has_sdpa and not architecture.caps_attention(model) else "eager"
         is_low = weight.dtype in (torch.bfloat16, torch.float16)
-        if chosen == "sdpa" and is_low and weight.device.type == "cpu" and not torch.cpu._is_amx_tile_supported():
-            AttentionInterface.register(SINGLE_QUERY, single_query_attention)
-            AttentionMaskInterface.register(SINGLE_QUERY, sdpa_mask)
+        if chosen == "sdpa" and is_low and weight.device.type == "cpu" and not cpu_has_amx():
+            register_attention(SINGLE_QUERY, single_query_attention, sdpa_mask)
             chosen = SINGLE_QUERY
     tower = None if vision_of(model) is None else config.vision_config
-    of_tower = tower and tower._attn_implementation
+    of_tower = tower and attention_implementation(tower)
 
-    def use(kernel: str) -> None:
-        config._attn_implementation = kernel  # which sets that of its parts too
+    def use(kernel: str | None) -> None:
+        set_attention_implementation(config, kernel)  # which sets that of its parts too
         if tower is not None:  # its cached features must be those that training computes
-            tower._attn_implementation = of_tower
+            set_attention_implementation(tower, of_tower)
 
     use(chosen)
     if chosen != before:

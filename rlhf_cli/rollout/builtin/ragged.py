@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from torch import Tensor
 
 from rlhf_cli.data.token_budget import cut_by_padding
+from rlhf_cli.models.internals.of_torch import without_subclass_dispatch
 from rlhf_cli.models.layout.varlen import CachedRows
 
 BAND_PADDING = 128  # reading so many cached tokens takes a CPU about as long as another call
@@ -37,7 +38,7 @@ class RaggedMask(Tensor):
     def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         mask = kwargs.get("attn_mask")
-        with torch._C.DisableTorchFunctionSubclass():
+        with without_subclass_dispatch():
             if func is F.scaled_dot_product_attention and isinstance(mask, cls) and len(args) == 3:
                 return mask.attend(*args, **kwargs)
             return func(*args, **kwargs)

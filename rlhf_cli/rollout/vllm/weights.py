@@ -27,6 +27,7 @@ from transformers.core_model_loading import revert_weight_conversion
 from rlhf_cli.errors import ModelError
 from rlhf_cli.files import memory_file
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_torch import is_unsaved_buffer
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.lora import merged_copies, wrapped_copies
 from rlhf_cli.models.token_rows import rows_of, with_rows_written
@@ -169,7 +170,7 @@ def _layers(name: str, module: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 def _own_weights(module: nn.Module) -> dict[str, Tensor]:
     """Parameters and persistent buffers, without those of submodules."""
     tensors = [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]
-    return {name: tensor for name, tensor in tensors if name not in module._non_persistent_buffers_set}
+    return {name: tensor for name, tensor in tensors if not is_unsaved_buffer(module, name)}
 
 
 def _merged_weights(name: str, layer: nn.Module) -> dict[str, Tensor]:

@@ -14,6 +14,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length, grow_vocab_size
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.lm_head import enable_loss
+from rlhf_cli.models.internals.of_transformers import set_commit_hash
 from rlhf_cli.models.load import make_config, new_model, resolve_dtype
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
@@ -131,7 +132,7 @@ def _point_to_base(architecture: PretrainedConfig, config: SupervisedConfig) -> 
     """Make a model from a checkpoint inherit the files of the run's base, which outlives the checkpoint."""
     base = Start("") if config.model.init == "scratch" else model_start(config)
     architecture.name_or_path = base.path
-    architecture._commit_hash = base.revision
+    set_commit_hash(architecture, base.revision)
 
 
 def _extend_forward(model: Any, config: SupervisedConfig, bundle: TokenizerBundle, run: Run) -> None:

@@ -6,7 +6,6 @@ of a formula in ops/fused.py. The model's own weights are not read, since they m
 
 from __future__ import annotations
 
-import copy
 import inspect
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import ExitStack
@@ -18,6 +17,8 @@ import torch
 from torch import Tensor, nn
 
 from rlhf_cli.models import architecture
+from rlhf_cli.models.internals.of_torch import copy_without_hooks
+from rlhf_cli.models.internals.of_transformers import GATE_METHOD
 from rlhf_cli.ops import fused, onednn
 from rlhf_cli.runtime.compiled import forwards
 from rlhf_cli.runtime.compiled.forwards import ROPE, Method, Projections
@@ -144,10 +145,8 @@ def _is_same(found: Tensor, expected: Tensor) -> bool:
 
 def _stand_in(module: nn.Module, **attributes: Any) -> nn.Module:
     """A shallow copy in training mode, with other weights or layers, and without hooks such as ZeRO-3's."""
-    found = copy.copy(module)
-    vars(found).update({name: type(value)() for name, value in vars(module).items() if name.endswith("_hooks")})
-    children = {name: _stand_in(child) for name, child in module.named_children()}
-    vars(found).update(attributes, training=True, _modules=children)
+    found = copy_without_hooks(module, {name: _stand_in(child) for name, child in module.named_children()})
+    vars(found).update(attributes, training=True)
     return found
 
 
@@ -208,15 +207,15 @@ def _mlp_site(mlp: nn.Module, seen: Seen) -> Site | None:
 
 def _experts_site(experts: Any, seen: Seen) -> Site | None:
     shape = seen.shapes.get("down_proj")
-    if shape is None or not hasattr(type(experts), "_apply_gate") or not getattr(experts, "has_gate", False):
+    if shape is None or not hasattr(type(experts), GATE_METHOD) or not getattr(experts, "has_gate", False):
         return None
     width = shape[1] if getattr(experts, "is_transposed", False) else shape[2]
-    plain = partial(type(experts)._apply_gate, _stand_in(experts))
+    plain = partial(getattr(type(experts), GATE_METHOD), _stand_in(experts))
     activation = _find_activation(plain, fused.halves_formula, 2 * width, seen.dtype)
     if activation is None:
         return None
     check = _gate_check(activation, width, seen.dtype, in_halves=True)
-    return Site("MLP activations", experts, "_apply_gate", forwards.experts_gate(activation), [check])
+    return Site("MLP activations", experts, GATE_METHOD, forwards.experts_gate(activation), [check])
 
 
 def _find_activation(plain: Method, formula: Method, width: int, dtype: torch.dtype) -> fused.Activation | None:
