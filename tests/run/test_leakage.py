@@ -80,6 +80,16 @@ def test_rows_that_their_weight_leaves_out_are_not_trained_on(stage, policy, tmp
     assert f"{num_trained} of 16 evaluation rows are also training rows" in printed
 
 
+@pytest.mark.parametrize(("stage", "is_cured"), [("sft", True), ("dpo", False)])
+def test_deduplication_is_advised_only_where_it_helps(stage, is_cured, policy, tmp_path, notice_handler):
+    pairs = [{"prompt": "the king", "chosen": "the rose", "rejected": "the king" + " sees" * i} for i in range(16)]
+    data = write_rows(tmp_path / "data.jsonl", pairs)
+    dry_run(compose(stage, tuple(words_from(policy, words(data, data__validation_split_percentage=25)))).config, 1)
+    (message,) = (notice.message for notice in notice_handler.notices if notice.name == "eval_leakage")
+    assert ("data.deduplicate=true" in message) == is_cured
+    assert ("data.eval_path" in message) != is_cured
+
+
 def test_prompts_that_their_weight_leaves_out_are_not_trained_on(policy, tmp_path, capsys, notice_handler):
     data = write_rows(tmp_path / "data.jsonl", [{"prompt": "the king" + " sees" * i} for i in range(16)])
     options = [f"model.path={policy}", f"data.path={data}", f"data.eval_path={data}", "data.weights=[0.5]"]

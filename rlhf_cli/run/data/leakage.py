@@ -49,8 +49,10 @@ def eval_rows_seen(run_dir: Path, data: PreparedText | PreparedComparisons) -> l
         return []
     digests, owners = _row_digests(data.eval)
     leaked = find_leaked(run_dir, digests, owners)
+    has_pairs = not isinstance(data.eval, TokenRows) and len(owners) > len(np.unique(owners))
     for leak in leaked:
-        _warn_of_leak(leak, len(np.unique(owners)), is_own=leak.run_dir == str(run_dir))
+        is_own = leak.run_dir == str(run_dir)
+        _warn_of_leak(leak, len(np.unique(owners)), is_own, has_pairs=has_pairs)
     return leaked
 
 
@@ -111,7 +113,7 @@ class Leak(NamedTuple):
     rows: int | None
 
 
-def _warn_of_leak(leak: Leak, total: int, is_own: bool) -> None:
+def _warn_of_leak(leak: Leak, total: int, is_own: bool, has_pairs: bool = False) -> None:
     consequence = "so evaluation metrics will be optimistic"
     if leak.rows is None:
         problem = f"{leak.run_dir} has no record of its training rows ({TRAINED_ROWS} is missing)"
@@ -119,6 +121,8 @@ def _warn_of_leak(leak: Leak, total: int, is_own: bool) -> None:
     elif is_own:
         problem = f"{leak.rows} of {total} evaluation rows are also training rows"
         advice = "Remove them from one side; if both sides come from data.path, set data.deduplicate=true."
+        if has_pairs:  # two pairs with one response in common are not duplicates
+            advice = "A row counts if one of its responses is trained on. Put unseen prompts into data.eval_path."
         notify("eval_leakage", f"{problem}, {consequence}. {advice}")
     else:
         problem = f"{leak.rows} of {total} evaluation rows were trained on in {leak.run_dir}"
