@@ -46,6 +46,12 @@ def test_a_notation_means_the_same_in_the_reference_and_the_response(source, fra
     assert source.stats.counts["errors"] == 0
 
 
+def test_a_list_with_decimals_keeps_its_written_order(source):
+    """It is in the parser's private `_unsorted_args`."""
+    responses = [r"\boxed{\sqrt{7}, 1.5}", r"\boxed{1.5, \sqrt{7}}"]
+    assert grade(source, *(answer(r"(\sqrt{7}, 1.5)", response) for response in responses)) == [1, 0]
+
+
 def test_a_hedge_earns_nothing_for_any_of_its_values(source):
     cases = [(reference, response) for response in HEDGED for reference in ("7", "8")]
     rewards = grade(source, *(answer(*case) for case in cases))

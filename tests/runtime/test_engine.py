@@ -137,6 +137,21 @@ def test_nothing_is_compiled(ranks: Ranks) -> None:
     assert not compiled, "DeepSpeed compiles Muon by another way than runtime.compiler.compile"
 
 
+def test_the_names_that_we_only_assign_or_delete_exist(ranks: Ranks) -> None:
+    """No other test would notice a new name. Those that we read raise in the tests of the files that read them."""
+    from deepspeed.accelerator import cuda_accelerator
+    from torch.distributed import distributed_c10d
+
+    assert "pynvml" in cuda_accelerator.CUDA_Accelerator.available_memory.__code__.co_names
+    assert "default_pg_nccl_timeout" in distributed_c10d._get_default_timeout.__code__.co_names
+    engine = make(ranks, 3)
+    one_step(engine, 0, 2)
+    assert "_global_grad_norm" in type(engine.inner)._take_model_step.__code__.co_names
+    found = {name for owner in [*engine.module.modules(), *engine.module.parameters()] for name in vars(owner)}
+    assert found >= set(engines.LEFTOVERS)
+    engine.destroy()
+
+
 def test_engines_over_one_base_read_in_turns(ranks: Ranks, tmp_path: Path) -> None:
     """PPO's hydra under ZeRO-3: weights that one engine gathers ahead are the other one's, too."""
     policy, adapter = tmp_path / "sft", tmp_path / "rm"
