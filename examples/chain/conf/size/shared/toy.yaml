@@ -5,7 +5,7 @@ defaults:
   - /data: hh
 
 vars:
-  brevity_weight: 4 # of ../../experiment/brief.yaml; the small reward model's scores have a std of 3 to 4
+  brevity_weight: 2.5 # of ../../experiment/brief.yaml; at size=small, 1.5 hardly shortens and 4 collapses
 
 stages:
   sft:
