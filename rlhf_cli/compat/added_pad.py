@@ -7,8 +7,9 @@ from typing import Any
 
 from rlhf_cli.models.tokenizer import add_pad, ensure_pad
 from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.manifest import ADDED_PAD
 from rlhf_cli.store.manifest import read_manifest
+
+ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary
 
 
 def pad_as_started(tokenizer: Any, run_dir: Path | None, apart: bool) -> bool:

@@ -35,7 +35,6 @@ from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_mani
 from rlhf_cli.store.record import Manifest
 
 SCHEMA_VERSION = MANIFEST_VERSION
-ADDED_PAD = 1  # runs of this version, and only they, pad with a token that they added to the model's vocabulary
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
 
 

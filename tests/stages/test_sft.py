@@ -19,6 +19,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from rlhf_cli.compat.added_pad import ADDED_PAD
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
 from rlhf_cli.run.model.writer import ModelWriter
@@ -156,7 +157,7 @@ def test_lisa_on_one_rank_trains_as_on_two(train: Any, whole: Path, data: Path) 
 
 def run_sft_as_version_1(ranks: Ranks, run_dir: str, overrides: list[str]) -> None:
     """As runs began that always padded with a token of their own."""
-    with mock.patch.object(manifest, "SCHEMA_VERSION", manifest.ADDED_PAD):
+    with mock.patch.object(manifest, "SCHEMA_VERSION", ADDED_PAD):
         run_sft(ranks, run_dir, overrides)
 
 
