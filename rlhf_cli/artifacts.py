@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import Stamps, digest_tree, stamp_files
+from rlhf_cli.files import Stamps, digest_tree, read_object, stamp_files
 from rlhf_cli.notices import notify
 from rlhf_cli.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.store.layout import ADAPTER, CONFIG, MANIFEST, model_files
@@ -30,7 +30,6 @@ from rlhf_cli.stored_heads import (
     StoredHead,
     conversion_code,
     find_head,
-    read_object,
     stored_moments,
 )
 

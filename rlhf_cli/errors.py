@@ -1,7 +1,7 @@
 """Errors that a user can cause, and how text from outside (file names, answers of servers) is shown to a person.
 
-All that is printed goes through `tell` (the command line) or `message` (a rank's display and log); all that stands on
-an HTML page through `visible`. Standard library only.
+All that is printed goes through `message`, and all that stands on an HTML page through `visible`. This module imports
+only the standard library.
 """
 
 from __future__ import annotations
@@ -10,16 +10,12 @@ import errno
 import os
 import re
 import shlex
-import sys
 import threading
 import traceback
 from collections.abc import Callable
 from concurrent.futures import Future
 from concurrent.futures import TimeoutError as FutureTimeout
 from typing import NamedTuple, TypeVar
-
-from rlhf_cli.stage_prefix import with_stage
-from rlhf_cli.wrapping import terminal_width, wrap
 
 EXIT_DONE, EXIT_FAILED, EXIT_BAD_REQUEST = 0, 1, 2
 TRACEBACK_VARIABLE = "RLHF_TRACEBACK"
@@ -182,27 +178,6 @@ def message(text: str, longest: int = LONGEST) -> str:
         return shown
     half = longest // 2
     return f"{shown[:half]} [... {len(shown) - 2 * half:,} more characters ...] {shown[-half:]}"
-
-
-def tell(text: str, longest: int = LONGEST) -> None:
-    """A message of the command line to the user: on standard error, so that standard output stays usable."""
-    # In a terminal over the progress bar that a broken rank had no time to take away.
-    line = "\r\x1b[K" * sys.stderr.isatty() + wrap(message(text, longest), terminal_width(sys.stderr)) + "\n"
-    print(line, end="", file=sys.stderr, flush=True)  # one write, since rank 0 shares the terminal
-
-
-def tell_error(error: Exception) -> int:
-    """What has ended a command. Returns its exit code."""
-    if not isinstance(error, RlhfError):
-        tell(f"error: {unforeseen(error)}", longest=100_000)
-        return EXIT_BAD_REQUEST if is_input_error(error) else EXIT_FAILED
-    if isinstance(error, ConfigError) and len(error.problems) > 1:
-        tell(f"error: {len(error.problems)} problems, nothing was started:")
-        for problem in error.problems:
-            tell(f"  - {with_stage(str(problem))}")
-    else:
-        tell(f"error: {with_stage(str(error))}")
-    return error.exit_code
 
 
 T = TypeVar("T")

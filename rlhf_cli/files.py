@@ -69,6 +69,15 @@ def whole_rows(path: Path, advice: str) -> list[dict[str, Any]]:
     return rows
 
 
+def read_object(file: Path) -> dict[str, Any]:
+    """A JSON object; {} if the file is missing or corrupt."""
+    try:
+        value = json.loads(file.read_bytes())
+    except (OSError, ValueError, RecursionError):
+        return {}
+    return value if isinstance(value, dict) else {}
+
+
 def read_rows(path: Path, is_whole: Callable[[dict[str, Any]], bool]) -> tuple[list[dict[str, Any]], list[int]]:
     """The objects in a JSON Lines file that are `is_whole`, and the numbers of the other lines. A last line without its
     end is still being written, or was cut off by a kill, and is in neither."""

@@ -19,6 +19,7 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from rlhf_cli import errors
+from rlhf_cli.messages import tell
 from rlhf_cli.stage_prefix import with_stage
 
 NOTE, WARNING, RESULT = "note", "warning", "affects the result"
@@ -189,7 +190,7 @@ class Handler:
 
     def __init__(
         self,
-        show: Callable[[str], None] | None = errors.tell,
+        show: Callable[[str], None] | None = tell,
         run_dir: Path | None = None,
         store: Callable[[list[dict[str, Any]]], None] | None = None,
     ):

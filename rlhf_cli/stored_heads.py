@@ -14,6 +14,8 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from rlhf_cli.files import read_object
+
 SCORE = "score"
 VALUE_HEAD = "v_head.summary"
 VALUE_HEAD_FILE = "value_head.safetensors"
@@ -181,15 +183,6 @@ def read_header(file: Path) -> dict[str, StoredTensor]:
         return {name: StoredTensor(file, tuple(entry["shape"])) for name, entry in header.items()}
     except (OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
         return {}
-
-
-def read_object(file: Path) -> dict[str, Any]:
-    """A JSON object; {} if the file is missing or corrupt."""
-    try:
-        value = json.loads(file.read_bytes())
-    except (OSError, ValueError, RecursionError):
-        return {}
-    return value if isinstance(value, dict) else {}
 
 
 def conversion_code(file: Path) -> str:

@@ -19,8 +19,9 @@ from rlhf_cli.config.hints.flags import is_flag
 from rlhf_cli.config.layers import BY_STAGE, not_a_stage
 from rlhf_cli.config.owners import key_of
 from rlhf_cli.config.request import owners_in, read_request
-from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError, tell, tell_error
+from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError
 from rlhf_cli.launch import job
+from rlhf_cli.messages import tell, tell_error
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import nearest
 from rlhf_cli.stage_prefix import naming_stages, with_stage

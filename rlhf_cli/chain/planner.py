@@ -22,10 +22,11 @@ from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.config.request import owners_in
-from rlhf_cli.errors import EXIT_DONE, ConfigError, tell, tell_error
+from rlhf_cli.errors import EXIT_DONE, ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
+from rlhf_cli.messages import tell, tell_error
 from rlhf_cli.plan.choice import chain_forecasts
 from rlhf_cli.plan.disk import chain_uses
 from rlhf_cli.run.model.writer import MODEL

@@ -33,7 +33,8 @@ from rlhf_cli.data.render.turns import generated_message
 from rlhf_cli.data.rows import TOOLS, DialogueRow, Message, RowError, images_in
 from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
-from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError, tell
+from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError
+from rlhf_cli.messages import tell
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.policy import Policy, open_policy, open_processor, open_tokenizer
 from rlhf_cli.models.vision.inputs import enable_images

@@ -13,7 +13,8 @@ import subprocess
 import sys
 from typing import NamedTuple
 
-from rlhf_cli.errors import EXIT_DONE, RlhfError, tell, tell_error
+from rlhf_cli.errors import EXIT_DONE, RlhfError
+from rlhf_cli.messages import tell, tell_error
 from rlhf_cli.notices import notify
 
 TORCH_INDEX = "https://download.pytorch.org/whl"

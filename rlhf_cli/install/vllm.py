@@ -13,9 +13,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, require_local, tell, tell_error
+from rlhf_cli.errors import EXIT_DONE, RlhfError, RunFailed, require_local
 from rlhf_cli.install.compilers import why_vllm_cannot_start
 from rlhf_cli.install.system import TORCH_INDEX, TURING, Driver, detect_driver, require_linux, too_old
+from rlhf_cli.messages import tell, tell_error
 from rlhf_cli.notices import notify
 
 VLLM_VERSION = "0.32.0"

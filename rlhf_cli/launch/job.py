@@ -20,21 +20,12 @@ from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.config.ignored import request_warnings
-from rlhf_cli.errors import (
-    EXIT_DONE,
-    EXIT_FAILED,
-    ConfigError,
-    ModelError,
-    Problem,
-    RlhfError,
-    RunFailed,
-    tell,
-    unforeseen,
-)
+from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, ModelError, Problem, RlhfError, RunFailed, unforeseen
 from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
+from rlhf_cli.messages import tell
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.schema import LaunchConfig

@@ -19,7 +19,6 @@ from rlhf_cli.errors import (
     Problem,
     RlhfError,
     message,
-    tell,
 )
 from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.install.gpus import gpu_names
@@ -29,6 +28,7 @@ from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
 from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
 from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.launch.sweep_words import combinations, num_parallel
+from rlhf_cli.messages import tell
 from rlhf_cli.notices import affecting_result, has_collapsed, stored_notices
 from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.schema import LaunchConfig

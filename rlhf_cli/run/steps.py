@@ -9,13 +9,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.errors import ConfigError, ModelError, Problem
-from rlhf_cli.files import read_rows
+from rlhf_cli.files import read_object, read_rows
 from rlhf_cli.notices import has_collapsed
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import read_manifest
-from rlhf_cli.stored_heads import read_object
 
 SWEEP_TABLE = "sweep.jsonl"
 SWEEP_NAMES = ".sweep_names.json"

@@ -8,12 +8,12 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.files import read_object
 from rlhf_cli.store.layout import CHECKPOINTS, MODELS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest
 from rlhf_cli.store.needed import Reader, is_superseded, why_needed
 from rlhf_cli.store.versions import is_set_aside
-from rlhf_cli.stored_heads import read_object
 
 WEIGHTS = re.compile(r"(adapter_)?model(-\d{5}-of-\d{5})?\.safetensors")
 # The files of a checkpoint that still has its temporary name, because its run was killed while saving.

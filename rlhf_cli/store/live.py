@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.files import read_object
 from rlhf_cli.store.layout import MANIFEST
-from rlhf_cli.stored_heads import read_object
 
 HEARTBEAT = ".heartbeat"  # names the command's process, which touches it while it lives
 PROGRESS = ".progress"

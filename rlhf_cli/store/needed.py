@@ -9,12 +9,12 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.files import read_object
 from rlhf_cli.notices import stored_notices
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.layout import CHECKPOINTS, MODELS, has_model
 from rlhf_cli.store.manifest import has_result, read_manifest
 from rlhf_cli.store.versions import current_place, is_set_aside
-from rlhf_cli.stored_heads import read_object
 
 
 class Reader(NamedTuple):

@@ -17,7 +17,7 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli import api, cli, errors, files
+from rlhf_cli import api, cli, files
 from rlhf_cli.chain.check import check_chain
 from rlhf_cli.commands import status
 from rlhf_cli.config.compose import compose_stage
@@ -25,6 +25,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.messages import tell
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run
@@ -135,7 +136,7 @@ def test_a_changed_input_is_named(rlhf, chain, changes):
 def test_an_unused_option_is_printed_once_and_stored(rlhf, monkeypatch):
     def ranks(run_dir, launch):
         result = fake_ranks(run_dir, launch)
-        manifest.notice_handler(run_dir, errors.tell)
+        manifest.notice_handler(run_dir, tell)
         return result
 
     rlhf("sft")

@@ -23,6 +23,7 @@ from rlhf_cli.data.render.score_token import (
     TOKEN,
 )
 from rlhf_cli.errors import ModelError
+from rlhf_cli.files import read_object
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import local_folder
 from rlhf_cli.store.manifest import read_json_object
@@ -34,7 +35,6 @@ from rlhf_cli.stored_heads import (
     StoredHead,
     find_head,
     read_header,
-    read_object,
     stored_moments,
     stored_tensors,
     value_head_file,

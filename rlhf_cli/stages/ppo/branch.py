@@ -8,7 +8,7 @@ from typing import Any
 from rlhf_cli.artifacts import find
 from rlhf_cli.automatic.facts import EPISODES
 from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.files import write_json
+from rlhf_cli.files import read_object, write_json
 from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.reward.shaping import RunningMoments
@@ -16,7 +16,6 @@ from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.schema import PpoConfig, to_dict
 from rlhf_cli.schema.options import collect
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
-from rlhf_cli.stored_heads import read_object
 
 STATISTICS = "reward_statistics.json"  # in a finished run
 REWARD = ("reward.sources", "environment.path", *EPISODES)  # the options that decide the sources' values

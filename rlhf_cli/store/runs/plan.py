@@ -13,6 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
+from rlhf_cli.files import read_object
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.store.decision import Action, Fact, decide
@@ -34,7 +35,6 @@ from rlhf_cli.store.runs.directory import refusal
 from rlhf_cli.store.runs.inputs import Upcoming
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths, set_aside_versions
-from rlhf_cli.stored_heads import read_object
 
 CommandT = TypeVar("CommandT", bound=Command)
 # A directory with only these is empty. Another node may have been first, and a new volume has lost+found.
