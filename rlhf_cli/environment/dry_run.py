@@ -18,8 +18,8 @@ from rlhf_cli.environment.sessions import ToolServer
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.reward.dry_run import PLACEHOLDER
-from rlhf_cli.rollout.request import Request, Response
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig
 
 

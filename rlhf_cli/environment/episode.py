@@ -23,8 +23,8 @@ from rlhf_cli.environment.sessions import Session, ToolServer
 from rlhf_cli.environment.toolbox import SELECTOR, Toolbox
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.rollout.jobs import Progress
-from rlhf_cli.rollout.request import NOTHING, Request, Response
-from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, Ending, Episode, Sample, ToolUse
+from rlhf_cli.rollout.request import NOTHING, Request
+from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, Ending, Episode, Response, Sample, ToolUse
 from rlhf_cli.rollout.stops import CLOSING_TAG, token_pieces
 
 

@@ -30,8 +30,8 @@ from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Generation
 from rlhf_cli.rollout.jobs import Job, JobFailed, Progress
-from rlhf_cli.rollout.request import Request, Response
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.schema import EnvironmentConfig, RolloutConfig
 
 # The built-in engine takes a tool's result at the first multiple of JOIN_STEPS decode steps that is at least as many

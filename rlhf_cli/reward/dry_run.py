@@ -18,8 +18,7 @@ from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, group_indices, scored_response
 from rlhf_cli.reward.where import applies, prompt_text
-from rlhf_cli.rollout.request import Response
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.schema import JudgeConfig, RewardSourceConfig
 
 PLACEHOLDER = "The answer is 1."  # stands in for a response, since a dry run generates nothing

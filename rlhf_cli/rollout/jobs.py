@@ -9,8 +9,8 @@ from typing import NamedTuple, Protocol
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.rollout.generation import Generation
-from rlhf_cli.rollout.request import NOTHING, Request, Response, Sampled
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.request import NOTHING, Request, Sampled
+from rlhf_cli.rollout.sample import Response, Sample
 
 
 class JobFailed(RunFailed):

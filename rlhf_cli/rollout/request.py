@@ -1,4 +1,4 @@
-"""The input and output of every generation engine.
+"""The input of every generation engine. Its output is a `Response` (data/sample.py).
 
 Shapes: P tokens of a prompt, T of a response.
 """
@@ -7,14 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 import numpy as np
 
 from rlhf_cli.data.images import Images
 from rlhf_cli.errors import DataError
-
-TextEnding = Literal["eos", "stop", "length"]
 
 
 class Sampled(NamedTuple):
@@ -67,22 +65,6 @@ class Request:
     def context(self) -> np.ndarray:
         """The tokens before the next one."""
         return np.concatenate([self.prompt, self.begun.token_ids]) if len(self.begun.token_ids) else self.prompt
-
-
-class Response(NamedTuple):
-    """token_ids: (T,) int32, T >= 1, the end token or the tokens of the stop string included.
-
-    text: without the end, except for `stops.kept_part`; num_text_tokens: so many leading token_ids are exactly it, None
-    when it ends inside a token; ending: eos, stop (string) or length. logprobs, versions (T,): as in Sampled, where the
-    engine reports them.
-    """
-
-    token_ids: np.ndarray
-    text: str
-    num_text_tokens: int | None
-    ending: TextEnding
-    logprobs: np.ndarray | None = None
-    versions: np.ndarray | None = None
 
 
 def fit_request(request: Request, context_length: int) -> Request:

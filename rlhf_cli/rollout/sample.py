@@ -23,13 +23,29 @@ from rlhf_cli.data.rows import (
     transcript,
 )
 from rlhf_cli.data.shown_images import shown_prompt
-from rlhf_cli.rollout.request import Response, TextEnding
 
+TextEnding = Literal["eos", "stop", "length"]
 # turns: the episode reached environment.max_turns. crash: its environment died or hung, and lost its state.
 Ending = Literal[TextEnding, "turns", "crash"]
 # The names under which calls are counted that reach no tool.
 MALFORMED = "_malformed"
 UNKNOWN = "_unknown"
+
+
+class Response(NamedTuple):
+    """token_ids: (T,) int32, T >= 1, the end token or the tokens of the stop string included.
+
+    text: without the end, except for `stops.kept_part`; num_text_tokens: so many leading token_ids are exactly it, None
+    when it ends inside a token; ending: eos, stop (string) or length. logprobs, versions (T,): the log-probability and
+    policy version of each token, where the engine reports them.
+    """
+
+    token_ids: np.ndarray
+    text: str
+    num_text_tokens: int | None
+    ending: TextEnding
+    logprobs: np.ndarray | None = None
+    versions: np.ndarray | None = None
 
 
 class ToolUse(NamedTuple):

@@ -14,8 +14,8 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.files import whole_rows
 from rlhf_cli.rollout.jobs import Progress
-from rlhf_cli.rollout.request import Response, Sampled
-from rlhf_cli.rollout.sample import AgentRecord, Episode, Sample, ToolUse
+from rlhf_cli.rollout.request import Sampled
+from rlhf_cli.rollout.sample import AgentRecord, Episode, Response, Sample, ToolUse
 
 Row = dict[str, Any]
 

@@ -18,7 +18,8 @@ from rlhf_cli.data.rows import Message
 from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.builtin.sampler import generate
-from rlhf_cli.rollout.request import Request, Response
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sample import Response
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text
 from rlhf_cli.run.data.readable import last_user_message
 from rlhf_cli.run.session import Run

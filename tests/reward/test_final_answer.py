@@ -14,8 +14,7 @@ from rlhf_cli.reward.model.inputs import decoder_inputs
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response, stored_response
 from rlhf_cli.rl.responses import response_columns
-from rlhf_cli.rollout.request import Response
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.rollout.storage import response_row, sample_of
 from rlhf_cli.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.stages.score.rows import scorable_rows

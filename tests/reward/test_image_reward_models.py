@@ -17,8 +17,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.source import load_classifier
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
-from rlhf_cli.rollout.request import Response
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.runtime.frozen import load_frozen
 from rlhf_cli.schema import ReadModelConfig, RewardConfig, build
 from tests.support.image_families import our_processor, write_image

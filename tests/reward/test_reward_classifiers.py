@@ -23,8 +23,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs
 from rlhf_cli.reward.model.source import measured
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
-from rlhf_cli.rollout.request import Response
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.schema import PromptDataConfig
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.reward_models import (

@@ -20,7 +20,8 @@ from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, fits_
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.sampler import BatchLimit, OutOfGpuMemory
-from rlhf_cli.rollout.request import Request, Response
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sample import Response
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
     Stops,

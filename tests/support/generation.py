@@ -3,7 +3,8 @@
 from collections.abc import Sequence
 
 from rlhf_cli.rollout.engine import Demand, RolloutEngine
-from rlhf_cli.rollout.request import Request, Response
+from rlhf_cli.rollout.request import Request
+from rlhf_cli.rollout.sample import Response
 from rlhf_cli.schema import RolloutConfig
 
 

@@ -25,8 +25,8 @@ from rlhf_cli.environment.sessions import Session, ToolServer
 from rlhf_cli.errors import DataError, ModelError, RunFailed
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.jobs import Progress
-from rlhf_cli.rollout.request import NOTHING, Request, Response
-from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, AgentRecord, Ending, Episode, Sample, ToolUse
+from rlhf_cli.rollout.request import NOTHING, Request
+from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, AgentRecord, Ending, Episode, Response, Sample, ToolUse
 from rlhf_cli.rollout.stops import token_pieces
 from rlhf_cli.schema import EnvironmentConfig
 

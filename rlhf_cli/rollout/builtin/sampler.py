@@ -36,7 +36,8 @@ from rlhf_cli.rollout.builtin.rows import RunningRows
 from rlhf_cli.rollout.builtin.shapes import Shape, shapes_within
 from rlhf_cli.rollout.builtin.slots import MAX_SHARED_TOKENS, Slots
 from rlhf_cli.rollout.generation import Demand
-from rlhf_cli.rollout.request import Request, Response, fit_request
+from rlhf_cli.rollout.request import Request, fit_request
+from rlhf_cli.rollout.sample import Response
 from rlhf_cli.rollout.stops import find_stops, settled_text
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.process import StopRequested

@@ -13,7 +13,8 @@ from rlhf_cli.rollout.builtin.decoder import InPlaceDecoder
 from rlhf_cli.rollout.builtin.rows import Row, RunningRows
 from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, widest_for
 from rlhf_cli.rollout.generation import Counts
-from rlhf_cli.rollout.request import Request, Response, Sampled, fit_request, starting_order
+from rlhf_cli.rollout.request import Request, Sampled, fit_request, starting_order
+from rlhf_cli.rollout.sample import Response
 from rlhf_cli.rollout.stops import finished_response
 
 # With refilling, new rows begin once this share of the batch is free: reading one prompt at a time wastes passes.

@@ -23,7 +23,8 @@ from rlhf_cli.plan import cost
 from rlhf_cli.rollout.builtin import decoder, rows, sampler
 from rlhf_cli.rollout.engine import BuiltinEngine
 from rlhf_cli.rollout.generation import Counts, Demand
-from rlhf_cli.rollout.request import Request, Response, Sampled, starting_order
+from rlhf_cli.rollout.request import Request, Sampled, starting_order
+from rlhf_cli.rollout.sample import Response
 from rlhf_cli.rollout.stops import make_stops
 from tests.support.simulated_runs import LLAMA3_1_8B
 

@@ -22,8 +22,7 @@ from rlhf_cli.ops.diversity import self_bleu
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rl.metrics import Work, iteration_flops
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.rollout.request import Response, TextEnding
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.rollout.sample import Response, Sample, TextEnding
 from rlhf_cli.rollout.storage import open_to_append, read_responses, response_line
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RaftConfig, RewardSourceConfig
