@@ -10,6 +10,7 @@ import numpy as np
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
+from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.environment.agent.episode import AgentEpisode, AgentSetup
 from rlhf_cli.environment.agent.starts import SETUP_ADVICE
 from rlhf_cli.environment.agent.terms import Terms
@@ -19,7 +20,6 @@ from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.reward.dry_run import PLACEHOLDER
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig
 
 

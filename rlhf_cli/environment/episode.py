@@ -16,6 +16,7 @@ from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message, original_row
+from rlhf_cli.data.sample import MALFORMED, UNKNOWN, Ending, Episode, Response, Sample, ToolUse
 from rlhf_cli.environment.calls import CallFormat, find_format, parse_turn, raw_message
 from rlhf_cli.environment.definitions import UNNAMED
 from rlhf_cli.environment.results import ResultEncoder
@@ -24,7 +25,6 @@ from rlhf_cli.environment.toolbox import SELECTOR, Toolbox
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import NOTHING, Request
-from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, Ending, Episode, Response, Sample, ToolUse
 from rlhf_cli.rollout.stops import CLOSING_TAG, token_pieces
 
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from statistics import fmean
 
-from rlhf_cli.rollout.sample import AgentRecord, Episode, Sample, ToolUse
+from rlhf_cli.data.sample import AgentRecord, Episode, Sample, ToolUse
 
 
 def episode_metrics(samples: Sequence[Sample]) -> dict[str, float]:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
+from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.environment.agent.episode import AgentEpisode, AgentSetup
 from rlhf_cli.environment.agent.starts import StartCheck
 from rlhf_cli.environment.agent.terms import Terms
@@ -31,7 +32,6 @@ from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Generation
 from rlhf_cli.rollout.jobs import Job, JobFailed, Progress
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.schema import EnvironmentConfig, RolloutConfig
 
 # The built-in engine takes a tool's result at the first multiple of JOIN_STEPS decode steps that is at least as many

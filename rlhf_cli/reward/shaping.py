@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import group_minimum
 from rlhf_cli.reward.rules import matched_rules, rule_names
 from rlhf_cli.reward.where import matches
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema.reward import RewardSourceConfig, ScorePlan
 
 MARGIN = 0.1  # between a penalized response and its peers; small, so that a penalty that is low enough stays as written

@@ -39,6 +39,7 @@ from rlhf_cli.data.rows import (
     transcript,
     written_turns,
 )
+from rlhf_cli.data.sample import Episode, Sample
 from rlhf_cli.data.shown_images import shown_prompt, with_marks
 from rlhf_cli.errors import DataError, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_digest
@@ -51,7 +52,6 @@ from rlhf_cli.reward.reasoning import (
     split_reasoning,
     without_leading_reasoning,
 )
-from rlhf_cli.rollout.sample import Episode, Sample
 
 # Columns in files of responses.
 REASONING_MARKS = "reasoning_marks"

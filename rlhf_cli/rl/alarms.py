@@ -10,13 +10,13 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from statistics import fmean
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.notices import DIVERGED
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
 from rlhf_cli.rl.evaluation.record import Evaluation, describe, difference
 from rlhf_cli.rl.evaluation.selection import KL_ALARM, describe_kl, exceeds_kl_limit
 from rlhf_cli.rl.evaluation.signs import SIGNS, UNFINISHED, Baseline
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import AlarmConfig, RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS

@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.reward.background import BackgroundScorer
 from rlhf_cli.reward.distributed import gather_results, on_main_rank
 from rlhf_cli.reward.judge.source import JudgeSource
@@ -26,7 +27,6 @@ from rlhf_cli.reward.source import Progress, ScoredText, Stats, pack_groups, sco
 from rlhf_cli.reward.where import score_applicable
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout import storage
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import broadcast_object, gather_objects
 
 FOLDER = ".judging"

@@ -15,10 +15,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.masks import masked_mean, masked_sum
 from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rollout.engine import EngineName
-from rlhf_cli.rollout.sample import Sample
 
 METRIC = "rollout/logprob_gap"
 ALARM = "engine"

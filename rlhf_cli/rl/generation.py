@@ -13,6 +13,7 @@ import numpy as np
 from rlhf_cli.automatic.lengths import NUM_TRIALS
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.agent.starts import StartCheck
 from rlhf_cli.environment.runner import EpisodeRunner, Episodes
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
@@ -21,7 +22,6 @@ from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.generation import Counts, of_all_ranks
 from rlhf_cli.rollout.jobs import Job, Progress, Responses, Workload, request_for
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import GENERATION, gather_objects, memory_phase
 from rlhf_cli.schema import RolloutConfig
 

@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import groupby
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.reward.shaping import RunningMoments, Scores, Tier, weighted_sum
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import RewardMaximizingConfig, RewardSourceConfig
 from rlhf_cli.schema.reward import source_names
 

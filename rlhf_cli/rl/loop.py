@@ -19,6 +19,7 @@ from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.episode import ToolProtocol
 from rlhf_cli.environment.metrics import episode_metrics
@@ -60,7 +61,6 @@ from rlhf_cli.rl.scoring import CollectingFailed
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.jobs import Job, JobFailed
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import few_steps, length_in_iterations
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_prompts, pretrained_tokenizer_bundle

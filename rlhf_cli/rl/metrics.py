@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import nn
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.models.trainable import multiplied_parameters
@@ -18,7 +19,6 @@ from rlhf_cli.ops.diversity import SEPARATORS, distinct_n, expectation_adjusted_
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import token_pieces
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token
 

@@ -19,9 +19,9 @@ from typing import NamedTuple
 import numpy as np
 
 from rlhf_cli.data.batches import split_batch
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_responses
 from rlhf_cli.models.layout.shared_prefix import PLACES_PER_TOKEN
-from rlhf_cli.rollout.sample import Sample
 
 # Sharing prompts has to save this fraction of the tokens. It gives up sorting by length and adds copies in attention.
 MIN_SAVING = 0.1

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads import reward_head
@@ -44,7 +45,6 @@ from rlhf_cli.reward.model.source import ModelSource, load_classifier
 from rlhf_cli.reward.rewards import Rewards, open_rewards
 from rlhf_cli.reward.source import response_format
 from rlhf_cli.rollout.engine import BuiltinEngine, EngineName, RolloutEngine
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.vllm.client import LearnerClient
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.data.shown_inputs import (

@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.kl import MIN_RESPONSES
 from rlhf_cli.rl.forward import (
     ResponseBatch,
@@ -23,7 +24,6 @@ from rlhf_cli.rl.forward import (
 )
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import choose_batching, prepare_models
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.images import check_image_inputs
 from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.schema import RewardMaximizingConfig

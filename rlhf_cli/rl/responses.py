@@ -21,6 +21,7 @@ from rlhf_cli.automatic.lengths import NUM_TRIALS, RESPONSE, SHORT_LIMIT
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns, with_columns
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.agent.starts import LIMIT_IN_FILE_ORDER, check_in_file_order, start_failure
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
@@ -38,7 +39,6 @@ from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import BuiltinEngine, RolloutEngine
 from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.policy_loader import PolicyLoader
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import kept_part
 from rlhf_cli.rollout.storage import (
     Row,

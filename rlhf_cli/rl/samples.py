@@ -11,13 +11,13 @@ from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.summary import brief_lines, record_findings, summary_lines
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.files import write_rows
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ResponseFormat, scored_response, stored_response
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.runtime.output.tables import Table, for_tensorboard, short_names

@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from typing import NamedTuple, Protocol
 
+from rlhf_cli.data.sample import Response
 from rlhf_cli.rollout.request import Request, Sampled
-from rlhf_cli.rollout.sample import Response
 
 
 class Demand(NamedTuple):

@@ -7,10 +7,10 @@ from dataclasses import replace
 from typing import NamedTuple, Protocol
 
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.rollout.generation import Generation
 from rlhf_cli.rollout.request import NOTHING, Request, Sampled
-from rlhf_cli.rollout.sample import Response, Sample
 
 
 class JobFailed(RunFailed):

@@ -20,8 +20,8 @@ from typing import Any
 import numpy as np
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
+from rlhf_cli.data.sample import Response
 from rlhf_cli.rollout.request import Sampled
-from rlhf_cli.rollout.sample import Response
 
 # </s> and [/INST] have this form, but they separate turns, also in text that a model only imitates.
 CLOSING_TAG = r"(?!</s>|\[/INST\])(?:</[\w:.-]+>|\[/\w+\])"

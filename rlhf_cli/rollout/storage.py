@@ -12,10 +12,10 @@ import numpy as np
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import AgentRecord, Episode, Response, Sample, ToolUse
 from rlhf_cli.files import whole_rows
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import Sampled
-from rlhf_cli.rollout.sample import AgentRecord, Episode, Response, Sample, ToolUse
 
 Row = dict[str, Any]
 

@@ -15,11 +15,11 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Response
 from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Response
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text
 from rlhf_cli.run.data.readable import last_user_message
 from rlhf_cli.run.session import Run

@@ -51,6 +51,7 @@ from harness.counted_run import Period, generate_run
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
@@ -69,7 +70,6 @@ from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.rl.forward import response_batches
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.passes import num_kl_samples
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.run.saving.schedule import has_fixed_interval, wait_seconds
 from rlhf_cli.runtime.distributed import Ranks

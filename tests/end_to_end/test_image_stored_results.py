@@ -11,8 +11,8 @@ import pytest
 from rlhf_cli.data.kept_images import keep_image
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Episode, Response, Sample
 from rlhf_cli.reward.rewards import Rewards
-from rlhf_cli.rollout.sample import Episode, Response, Sample
 from rlhf_cli.rollout.storage import response_row, sample_of
 from tests.support.http_server import Server
 from tests.support.image_data import images_of

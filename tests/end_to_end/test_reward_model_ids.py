@@ -14,10 +14,10 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.rollout.jobs import Responses
 from rlhf_cli.rollout.request import Sampled
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import finished_response, state_after
 from tests.support.conversations import say
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like

@@ -11,11 +11,11 @@ import torch
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.stops import find_stops, make_response, state_after
 from rlhf_cli.rollout.vllm.generation import VllmGeneration
 from rlhf_cli.run.data.inputs import TokenizerBundle

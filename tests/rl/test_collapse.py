@@ -6,11 +6,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.diversity import distinct_n, overlap
 from rlhf_cli.rl.alarms import DISTINCT_2, KL, KL_ERROR, LENGTH
 from rlhf_cli.rl.evaluation.outcome import choose_outcome
 from rlhf_cli.rl.metrics import matched_distinct_2
-from rlhf_cli.rollout.sample import Sample
 from tests.support.monitored import MODEL, evaluate, monitor_of
 
 NOISE = np.array([-1.5, -1, -0.5, 0, 0, 0.5, 1, 1.5])  # its standard deviation is 1

@@ -14,8 +14,8 @@ from transformers import AutoModelForCausalLM, GenerationConfig
 
 from rlhf_cli import api
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Episode
 from rlhf_cli.rl.generation import SampleGenerator
-from rlhf_cli.rollout.sample import Episode
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.run.model.end_tokens import EndTokens, find_end_tokens
 from rlhf_cli.runtime.output.metrics import read_metrics

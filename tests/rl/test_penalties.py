@@ -12,12 +12,12 @@ import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
 from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.rl.evaluation.record import apply_floor, difference, evaluation_of, leads
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import STAGES, RewardSourceConfig, RuleConfig, build
 from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.schema.stages.rl import SelectionPlan

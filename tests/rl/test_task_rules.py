@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.reward.coverage import EVALUATED
 from rlhf_cli.reward.rewards import nan_to_none
@@ -16,7 +17,6 @@ from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl import learning_signal
 from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import RewardSourceConfig, RuleConfig
 from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.stages.raft.selection import is_below_minimum

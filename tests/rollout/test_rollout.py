@@ -12,6 +12,7 @@ from torch import nn
 from transformers import AutoModelForCausalLM, PreTrainedModel, PreTrainedTokenizerFast
 from transformers.integrations import sdpa_attention
 
+from rlhf_cli.data.sample import Response
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
@@ -21,7 +22,6 @@ from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attenti
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.sampler import BatchLimit, OutOfGpuMemory
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Response
 from rlhf_cli.rollout.stops import (
     BYTE_TOKEN,
     Stops,

@@ -4,8 +4,8 @@ import pytest
 import torch
 
 from rlhf_cli import api
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.reward.shaping import RunningMoments
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.stages.raft.selection import select
 from tests.support.dry_run_inputs import write_model

@@ -14,10 +14,10 @@ import pytest
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.ignored import request_warnings
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.export import checkpoints
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.rl.evaluation.record import apply_floor
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.steps import origin_of, with_checkpoints
 from rlhf_cli.runtime.output.tables import comparison, in_parts
 from rlhf_cli.schema.evaluation import EvaluationConfig

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.files import digest_tree
 from rlhf_cli.models.heads.reward_head import ScoreScale
@@ -18,7 +19,6 @@ from rlhf_cli.models.save import save_model
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.models import Models
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.session import open_run

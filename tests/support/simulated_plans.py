@@ -18,12 +18,12 @@ from unittest import mock
 import numpy as np
 import torch
 
+from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.rl import loop as rl_loop
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rollout.generation import Demand
-from rlhf_cli.rollout.sample import Response, Sample
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages import dpo
 from rlhf_cli.stages.ppo.update import Updater

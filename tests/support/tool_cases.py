@@ -14,12 +14,12 @@ from rlhf_cli.data.render.builtin_templates import CHATML_TOOLS
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Response
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.rollout.sample import Response
 from rlhf_cli.schema import ArchConfig, EnvironmentConfig, RolloutConfig, build
 from tests.support.data_tokenizers import byte_bpe
 

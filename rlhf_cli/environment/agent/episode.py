@@ -16,6 +16,7 @@ import numpy as np
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_prompt
 from rlhf_cli.data.rows import TOOLS, Message
+from rlhf_cli.data.sample import MALFORMED, UNKNOWN, AgentRecord, Ending, Episode, Response, Sample, ToolUse
 from rlhf_cli.environment.agent.history import TokenSequence, cut_at_stop, read_messages, split_reasoning
 from rlhf_cli.environment.agent.parameters import Completion, Json, Query, Rejection
 from rlhf_cli.environment.agent.terms import Terms
@@ -26,7 +27,6 @@ from rlhf_cli.errors import DataError, ModelError, RunFailed
 from rlhf_cli.notices import notify
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import NOTHING, Request
-from rlhf_cli.rollout.sample import MALFORMED, UNKNOWN, AgentRecord, Ending, Episode, Response, Sample, ToolUse
 from rlhf_cli.rollout.stops import token_pieces
 from rlhf_cli.schema import EnvironmentConfig
 

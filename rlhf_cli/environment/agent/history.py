@@ -19,9 +19,9 @@ import numpy as np
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.render.renderer import Renderer
 from rlhf_cli.data.rows import Message, half_character
+from rlhf_cli.data.sample import Response
 from rlhf_cli.environment.agent.parameters import is_too_deep
 from rlhf_cli.errors import DataError
-from rlhf_cli.rollout.sample import Response
 
 MESSAGE_KEYS = ("role", "content", "reasoning_content", "reasoning", "tool_calls", "tool_call_id", "name")
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.rollout.jobs import JobFailed
-from rlhf_cli.rollout.sample import Sample
 
 # The number of prompts whose episodes must all fail, one after the other.
 LIMIT_AT_START = 2

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.ops.diversity import overlap
@@ -31,7 +32,6 @@ from rlhf_cli.rl.passes import ForwardPasses
 from rlhf_cli.rl.samples import response_rows, write_samples
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import Job, request_for
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.subsets import pick_prompts, subset_metrics
 from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.runtime.engine import Engine

@@ -13,8 +13,8 @@ import numpy as np
 
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import prompt_of_row
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.movement import PROBE_TOKENS, probe_rows
 
 

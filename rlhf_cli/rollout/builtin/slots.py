@@ -8,13 +8,13 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rlhf_cli.data.sample import Response
 from rlhf_cli.rollout.builtin.cache import Prefix
 from rlhf_cli.rollout.builtin.decoder import InPlaceDecoder
 from rlhf_cli.rollout.builtin.rows import Row, RunningRows
 from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, widest_for
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Sampled, fit_request, starting_order
-from rlhf_cli.rollout.sample import Response
 from rlhf_cli.rollout.stops import finished_response
 
 # With refilling, new rows begin once this share of the batch is free: reading one prompt at a time wastes passes.

@@ -11,6 +11,7 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_tokens import LEGEND, SHOWN_CHARS, shown_tokens, with_visible_whitespace
 from rlhf_cli.errors import RlhfError, message
 from rlhf_cli.models.classes import is_classifier
@@ -23,7 +24,6 @@ from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, scored_response
 from rlhf_cli.reward.where import applies
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.schema.reward import source_names

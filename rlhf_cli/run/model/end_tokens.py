@@ -20,8 +20,8 @@ from rlhf_cli.artifacts import find
 from rlhf_cli.data.render.renderer import ANSWER, ASKED, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.rows import Message
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.models.tokenizer import tokenizer_of
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import Start, find_start, policy_config
 from rlhf_cli.schema import RlConfig

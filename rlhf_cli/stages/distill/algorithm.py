@@ -13,6 +13,7 @@ from torch import Tensor
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.rl.engine_check import EngineCheck
 from rlhf_cli.rl.generation import response_limits
@@ -21,7 +22,6 @@ from rlhf_cli.rl.metrics import Work, text_metrics
 from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.state import RlState
 from rlhf_cli.rollout.jobs import request_for
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows

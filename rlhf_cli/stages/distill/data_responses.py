@@ -10,7 +10,7 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.prompts.sequence import LazyPrompts
-from rlhf_cli.rollout.sample import Sample
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import DataConfig, DistillConfig, LearningSourceConfig
 

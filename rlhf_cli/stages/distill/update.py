@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.batches import IGNORED
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.models import long_rope, router
 from rlhf_cli.models.architecture import backbone, plain_model, vocab_size
 from rlhf_cli.models.heads.divergence_head import TeacherHead
@@ -23,7 +24,6 @@ from rlhf_cli.ops.divergence import Divergence
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, response_batches
 from rlhf_cli.rl.micro_batches import count_sequences
 from rlhf_cli.rl.passes import ForwardPasses
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.schema import DistillMethodConfig

@@ -9,8 +9,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.kl import kl_estimate
-from rlhf_cli.rollout.sample import Sample
 
 
 @dataclass

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from torch import Tensor
 
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import equal_groups
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, discarding_rules, shape
@@ -19,7 +20,6 @@ from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rollout.jobs import Job, request_for
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number

@@ -29,6 +29,7 @@ from torch import Tensor
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.models import router
 from rlhf_cli.notices import kept_with
 from rlhf_cli.ops.schedule import learning_rate, num_steps
@@ -38,7 +39,6 @@ from rlhf_cli.rl.metrics import Work
 from rlhf_cli.rl.micro_batches import Batching, count_tokens, plan_unshared
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.scoring import CollectingFailed
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run, as_rank

@@ -14,6 +14,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.notices import notify
@@ -26,7 +27,6 @@ from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.passes import num_kl_samples
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.jobs import Job, request_for
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main

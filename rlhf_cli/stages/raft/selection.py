@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import (
     NO_MOMENTS,
@@ -27,7 +28,6 @@ from rlhf_cli.reward.shaping import (
 from rlhf_cli.reward.source import ResponseFormat, stored_response
 from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.schema import RaftConfig, RewardSourceConfig
 from rlhf_cli.schema.reward import ScorePlan

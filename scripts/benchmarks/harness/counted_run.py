@@ -15,11 +15,11 @@ import torch
 
 from harness.counted_engines import Tally
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.data.sample import Sample
 from rlhf_cli.rl.evaluation.held_out import HeldOutPrompts
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.rollout import driver
 from rlhf_cli.rollout.jobs import request_for
-from rlhf_cli.rollout.sample import Sample
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
 
