@@ -22,7 +22,7 @@ from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
 from rlhf_cli.export.checkpoints import prepare_checkpoint, prepare_checkpoints
-from rlhf_cli.export.llama_cpp import missing_tools
+from rlhf_cli.install.llama_cpp import missing_tools
 from rlhf_cli.run.steps import checkpoints_of
 from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.schema.options import AUTO, Unset, known_length

@@ -1,24 +1,17 @@
-"""Find and run llama.cpp's converter and quantizer. Standard library only, since the CLI process uses it too."""
+"""Run llama.cpp's converter and quantizer."""
 
 from __future__ import annotations
 
 import os
 import shlex
-import shutil
 import subprocess
-import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
+from rlhf_cli.install.llama_cpp import CONVERTER, NEEDS_QUANTIZER, QUANTIZER, checkout, find_program, interpreter
 from rlhf_cli.schema import ExportTargetConfig
 
-CONVERTER = "convert_hf_to_gguf.py"
-QUANTIZER = "llama-quantize"
-SERVER = "llama-server"
-CLONE = "git clone --depth 1 https://github.com/ggml-org/llama.cpp"
-INSTALL = "install llama.cpp (conda install -c conda-forge llama.cpp), or set export.llama_cpp_bin"
-NEEDS_QUANTIZER = ("q4_k_m",)
 NUM_LOG_LINES = 8
 # Runs a script in the converter's interpreter. If an import fails, it writes the reason to a file.
 RUNNER = """
@@ -34,32 +27,6 @@ except ImportError as error:
     report.write_text(str(error), encoding="utf-8")
     raise
 """
-
-
-def find_program(settings: ExportTargetConfig, name: str) -> str | None:
-    """The path of one of llama.cpp's programs, if it is installed."""
-    if settings.llama_cpp_bin is not None:
-        return shutil.which(name, path=Path(settings.llama_cpp_bin).expanduser())
-    return shutil.which(name, path=_checkout(settings) / "build" / "bin") or shutil.which(name)
-
-
-def missing_tools(settings: ExportTargetConfig) -> Iterator[Problem]:
-    """Problems with the programs that a GGUF export needs."""
-    if settings.llama_cpp is None:
-        yield Problem("export.llama_cpp", f"is required for GGUF: run `{CLONE}`, then set export.llama_cpp=llama.cpp")
-    elif not (_checkout(settings) / CONVERTER).is_file():
-        yield Problem("export.llama_cpp", f"{settings.llama_cpp} has no {CONVERTER}; get a checkout with `{CLONE}`")
-    if shutil.which(_python(settings)) is None:
-        yield Problem(
-            "export.python", f"{settings.python} is not a program; name an interpreter such as env/bin/python"
-        )
-    if settings.llama_cpp_bin is not None and not Path(settings.llama_cpp_bin).expanduser().is_dir():
-        yield Problem("export.llama_cpp_bin", f"{settings.llama_cpp_bin} is not a directory")
-        return
-    if settings.quantization in NEEDS_QUANTIZER and find_program(settings, QUANTIZER) is None:
-        yield Problem("export.quantization", f"{settings.quantization} needs {QUANTIZER}; {INSTALL}")
-    if settings.verify == "always" and find_program(settings, SERVER) is None:
-        yield Problem("export.verify", f"always needs {SERVER}; {INSTALL}")
 
 
 def convert(settings: ExportTargetConfig, model: Path, target: Path, logs: Path) -> None:
@@ -82,18 +49,18 @@ def run_converter(settings: ExportTargetConfig, model: Path, target: Path, optio
         ConfigError: Its interpreter lacks a package.
         RunFailed: It failed for another reason.
     """
-    script = _checkout(settings) / CONVERTER
+    script = checkout(settings) / CONVERTER
     report = model / "import_error.txt"
     command = [str(script.absolute()), str(model), "--outfile", str(target), *options]
     advice = "If the architecture or the tokenizer is not supported, update the checkout or use export.format=hf"
     try:
-        _run(CONVERTER, command, target, log, advice, runner=[_python(settings), "-c", RUNNER, str(report)])
+        _run(CONVERTER, command, target, log, advice, runner=[interpreter(settings), "-c", RUNNER, str(report)])
     except RunFailed as error:
         if not report.is_file():
             raise
         reason = " ".join(report.read_text(encoding="utf-8").split())[:300]
         problem = (
-            f"llama.cpp's converter needs a package that {_python(settings)} cannot import ({reason}). Install it"
+            f"llama.cpp's converter needs a package that {interpreter(settings)} cannot import ({reason}). Install it"
             " there with pip, or name an interpreter that has the packages of"
             f" {script.parent / 'requirements' / 'requirements-convert_hf_to_gguf.txt'}"
         )
@@ -118,11 +85,3 @@ def _run(name: str, command: Sequence[str], result: Path, log: Path, advice: str
     if done.returncode or not result.is_file():
         outcome = f"failed with exit code {done.returncode}" if done.returncode else "wrote no file"
         raise RunFailed(f"llama.cpp's {name} {outcome}. The end of {log}:\n{log_tail(log)}\n{advice}")
-
-
-def _checkout(settings: ExportTargetConfig) -> Path:
-    return Path(settings.llama_cpp or "llama.cpp").expanduser()
-
-
-def _python(settings: ExportTargetConfig) -> str:
-    return os.path.expanduser(settings.python) if settings.python else sys.executable

@@ -22,11 +22,12 @@ from rlhf_cli.data.render.tokenize import encode_pieces, encode_prompt, make_enc
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
-from rlhf_cli.export.llama_cpp import SERVER, find_program, run_converter
+from rlhf_cli.export.llama_cpp import run_converter
 from rlhf_cli.export.probes import IMAGE_QUESTION, IMAGE_RESPONSE, draw_image
 from rlhf_cli.export.server import MEDIA_MARKER, Server, serve
 from rlhf_cli.export.source import Source, load_reference
 from rlhf_cli.export.verify import MAX_KL, SERVER_CONTEXT_LENGTH, Verification, compare_position, next_tokens, summarize
+from rlhf_cli.install.llama_cpp import SERVER, find_program
 from rlhf_cli.models.vision.inputs import TOKEN_TYPES
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.runtime.output.display import Display
