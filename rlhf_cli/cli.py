@@ -13,18 +13,18 @@ from pathlib import Path
 import yaml
 
 from rlhf_cli import __version__
+from rlhf_cli.common.messages import tell, tell_error
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.stage_prefix import naming_stages
+from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.hints.commands import unknown_command
 from rlhf_cli.config.hints.flags import explain, is_flag
 from rlhf_cli.config.hints.messages import unknown_option
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, ConfigError, Problem, RlhfError, message
 from rlhf_cli.install.system import require_linux
-from rlhf_cli.messages import tell, tell_error
-from rlhf_cli.notices import notify
 from rlhf_cli.runtime.output.next_commands import without_next_commands
 from rlhf_cli.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.schema.options import collect
-from rlhf_cli.stage_prefix import naming_stages
-from rlhf_cli.wrapping import print_help
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
     flag: flag for flag in ("--help", "--dry-run", "--multirun", "--resolve")

@@ -14,7 +14,7 @@ from collections.abc import Collection
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from rlhf_cli.files import read_object
+from rlhf_cli.common.files import read_object
 
 SCORE = "score"
 VALUE_HEAD = "v_head.summary"

@@ -24,7 +24,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import Version
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 
 TARGET = Path(__file__).resolve().with_name("tested-versions.txt")
 PYTHON = "3.11"

@@ -22,10 +22,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import fmean, stdev
 
-from rlhf_cli.bundled import quickstart_dir
 from rlhf_cli.commands.quickstart import evaluation_overrides
+from rlhf_cli.common.bundled import quickstart_dir
+from rlhf_cli.common.messages import tell_error
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.messages import tell_error
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.runtime.output.plots import KL
 

@@ -13,7 +13,7 @@ from typing import Any
 import hypothesis
 import pytest
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from tests.support.ranks import GC_THRESHOLD, Pools, run_job
 from tests.support.tiers import is_in_slow_tier
 

@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rlhf_cli import cli
+from rlhf_cli.common.messages import tell
 from rlhf_cli.errors import LONGEST, masked, message, visible
-from rlhf_cli.messages import tell
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import TQDM_IN_LOGS, LogFormatter

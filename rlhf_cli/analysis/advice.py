@@ -19,9 +19,9 @@ from rlhf_cli.analysis.phrases import UNSPACED, words_pattern
 from rlhf_cli.analysis.regression import Design, Regression
 from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.traits import Trait
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.errors import message
 from rlhf_cli.schema.reward import RewardSourceConfig
-from rlhf_cli.stage_prefix import with_stage
 
 # Rates are those of the first responses, since an exploit may have spread to all later ones.
 MAX_RATE = 0.4

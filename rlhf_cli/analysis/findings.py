@@ -26,8 +26,8 @@ from rlhf_cli.analysis.favored import Comparison, Corpus, Favored
 from rlhf_cli.analysis.regression import Effect, numbered
 from rlhf_cli.analysis.stored import StoredResponse, evaluation_files, training_files
 from rlhf_cli.analysis.traits import LENGTH, Kind, Trait, Unit
+from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.schema.reward import RewardSourceConfig, source_names
 
 FINDINGS = "findings.json"

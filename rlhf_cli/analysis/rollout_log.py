@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.analysis.stored import ROLLOUTS, rollout_files, rollout_path
+from rlhf_cli.common.files import json_lines, write_text
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import json_lines, write_text
-from rlhf_cli.notices import notify
 
 Row = dict[str, Any]
 

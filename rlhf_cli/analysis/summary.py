@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rlhf_cli.analysis.advice import rules_override
 from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, write_findings
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 
 NUM_FAVORED = 3  # in a summary, of each source
 NUM_CHANGED = 3  # in a summary, of each kind

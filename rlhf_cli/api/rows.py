@@ -10,9 +10,9 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import digest_file, sync
 from rlhf_cli.data.read.hub import without_decoding
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.files import digest_file, sync
 
 DIGEST_LENGTH = 16
 

@@ -16,11 +16,11 @@ from rlhf_cli.browse.index import Index
 from rlhf_cli.browse.page import Pages
 from rlhf_cli.browse.server import Server
 from rlhf_cli.browse.view import HELD_OUT, TRAINING
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.wrapping import print_help, print_wrapped
 from rlhf_cli.errors import EXIT_DONE, ConfigError, DataError, Problem, message
-from rlhf_cli.messages import tell
 from rlhf_cli.report.runs import find_runs, read_runs
 from rlhf_cli.serving import read_keys
-from rlhf_cli.wrapping import print_help, print_wrapped
 
 DEFAULT_PORT = 8642
 SECRET_FOLDER = Path("~/.cache/rlhf/browse")

@@ -10,10 +10,10 @@ from urllib.parse import parse_qsl
 
 from rlhf_cli.browse.page import Pages
 from rlhf_cli.browse.view import read_view
+from rlhf_cli.common.messages import tell_error
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.shown_images import upright_file
 from rlhf_cli.errors import ConfigError, RlhfError
-from rlhf_cli.messages import tell_error
 from rlhf_cli.report.images import UNREADABLE
 from rlhf_cli.serving import HEADERS, LOOPBACK_NAMES, Rejected, admit
 

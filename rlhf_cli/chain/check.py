@@ -8,6 +8,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.owners import key_of
@@ -17,7 +18,6 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
-from rlhf_cli.stage_prefix import with_stage
 from rlhf_cli.store.runs.plan import Step, plan_start
 
 

@@ -14,6 +14,8 @@ from pathlib import Path
 
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.summary import Attempt, show_summary
+from rlhf_cli.common.messages import tell, tell_error
+from rlhf_cli.common.stage_prefix import naming_stages, with_stage
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.hints.flags import is_flag
 from rlhf_cli.config.layers import BY_STAGE, not_a_stage
@@ -21,10 +23,8 @@ from rlhf_cli.config.owners import key_of
 from rlhf_cli.config.request import owners_in, read_request
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError
 from rlhf_cli.launch import job
-from rlhf_cli.messages import tell, tell_error
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import nearest
-from rlhf_cli.stage_prefix import naming_stages, with_stage
 
 USAGE = "usage: rlhf chain STAGE... conf=PATH.yaml [key=value ...] [--dry-run]"
 HELP = f"""\

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from rlhf_cli.chain.disk import Total
 from rlhf_cli.chain.table import NONE, count_cell, print_summary, time_cell, warning_lines
-from rlhf_cli.notices import Notice, notify
+from rlhf_cli.common.notices import Notice, notify
 from rlhf_cli.plan.choice import Forecast
 from rlhf_cli.plan.disk import DiskUse
 from rlhf_cli.plan.fit import gib

@@ -11,13 +11,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
-from rlhf_cli import notices
 from rlhf_cli.automatic.composed import planning
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
 from rlhf_cli.chain.disk import check_total, use_of_merge
 from rlhf_cli.chain.forecast import StagePlan, show_forecast
 from rlhf_cli.chain.stand_ins import write_stand_in
+from rlhf_cli.common import notices
+from rlhf_cli.common.messages import tell, tell_error
+from rlhf_cli.common.stage_prefix import naming_stages, with_stage
 from rlhf_cli.compat.shown_reasoning import warn_of_copied_config
 from rlhf_cli.config.checks import is_within
 from rlhf_cli.config.ignored import request_warnings
@@ -26,14 +28,12 @@ from rlhf_cli.errors import EXIT_DONE, ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
-from rlhf_cli.messages import tell, tell_error
 from rlhf_cli.plan.choice import chain_forecasts
 from rlhf_cli.plan.disk import chain_uses
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import collect
-from rlhf_cli.stage_prefix import naming_stages, with_stage
 from rlhf_cli.store.runs.inputs import set_path
 
 T = TypeVar("T")

@@ -19,7 +19,7 @@ from peft import get_peft_model_state_dict
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import find, find_adapter
-from rlhf_cli.files import write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.pooled_head import POOLED

@@ -11,12 +11,12 @@ from typing import NamedTuple
 
 from rlhf_cli.chain.check import Link
 from rlhf_cli.chain.table import NONE, count_cell, print_summary, time_cell, warning_lines
+from rlhf_cli.common.notices import Notice, affecting_result, stored_notices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.layers import listed_stages
 from rlhf_cli.config.request import read_request
 from rlhf_cli.errors import EXIT_DONE, RlhfError
 from rlhf_cli.launch import job
-from rlhf_cli.notices import Notice, affecting_result, stored_notices
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, read_run
 from rlhf_cli.runtime.process import rank_log

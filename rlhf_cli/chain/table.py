@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 
+from rlhf_cli.common.notices import Notice
+from rlhf_cli.common.wrapping import aligned, print_wrapped
 from rlhf_cli.errors import message
-from rlhf_cli.notices import Notice
 from rlhf_cli.report.results import duration
-from rlhf_cli.wrapping import aligned, print_wrapped
 
 NONE = "-"
 MAX_KINDS = 3  # of warnings that get a sentence, so that the summary of five stages takes at most 20 lines

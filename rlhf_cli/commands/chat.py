@@ -23,6 +23,9 @@ from rich.console import Console
 from transformers.utils import logging as transformers_logging
 
 from rlhf_cli.commands.terminal import Page, interruptible, remember_lines, typed_lines
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.read.attachments import read_image, typed_path, user_message
@@ -34,12 +37,10 @@ from rlhf_cli.data.rows import TOOLS, DialogueRow, Message, RowError, images_in
 from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.environment.runner import EpisodeRunner, open_episodes
 from rlhf_cli.errors import EXIT_DONE, DataError, ModelError, RlhfError
-from rlhf_cli.messages import tell
 from rlhf_cli.models.load import num_positions
 from rlhf_cli.models.policy import Policy, open_policy, open_processor, open_tokenizer
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import TESTED_MODELS, Processor
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.reward.model.image_inputs import ordinary_message, reserved_texts
 from rlhf_cli.reward.model.source import ModelSource
@@ -54,7 +55,6 @@ from rlhf_cli.runtime.process import LogFormatter, StopRequested
 from rlhf_cli.schema import ChatConfig, ReadModelConfig
 from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.schema.reward import unique_names
-from rlhf_cli.wrapping import print_wrapped
 
 COMMANDS = """\
 /again         sample another response to the last question

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from rlhf_cli.commands.status import format_size
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, DataError, RlhfError, message
 from rlhf_cli.report.runs import find_runs
 from rlhf_cli.store.cleaning import Cleaner, Verdict
@@ -15,7 +16,6 @@ from rlhf_cli.store.layout import CHECKPOINTS, REPLACED
 from rlhf_cli.store.needed import shown
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import current_place
-from rlhf_cli.wrapping import print_wrapped
 
 DESCRIPTION = """List the checkpoints of finished runs, and the weights of set-aside runs whose replacement is finished.
 Results, unfinished runs, the bases of adapters, checkpoints that were used as models, weights that a nearby run has

@@ -7,9 +7,9 @@ import os
 import shlex
 from pathlib import Path
 
-from rlhf_cli.bundled import QUICKSTART_DATA, project_dir, quickstart_dir
+from rlhf_cli.common.bundled import QUICKSTART_DATA, project_dir, quickstart_dir
+from rlhf_cli.common.files import write_text
 from rlhf_cli.errors import EXIT_DONE, RlhfError, message, require_local
-from rlhf_cli.files import write_text
 
 DESCRIPTION = """Write a project that runs SFT, a reward model, its merge, PPO and RAFT: configs for a CPU and for
 8 GPUs, a reward function, run.sh and sample data. If one of these files exists, nothing is written."""

@@ -7,6 +7,7 @@ from dataclasses import replace
 from types import CodeType
 from typing import Any
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.cell_booleans import boolean_for
 from rlhf_cli.compat.cell_uses import adapt_math_verify
 from rlhf_cli.compat.cells import (
@@ -22,7 +23,6 @@ from rlhf_cli.compat.cells import (
 )
 from rlhf_cli.data.rows import RowColumns, original_row
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.source import ScoredText
 
 Call = Callable[[Sequence[ScoredText]], Any]

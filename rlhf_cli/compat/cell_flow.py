@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
-from rlhf_cli.user_code.imports import FILE_LOADERS, IMPORTERS
+from rlhf_cli.common.user_code.imports import FILE_LOADERS, IMPORTERS
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
 Comprehension = ast.ListComp | ast.SetComp | ast.GeneratorExp | ast.DictComp

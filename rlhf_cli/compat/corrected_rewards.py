@@ -7,6 +7,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.notices import CORRECTED_REWARD, notify
 from rlhf_cli.compat.corrected_cells import has_corrected_booleans
 from rlhf_cli.compat.corrected_inputs import has_other_frame, reads_other_tokens
 from rlhf_cli.compat.foreign_references import has_foreign_references
@@ -18,7 +19,6 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.models.heads.score_token import find_score_token
 from rlhf_cli.models.save.token_ids import may_end_text
-from rlhf_cli.notices import CORRECTED_REWARD, notify
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.model.info import RewardModelInfo
 from rlhf_cli.reward.model.source import ModelSource

@@ -8,6 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.npy_cache import convert_npy_entry
 from rlhf_cli.compat.old_tables import has_misread_rows, report_changed_cells
 from rlhf_cli.compat.release import started_before
@@ -16,7 +17,6 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
 from rlhf_cli.data.prepare.tokenized import TextFirst
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.schema import PromptDataConfig, RlConfig, StageConfig
 from rlhf_cli.schema.data import TextDataConfig

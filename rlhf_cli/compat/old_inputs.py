@@ -9,9 +9,9 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import digest_file, digest_tree
 from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import digest_file, digest_tree
 from rlhf_cli.runtime.inputs import Input, files_of, model_folder
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.store.manifest import read_manifest

@@ -9,6 +9,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.parse.layouts import standard_row
 from rlhf_cli.data.prepare.record import Record
@@ -16,7 +17,6 @@ from rlhf_cli.data.read.sources import open_eval_sources, open_sources, read_row
 from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.data.read.tables import ARROW_JSON
 from rlhf_cli.data.rows import TOOLS, Row
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import PromptDataConfig, RlConfig
 
 LIST_IN_CELL = re.compile(r"""\s*\[\s*\{\s*['"](role|content|from|value|human|tool_calls|reasoning_content)['"]\s*:""")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rlhf_cli.files import read_rows
+from rlhf_cli.common.files import read_rows
 from rlhf_cli.reward.judge.client import VERDICTS, may_be_scale
 
 

@@ -6,9 +6,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.errors import ModelError
-from rlhf_cli.notices import notify
 from rlhf_cli.schema.sections import mapping
 from rlhf_cli.schema.source_options import IN_STORED_CONFIGS, MODELS
 from rlhf_cli.store.layout import MANIFEST

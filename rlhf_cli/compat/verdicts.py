@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import whole_rows
 from rlhf_cli.compat.release import started_before
-from rlhf_cli.files import whole_rows
 from rlhf_cli.reward.judge.client import Judge, Verdict, VerdictStore
 from rlhf_cli.reward.judge.pairs import Pair, questions_of
 from rlhf_cli.runtime.output.tables import JUDGE

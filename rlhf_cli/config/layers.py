@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.defaults_list import Entry
 from rlhf_cli.config.hints.advice import as_text
 from rlhf_cli.config.hints.messages import unknown_option
@@ -22,7 +23,6 @@ from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import STAGES, StageInfo, flatten
 from rlhf_cli.schema.options import nearest, nested
-from rlhf_cli.stage_prefix import with_stage
 
 VARS = "vars"
 BY_STAGE = "stages"

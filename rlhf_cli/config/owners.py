@@ -6,13 +6,13 @@ import shlex
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.applicable import has_option
 from rlhf_cli.config.hints.messages import unknown_option
 from rlhf_cli.config.recipes import default_choices
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import Problem
 from rlhf_cli.schema import STAGES, StageInfo
-from rlhf_cli.stage_prefix import with_stage
 
 
 class Skipped(NamedTuple):

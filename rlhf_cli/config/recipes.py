@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import yaml
 
-from rlhf_cli.bundled import conf_dir as conf_dir
+from rlhf_cli.common.bundled import conf_dir as conf_dir
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.schema import StageInfo, flatten, known_keys
 from rlhf_cli.schema.options import nearest

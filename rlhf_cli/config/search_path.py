@@ -14,10 +14,10 @@ from hydra.plugins.config_source import ConfigResult, ConfigSource
 from omegaconf import OmegaConf
 from omegaconf.errors import OmegaConfBaseException
 
+from rlhf_cli.common.files import UTF16_MARKS, read_yaml
 from rlhf_cli.config import recipes
 from rlhf_cli.config.hydra_internals import Repository, header_package
 from rlhf_cli.errors import DataError, Problem
-from rlhf_cli.files import UTF16_MARKS, read_yaml
 from rlhf_cli.schema import STAGES
 
 SUFFIXES = (".yaml", ".yml")

@@ -14,6 +14,8 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
 from hydra.errors import HydraException
 
+from rlhf_cli.common.files import MAX_YAML_LEVELS
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.hints.messages import described, positional, unknown_choice, unknown_option
 from rlhf_cli.config.layers import BY_STAGE, USER_KWARGS, VARS, is_json_path, not_a_stage
 from rlhf_cli.config.owners import Skipped, key_of, option_owners, owners_of, shared_input
@@ -21,11 +23,9 @@ from rlhf_cli.config.recipes import default_choices, group_config, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
-from rlhf_cli.files import MAX_YAML_LEVELS
 from rlhf_cli.schema import STAGES, StageInfo, flatten
 from rlhf_cli.schema.bare_paths import with_quoted_paths
 from rlhf_cli.schema.options import item_class, known_keys, nearest
-from rlhf_cli.stage_prefix import with_stage
 
 FREE_FORM = (
     "deepspeed.json.",

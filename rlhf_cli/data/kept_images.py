@@ -9,11 +9,11 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import sync
 from rlhf_cli.data.images import ImagePath, ImageRef, digest_of, image_bytes
 from rlhf_cli.data.parse.media_mentions import with_ignored_media
 from rlhf_cli.data.shown_images import join_marked
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import sync
 
 IMAGES = "images"  # a folder of the run directory, and the column with the paths of a row's images
 MESSAGE_COLUMNS = ("prompt", "prompt_messages", "response")  # the tool results in a response may have images

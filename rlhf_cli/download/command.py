@@ -14,6 +14,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.wrapping import print_wrapped, terminal_width, wrap
 from rlhf_cli.download.convert import CONVERTERS, VERSIONS, Written
 from rlhf_cli.download.transfer import (
     DownloadError,
@@ -28,7 +29,6 @@ from rlhf_cli.download.transfer import (
     locked,
 )
 from rlhf_cli.errors import ConfigError, require_local
-from rlhf_cli.wrapping import print_wrapped, terminal_width, wrap
 
 HERE = Path(__file__).resolve().parent
 STORE = ".originals"

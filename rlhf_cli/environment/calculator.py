@@ -12,7 +12,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 
 OPERATIONS = {"+": operator.add, "-": operator.sub, "*": operator.mul}
 EXPRESSION = re.compile(r"\s*(\d{1,30})\s*([-+*])\s*(\d{1,30})\s*")

@@ -6,9 +6,9 @@ import inspect
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
+from rlhf_cli.common.user_code import import_name
 from rlhf_cli.environment.python_tool import python_tool
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.user_code import import_name
 
 if TYPE_CHECKING:
     from rlhf_cli.schema import EnvironmentConfig

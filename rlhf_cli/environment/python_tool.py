@@ -6,8 +6,8 @@ import subprocess
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from rlhf_cli.common.files import memory_file
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.files import memory_file
 from rlhf_cli.sandbox import ENVIRONMENT, NAMESPACE_ADVICE, bubblewrap, python_command
 
 if TYPE_CHECKING:

@@ -16,6 +16,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.sample import Response, Sample
@@ -26,7 +27,6 @@ from rlhf_cli.environment.episode import RunningEpisode, ToolProtocol
 from rlhf_cli.environment.sessions import ToolServer
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import RlhfError, RunFailed
-from rlhf_cli.notices import notify
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Generation

@@ -13,10 +13,10 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import Any
 
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.user_code import pinned
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import EnvironmentConfig, to_dict
-from rlhf_cli.user_code import pinned
 
 # How long after `environment.timeout` a process is killed. It interrupts most calls itself, and keeps its state.
 GRACE_SECONDS = 2.0

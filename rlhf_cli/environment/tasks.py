@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.notices import notify
 
 RESET_DIFFERS = (
     "environment: reset returned different observations for the responses to %s, so their rewards may not"

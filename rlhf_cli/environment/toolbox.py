@@ -10,6 +10,7 @@ from typing import Any, NamedTuple, TypeVar
 
 from transformers.utils.chat_template_utils import get_json_schema
 
+from rlhf_cli.common.user_code import code_of, describe_error
 from rlhf_cli.compat.cells import CELLS
 from rlhf_cli.data.parse.messages import template_inputs
 from rlhf_cli.data.prepare.prompts import ToolsOfRow
@@ -18,7 +19,6 @@ from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
 from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
-from rlhf_cli.user_code import code_of, describe_error
 
 SELECTOR = "environment"  # the column that selects from a dict of factories
 

@@ -25,11 +25,11 @@ from multiprocessing.connection import Connection
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
+from rlhf_cli.common.user_code import code_of, describe_error
+from rlhf_cli.common.user_code.pinned import pin
 from rlhf_cli.compat.cell_uses import row_for
 from rlhf_cli.compat.cells import CELLS, map_cells, tagged, take_conflicts
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
-from rlhf_cli.user_code import code_of, describe_error
-from rlhf_cli.user_code.pinned import pin
 
 if TYPE_CHECKING:
     from rlhf_cli.schema import EnvironmentConfig

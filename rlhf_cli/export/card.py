@@ -10,8 +10,8 @@ from typing import Any
 
 import yaml
 
+from rlhf_cli.common.files import CARD, CARD_MARK, write_text
 from rlhf_cli.export.verify import Check
-from rlhf_cli.files import CARD, CARD_MARK, write_text
 
 HEADER = re.compile(r"\A---\n(.*?)^---\n", re.DOTALL | re.MULTILINE)
 USAGE = re.compile(r"^## Usage\n.*?(?=^## |\Z)", re.DOTALL | re.MULTILINE)

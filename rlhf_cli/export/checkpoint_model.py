@@ -23,11 +23,11 @@ from torch import Tensor, nn
 
 from rlhf_cli.automatic.resolver import Record, Resolver
 from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.common.files import digest_tree, read_yaml, write_json
+from rlhf_cli.common.messages import tell_error
+from rlhf_cli.common.notices import Notice
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import digest_tree, read_yaml, write_json
-from rlhf_cli.messages import tell_error
 from rlhf_cli.models.load import resolve_dtype
-from rlhf_cli.notices import Notice
 from rlhf_cli.rl.models import AVERAGE, POLICY
 from rlhf_cli.run.automatic import apply_phase, start_facts
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from rlhf_cli.common.files import write_text
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.llama_cpp import convert, run_converter
@@ -17,7 +18,6 @@ from rlhf_cli.export.projector import ANY_SIZE
 from rlhf_cli.export.source import Source
 from rlhf_cli.export.tokenizer_files import prepare_for_converter
 from rlhf_cli.export.verify import MAX_KL, Verification, verify
-from rlhf_cli.files import write_text
 from rlhf_cli.install.llama_cpp import INSTALL, SERVER, find_program
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings

@@ -19,9 +19,10 @@ from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
 from rlhf_cli.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model
+from rlhf_cli.common.files import check_space, digest_tree
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.errors import ModelError, RunFailed
-from rlhf_cli.files import check_space, digest_tree
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.classes import auto_class, is_classifier
 from rlhf_cli.models.heads.foreign_head import adapter_head_settings, head_tensors, model_head, set_head_settings
@@ -39,7 +40,6 @@ from rlhf_cli.models.save.mapped import conversions_on_disk, on_disk
 from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.notices import notify
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.metrics import private_memory_gb
 from rlhf_cli.schema import MergeConfig, ReadModelConfig

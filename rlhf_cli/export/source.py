@@ -14,13 +14,13 @@ from torch import nn
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import Artifact, at_key, find_readable
+from rlhf_cli.common.files import CARD, check_space
 from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.render.tokenize import Encoder, encode_prompt, make_encoder, response_end
 from rlhf_cli.errors import DataError, ModelError
 from rlhf_cli.export.merge import MergeInputs, find_inputs, in_fp32, load_base_with_adapter, write_merged_model
 from rlhf_cli.export.probes import CONVERSATIONS
-from rlhf_cli.files import CARD, check_space
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import is_dequantizable, load_config, load_policy

@@ -11,7 +11,7 @@ import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from rlhf_cli.analysis.stored import evaluation_files
-from rlhf_cli.files import read_rows
+from rlhf_cli.common.files import read_rows
 from rlhf_cli.gpu_check.checks import Finding, FinishedRun, below, positive, series
 from rlhf_cli.store.manifest import read_manifest
 

@@ -11,8 +11,8 @@ import torch
 from safetensors.torch import load_file
 from torch import Tensor
 
-from rlhf_cli.files import read_rows
-from rlhf_cli.notices import stored_notices
+from rlhf_cli.common.files import read_rows
+from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.rl import engine_check
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest

@@ -11,14 +11,14 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from rlhf_cli.common.files import write_text
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.wrapping import print_help
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import EXIT_DONE, EXIT_FAILED, ConfigError, Problem, install_hint, message, require_local
-from rlhf_cli.files import write_text
 from rlhf_cli.gpu_check.sizes import SIZES, largest_size
 from rlhf_cli.install.gpus import visible_gpus
-from rlhf_cli.messages import tell
 from rlhf_cli.schema.generation import VllmConfig
-from rlhf_cli.wrapping import print_help
 
 if TYPE_CHECKING:
     from rlhf_cli.plan.predict import Device

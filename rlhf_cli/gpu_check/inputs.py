@@ -12,7 +12,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import Idefics3Config, PretrainedConfig, PreTrainedTokenizerFast, Qwen3Config, Qwen3MoeConfig
 from transformers.utils.logging import disable_progress_bar
 
-from rlhf_cli.files import write_rows, write_text
+from rlhf_cli.common.files import write_rows, write_text
 from rlhf_cli.gpu_check.sizes import SIZES, Size
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import meta_model

@@ -13,9 +13,9 @@ import subprocess
 import sys
 from typing import NamedTuple
 
+from rlhf_cli.common.messages import tell, tell_error
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import EXIT_DONE, RlhfError
-from rlhf_cli.messages import tell, tell_error
-from rlhf_cli.notices import notify
 
 TORCH_INDEX = "https://download.pytorch.org/whl"
 # As in scripts/tested-versions.txt. Other versions lack some of the builds: 2.14 has no cu129.

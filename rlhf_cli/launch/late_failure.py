@@ -6,7 +6,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.store.layout import CHECKPOINTS, PARTIAL_PREFIX, unnamed_checkpoints
 

@@ -24,12 +24,12 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from rlhf_cli.common.messages import tell
 from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, EXIT_FAILED, ConfigError, Problem
 from rlhf_cli.launch.agent import NodeJob
 from rlhf_cli.launch.late_failure import report_late_failure
 from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
 from rlhf_cli.launch.signals import handling_signals, reported_signal
-from rlhf_cli.messages import tell
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit

@@ -10,6 +10,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.notices import affecting_result, has_collapsed, stored_notices
+from rlhf_cli.common.wrapping import terminal_width
 from rlhf_cli.errors import (
     EXIT_BAD_REQUEST,
     EXIT_DONE,
@@ -20,7 +24,6 @@ from rlhf_cli.errors import (
     RlhfError,
     message,
 )
-from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.install.gpus import gpu_names
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
@@ -28,13 +31,10 @@ from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
 from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
 from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.launch.sweep_words import combinations, num_parallel
-from rlhf_cli.messages import tell
-from rlhf_cli.notices import affecting_result, has_collapsed, stored_notices
 from rlhf_cli.runtime.process import requested_stop
 from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest
-from rlhf_cli.wrapping import terminal_width
 
 
 def run_sweep(stage: str, words: list[str]) -> int:

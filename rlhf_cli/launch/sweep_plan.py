@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from hydra.core.override_parser.types import Quote, QuotedString
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.config.compose import Composed, compose_stage
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.launch.sweep_dirs import name_runs
 from rlhf_cli.launch.sweep_words import Combination, combinations
-from rlhf_cli.notices import notify
 from rlhf_cli.run.steps import SWEEP_NAMES, SWEEP_TABLE
 from rlhf_cli.schema import STAGES, RlConfig
 from rlhf_cli.store.runs.directory import default_run_dir

@@ -11,8 +11,8 @@ from hydra.core.override_parser.overrides_parser import OverridesParser
 from hydra.core.override_parser.types import Override
 from hydra.errors import HydraException
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem, masked
-from rlhf_cli.notices import notify
 from rlhf_cli.schema.bare_paths import NEEDS_QUOTES, quote_paths
 
 PARALLEL = "sweep.parallel"

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.stats.means import Z_95, Mean, accuracy_of, mean_of
+from rlhf_cli.common.stats.means import Z_95, Mean, accuracy_of, mean_of
 
 
 def pass_at_k(num_samples: int, num_correct: int, k: int) -> float:

@@ -10,9 +10,9 @@ from typing import Any, ParamSpec, TypeVar
 import torch
 from transformers import PretrainedConfig
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, ModelError, Problem, RunFailed, UnknownStructure
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, SPARE
-from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import GENERATION, SCORING, TRAINING, VLLM, Ranks, broadcast_object, gather_objects
 from rlhf_cli.schema import RlConfig, SupervisedConfig
 

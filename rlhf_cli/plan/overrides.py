@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, TypeVar
 
-from rlhf_cli.bundled import conf_dir
-from rlhf_cli.files import read_yaml
+from rlhf_cli.common.bundled import conf_dir
+from rlhf_cli.common.files import read_yaml
 from rlhf_cli.ops.defaults import micro_batch_size_for
 from rlhf_cli.run.session import TrainingConfig
 from rlhf_cli.schema import DeepspeedConfig, RlConfig

@@ -11,6 +11,7 @@ import torch
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import locate
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.classes import is_classifier
@@ -18,7 +19,6 @@ from rlhf_cli.models.heads.reward_head import read_reward_config, reward_config
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory.estimate import ReadingMemory
 from rlhf_cli.models.trainable import count_parameters
-from rlhf_cli.notices import notify
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.reward.model.info import source_errors

@@ -9,13 +9,13 @@ from collections.abc import Callable
 
 from transformers import PreTrainedModel
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models import architecture
 from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.kernels import slow_kernels
 from rlhf_cli.models.layout.row_layout import why_no_layout
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.memory.block_sizes import cached_layers
-from rlhf_cli.notices import notify
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.search import Needs
 from rlhf_cli.run.session import TrainingConfig

@@ -15,6 +15,7 @@ from transformers import PretrainedConfig, PreTrainedModel
 
 from rlhf_cli.automatic.facts import LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
 from rlhf_cli.automatic.rule import Facts, Phase
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
@@ -64,7 +65,6 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
 from rlhf_cli.schema.options import AUTO, Unset
 from rlhf_cli.schema.sections import ParallelConfig
-from rlhf_cli.wrapping import print_wrapped
 
 Rows = list[tuple[str, str]]
 

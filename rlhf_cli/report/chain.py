@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.notices import has_collapsed
+from rlhf_cli.common.notices import has_collapsed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of

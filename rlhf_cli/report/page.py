@@ -9,9 +9,9 @@ from jinja2 import Environment, PackageLoader, StrictUndefined, Template
 from markupsafe import Markup
 
 from rlhf_cli import __version__
+from rlhf_cli.common.files import write_text
+from rlhf_cli.common.notices import RESULT, WARNING
 from rlhf_cli.errors import DataError, require_local, visible
-from rlhf_cli.files import write_text
-from rlhf_cli.notices import RESULT, WARNING
 from rlhf_cli.report.chain import draw_chain, make_chain
 from rlhf_cli.report.comparison import comparison_blocks
 from rlhf_cli.report.curves import chart_groups

@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
 from rlhf_cli.analysis.stored import evaluation_files, numbered_files
+from rlhf_cli.common.files import read_rows, read_yaml
+from rlhf_cli.common.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
-from rlhf_cli.files import read_rows, read_yaml
-from rlhf_cli.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.report.images import image_key, row_images
 from rlhf_cli.runtime.output.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables

@@ -19,8 +19,8 @@ import httpx2
 import tenacity
 
 from rlhf_cli import __version__
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, within
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.source import Progress
 from rlhf_cli.schema import JudgeConfig, RewardSourceConfig, public
 

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.columns import all_columns
 from rlhf_cli.reward.shaping import deciding_sources
 from rlhf_cli.reward.source import ScoredText

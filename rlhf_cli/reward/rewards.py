@@ -14,13 +14,14 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.user_code import LoadedFunction
 from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.columns import column_of
 from rlhf_cli.reward.environment import EPISODE_ARGUMENTS, EnvironmentSource
@@ -40,7 +41,6 @@ from rlhf_cli.schema import RewardConfig, build
 from rlhf_cli.schema.reward import ScorePlan, source_names
 from rlhf_cli.schema.source_options import ignored_options
 from rlhf_cli.schema.where import conditions, describe_where
-from rlhf_cli.user_code import LoadedFunction
 
 STATS = "reward_stats"  # prefix of the metrics in `Rewards.take_metrics`
 

@@ -10,8 +10,9 @@ from collections.abc import Mapping, Sequence
 from itertools import groupby
 from statistics import fmean
 
+from rlhf_cli.common.notices import DIVERGED
+from rlhf_cli.common.stats.means import Mean, mean_of, padded_stderr, t_quantile
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.notices import DIVERGED
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
 from rlhf_cli.rl.evaluation.record import Evaluation, describe, difference
@@ -20,7 +21,6 @@ from rlhf_cli.rl.evaluation.signs import SIGNS, UNFINISHED, Baseline
 from rlhf_cli.schema import AlarmConfig, RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
-from rlhf_cli.stats.means import Mean, mean_of, padded_stderr, t_quantile
 
 # The metrics that alarms monitor, under the names that checkpoints store.
 KL = "KL"

@@ -16,6 +16,7 @@ from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
 from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
@@ -27,7 +28,6 @@ from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
-from rlhf_cli.notices import notify
 from rlhf_cli.plan.fit import check_on_all_ranks
 from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.dry_run import longest_context, plan_memory

@@ -18,6 +18,7 @@ import numpy as np
 
 from rlhf_cli import schema
 from rlhf_cli.automatic.lengths import NUM_TRIALS, RESPONSE, SHORT_LIMIT
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
 from rlhf_cli.data.rows import PROMPT_ROW, prompt_value, transcript_columns, with_columns
@@ -29,7 +30,6 @@ from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
-from rlhf_cli.notices import notify
 from rlhf_cli.plan.inference import WritingStageConfig, plan_generation
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages

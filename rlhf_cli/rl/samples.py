@@ -9,11 +9,11 @@ from typing import Any
 from rlhf_cli.analysis.findings import Analysis, analyze_run, compare_policies
 from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.summary import brief_lines, record_findings, summary_lines
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_images import prompt_end
-from rlhf_cli.files import write_rows
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores

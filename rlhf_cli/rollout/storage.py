@@ -10,10 +10,10 @@ from typing import Any, TextIO
 
 import numpy as np
 
+from rlhf_cli.common.files import whole_rows
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import AgentRecord, Episode, Response, Sample, ToolUse
-from rlhf_cli.files import whole_rows
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import Sampled
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 from rlhf_cli.ops.schedule import num_steps, steps_per_epoch
 from rlhf_cli.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
 from rlhf_cli.schema.effects import length_options

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rlhf_cli.notices import notify, was_raised
+from rlhf_cli.common.notices import notify, was_raised
 from rlhf_cli.run.session import Run
 
 SMALL_DATASET = 1000  # rows

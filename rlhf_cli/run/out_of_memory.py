@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.files import write_json
 from rlhf_cli.runtime.distributed import PHASE, TRAINING
 from rlhf_cli.runtime.process import RestartRequested
 from rlhf_cli.schema import flatten, public, to_dict

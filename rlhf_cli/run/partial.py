@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
+from rlhf_cli.common.files import digest_file, digest_tree, write_json
+from rlhf_cli.common.notices import KEPT, kept_with, notify
 from rlhf_cli.compat.result_keys import earlier_keys, result_keys
-from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.notices import KEPT, kept_with, notify
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.inputs import code_digests, named_inputs, recorded_inputs

@@ -10,18 +10,18 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.artifacts import TOKENIZER_FILES, find, model_differs
-from rlhf_cli.bundled import or_bundled
+from rlhf_cli.common.bundled import or_bundled
+from rlhf_cli.common.files import Stamps, stamp_files
+from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
-from rlhf_cli.files import Stamps, stamp_files
 from rlhf_cli.schema import STAGES, flatten, split_function
 from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.schema.options import FromEnv
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest
-from rlhf_cli.user_code.imports import Imports
 
 Kind = Literal["model", "base", "checkpoints", "tokenizer", "data", "code", "template"]
 MODEL_KINDS = ("model", "base", "checkpoints", "tokenizer")

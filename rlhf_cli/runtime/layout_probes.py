@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import architecture, long_rope, router
 from rlhf_cli.models.layout.documents import Documents
@@ -23,7 +24,6 @@ from rlhf_cli.models.layout.row_layout import RowLayout, enable_layouts, sliding
 from rlhf_cli.models.layout.sequence_shard import SequenceGroup, Shard, split_error, why_not_split
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.vision.inputs import has_bidirectional_images, vision_of
-from rlhf_cli.notices import notify
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 
 # A prefix's length and the lengths of its suffixes. Attention treats short and long prefixes differently.

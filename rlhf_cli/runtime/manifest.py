@@ -15,9 +15,9 @@ from typing import Any
 
 from rlhf_cli import __version__
 from rlhf_cli.artifacts import Artifact, find
+from rlhf_cli.common.files import digest_file, digest_tree, write_json
+from rlhf_cli.common.notices import Handler, notify, stored_notices
 from rlhf_cli.errors import CheckpointError, ModelError
-from rlhf_cli.files import digest_file, digest_tree, write_json
-from rlhf_cli.notices import Handler, notify, stored_notices
 from rlhf_cli.runtime.inputs import (
     IMPORTED,
     RecordedInput,

@@ -26,9 +26,9 @@ from datetime import datetime, timezone
 from pathlib import Path
 from typing import Literal, NamedTuple, NoReturn, TextIO, cast
 
+from rlhf_cli.common.notices import INBOX
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.errors import EXIT_FAILED, RlhfError, RunFailed, message
-from rlhf_cli.notices import INBOX
-from rlhf_cli.stage_prefix import with_stage
 
 # File through which the ranks of a single node find each other; on several nodes they meet at MASTER_ADDR instead.
 STORE_VARIABLE = "RLHF_STORE"

@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from rlhf_cli.common.files import read_yaml
 from rlhf_cli.errors import ConfigError, Problem, masked
-from rlhf_cli.files import read_yaml
 
 # How a limit is written, and what it demands.
 LIMITS = {"ge": (">=", operator.ge), "gt": (">", operator.gt), "le": ("<=", operator.le), "lt": ("<", operator.lt)}

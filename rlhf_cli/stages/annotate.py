@@ -15,10 +15,12 @@ from itertools import chain, combinations, pairwise, zip_longest
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli import notices
 from rlhf_cli.annotate.results import ANNOTATION, write_results
 from rlhf_cli.annotate.server import serve
 from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study, plan
+from rlhf_cli.common import notices
+from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.images import ImageRef
 from rlhf_cli.data.kept_images import keep_image, with_paths
 from rlhf_cli.data.prepare.examples import parsed_rows
@@ -38,7 +40,6 @@ from rlhf_cli.data.rows import (
     transcript_columns,
 )
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import write_rows
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import opinion, short_names
@@ -48,7 +49,6 @@ from rlhf_cli.store.layout import COMPARISONS, JUDGEMENTS
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.status import Status
-from rlhf_cli.wrapping import print_wrapped
 
 RESULTS_SECONDS = 30.0
 

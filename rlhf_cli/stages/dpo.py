@@ -19,6 +19,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
@@ -44,7 +45,6 @@ from rlhf_cli.supervised.responses import policy_reader, sequence_ranks, sequenc
 from rlhf_cli.supervised.row_prompts import held_out_units
 from rlhf_cli.supervised.samples import SampleWriter, preference_samples
 from rlhf_cli.supervised.train import prepare_run, prepare_tax_text, train_model
-from rlhf_cli.wrapping import print_wrapped
 
 # The metrics of `evaluate_comparisons` that are logged, and the names that dashboards know them by.
 EVAL_METRICS = {

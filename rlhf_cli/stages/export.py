@@ -11,7 +11,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
+from rlhf_cli.common.files import digest_file, digest_tree, directory_aside, write_json
 from rlhf_cli.data.render.templates import describe
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import hub
@@ -29,7 +30,6 @@ from rlhf_cli.export.modelfile import OllamaChat, derive_chat
 from rlhf_cli.export.projector import projector_name, write_projector
 from rlhf_cli.export.source import Source, open_source, write_full_model
 from rlhf_cli.export.tokenizer_files import prepare_for_transformers
-from rlhf_cli.files import digest_file, digest_tree, directory_aside, write_json
 from rlhf_cli.install.llama_cpp import SERVER, find_program
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.merge import warn_of_idle_adapter

@@ -9,6 +9,9 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
+from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.notices import kept_with
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.parse.cells import report_types
 from rlhf_cli.data.render.templates import describe
@@ -17,9 +20,7 @@ from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import open_toolbox
-from rlhf_cli.files import write_rows
 from rlhf_cli.models.policy import open_processor
-from rlhf_cli.notices import kept_with
 from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rl.responses import (
@@ -45,7 +46,6 @@ from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.schema import GenerateConfig
-from rlhf_cli.wrapping import print_wrapped
 
 OUTPUT = "responses.jsonl"
 

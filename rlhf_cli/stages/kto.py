@@ -18,6 +18,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
 from rlhf_cli.data.mismatches import Mismatches
@@ -31,7 +32,6 @@ from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import KtoConfig
-from rlhf_cli.stats.means import mean_of
 from rlhf_cli.supervised.evaluation import RewardEvaluation, record_evaluation, recorded_report
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs

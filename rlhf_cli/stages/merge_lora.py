@@ -8,7 +8,8 @@ from pathlib import Path
 
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
+from rlhf_cli.common.files import digest_tree
 from rlhf_cli.export.merge import (
     describe,
     find_inputs,
@@ -16,7 +17,6 @@ from rlhf_cli.export.merge import (
     parent_entry,
     write_merged_model,
 )
-from rlhf_cli.files import digest_tree
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.run.commands import next_commands
 from rlhf_cli.runtime import manifest

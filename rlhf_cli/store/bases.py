@@ -13,7 +13,7 @@ from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 from rlhf_cli.store.layout import ADAPTER_MARKS, MANIFEST, RUN_CONFIG
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.versions import MAX_MODEL_DEPTH, link_or_copy

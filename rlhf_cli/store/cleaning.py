@@ -8,7 +8,7 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.files import read_object
+from rlhf_cli.common.files import read_object
 from rlhf_cli.store.layout import CHECKPOINTS, MODELS
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import has_result, read_manifest

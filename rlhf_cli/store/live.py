@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.files import read_object
+from rlhf_cli.common.files import read_object
 from rlhf_cli.store.layout import MANIFEST
 
 HEARTBEAT = ".heartbeat"  # names the command's process, which touches it while it lives

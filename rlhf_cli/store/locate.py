@@ -8,8 +8,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import digest_tree, read_yaml
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.files import digest_tree, read_yaml
 from rlhf_cli.store.layout import CONFIG, LAST_MODEL, MANIFEST, is_checkpoint
 from rlhf_cli.store.manifest import has_result, missing_result, read_manifest
 from rlhf_cli.store.record import Manifest

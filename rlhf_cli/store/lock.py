@@ -8,8 +8,8 @@ import os
 from pathlib import Path
 from typing import TextIO
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.notices import notify
 
 # What flock(2) says on file systems without it: Lustre mounted without -o flock, some of NFS and FUSE.
 NO_LOCKS = (errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOLCK)

@@ -11,8 +11,8 @@ from typing import Any, cast
 
 from typing_extensions import Unpack
 
+from rlhf_cli.common.files import read_object, stamp_files, write_json
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import read_object, stamp_files, write_json
 from rlhf_cli.store.layout import MANIFEST, model_files
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.status import ENDED, check_change

@@ -9,8 +9,8 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.files import read_object
-from rlhf_cli.notices import stored_notices
+from rlhf_cli.common.files import read_object
+from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.store.bases import adapters_of
 from rlhf_cli.store.layout import CHECKPOINTS, MODELS, has_model
 from rlhf_cli.store.manifest import has_result, read_manifest

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypedDict
 
-from rlhf_cli.files import Stamps
+from rlhf_cli.common.files import Stamps
 from rlhf_cli.store.status import Status
 
 

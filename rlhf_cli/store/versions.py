@@ -12,7 +12,7 @@ from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 
-from rlhf_cli.files import read_object, sync
+from rlhf_cli.common.files import read_object, sync
 from rlhf_cli.store.layout import ADAPTER_MARKS, CHECKPOINTS, MANIFEST, REPLACED
 
 MAX_MODEL_DEPTH = 3  # below its run, as in checkpoints/step_N/model

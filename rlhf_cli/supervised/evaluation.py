@@ -13,15 +13,15 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.common.stats.means import accuracy_of, mean_of
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.kept_images import with_kept_images
-from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.ops import ranking
 from rlhf_cli.ops.losses import ranked_pairs
 from rlhf_cli.reward.model.source import MEASURES, measured
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text
 from rlhf_cli.run.session import Run
-from rlhf_cli.stats.means import accuracy_of, mean_of
 from rlhf_cli.supervised.samples import image_column
 
 Table = tuple[str, list[tuple[str, str]]]  # title and rows

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple, Protocol
 import numpy as np
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.models import router

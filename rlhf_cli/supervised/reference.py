@@ -20,6 +20,8 @@ import torch
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
+from rlhf_cli.common.files import digest_tree
+from rlhf_cli.common.notices import was_raised
 from rlhf_cli.compat.reference_keys import kernel_key
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import WINDOW_MICRO_BATCHES
@@ -27,7 +29,6 @@ from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.cache import append_columns, cache_root, load_entry, new_entry
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import UnknownStructure
-from rlhf_cli.files import digest_tree
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.heads.lm_head import enable_loss
@@ -35,7 +36,6 @@ from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
-from rlhf_cli.notices import was_raised
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import model_start

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.common.files import read_rows, write_rows
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.kept_images import with_kept_images
@@ -16,8 +18,6 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Response
-from rlhf_cli.files import read_rows, write_rows
-from rlhf_cli.notices import notify
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text

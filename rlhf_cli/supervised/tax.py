@@ -12,13 +12,13 @@ from typing import Any, Protocol
 import numpy as np
 import torch
 
+from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.stats.means import ratio_of
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.files import write_rows
-from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.stats.means import ratio_of
 from rlhf_cli.supervised.text import TextReader
 
 TEXT_CHANGED = (

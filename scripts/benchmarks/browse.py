@@ -20,7 +20,7 @@ from urllib.request import ProxyHandler, build_opener
 import psutil
 
 from rlhf_cli.analysis.stored import rollout_path
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 
 BATCH_SIZE = 1000
 QUERIES = ("", "iteration=1", "prompt=7", "text=the+sea", "source=judge&min_score=0.9", "sort=spread&page=100")

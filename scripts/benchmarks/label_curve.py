@@ -24,7 +24,7 @@ from harness.compare import run
 from label_efficiency import Row, read_rows
 from matplotlib.figure import Figure
 
-from rlhf_cli.stats.means import mean_over_seeds
+from rlhf_cli.common.stats.means import mean_over_seeds
 
 SETTINGS = {"0.5.0": "defaults_of=0.5.0", "pooled": "rm.pooled_head=true"}
 MEASURES = ("accuracy", "gain in gold, best of {}")

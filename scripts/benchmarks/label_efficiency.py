@@ -26,10 +26,10 @@ from torch import Tensor
 from torch.nn.functional import rms_norm, softplus
 from transformers import AutoModel, AutoTokenizer
 
+from rlhf_cli.common.stats.means import ratio_of
 from rlhf_cli.models.heads.pooled_head import DEPTH
 from rlhf_cli.stages.rm.augment import degraded
 from rlhf_cli.stages.rm.linear import minimize
-from rlhf_cli.stats.means import ratio_of
 
 # The kinds of features that a head reads.
 END = (0,)

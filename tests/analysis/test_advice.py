@@ -10,8 +10,8 @@ import yaml
 from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, analyze_run, read_findings
 from rlhf_cli.analysis.phrases import ANCHOR_VERBS
 from rlhf_cli.analysis.summary import brief_lines, summary_lines
+from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.schema import to_dict
 from tests.support.planted import WORDS, planted_rows, write_rollouts
 

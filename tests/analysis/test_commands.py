@@ -8,7 +8,7 @@ import pytest
 from rlhf_cli.analysis.findings import read_findings
 from rlhf_cli.analysis.stored import read_responses, rollout_files
 from rlhf_cli.cli import main
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 from tests.support.ppo_models import write_policy_run
 from tests.support.rl_cases import Runs, function, rows
 from tests.support.stage_cases import write_prompts

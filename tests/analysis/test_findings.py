@@ -10,7 +10,7 @@ from rlhf_cli.analysis import sampling
 from rlhf_cli.analysis.findings import FINDINGS, analyze_run, compare_policies, read_findings
 from rlhf_cli.analysis.stored import StoredResponse, training_files
 from rlhf_cli.analysis.summary import publishable, record_findings, summary_lines
-from rlhf_cli.files import write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.report.page import write_report
 from tests.support.planted import english, planted_rows, write_rollouts
 

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from rlhf_cli import notices
 from rlhf_cli.analysis.rollout_log import RolloutLog, describe_limit
 from rlhf_cli.analysis.stored import read_responses, rollout_files
+from rlhf_cli.common import notices
 
 ROWS = [{"group": i // 2, "response": "x" * 55} for i in range(8)]
 

@@ -1,7 +1,7 @@
 """Reading stored responses."""
 
 from rlhf_cli.analysis.stored import evaluation_files, read_responses, training_files
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 
 
 def test_files_of_every_layout_get_their_number_in_the_log(tmp_path):

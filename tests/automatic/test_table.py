@@ -15,9 +15,9 @@ from rlhf_cli.automatic.models import MEMORY_OPTIONS
 from rlhf_cli.automatic.resolver import Parent, Record, Resolver
 from rlhf_cli.automatic.rule import Choice, Inputs, Phase, UndeclaredRead
 from rlhf_cli.automatic.table import MODES, RULES
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import default_values
-from rlhf_cli.files import write_json
 from rlhf_cli.run.automatic import read_history
 from rlhf_cli.runtime.checkpoint import LOOP_STATE
 from rlhf_cli.schema import STAGES, flatten, to_dict

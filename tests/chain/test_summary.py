@@ -10,9 +10,9 @@ import pytest
 from rlhf_cli.chain.disk import Total
 from rlhf_cli.chain.forecast import StagePlan, show_forecast
 from rlhf_cli.cli import main
+from rlhf_cli.common.notices import KINDS, RESULT, Notice
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.launch import job
-from rlhf_cli.notices import KINDS, RESULT, Notice
 from rlhf_cli.plan.choice import Forecast
 from rlhf_cli.plan.disk import DiskUse, Peak
 from rlhf_cli.store.manifest import read_manifest, update_manifest
@@ -23,7 +23,7 @@ GIB = 2**30
 
 @pytest.fixture(autouse=True)
 def narrow_terminal(monkeypatch):
-    monkeypatch.setattr("rlhf_cli.wrapping.terminal_width", lambda stream: 80)
+    monkeypatch.setattr("rlhf_cli.common.wrapping.terminal_width", lambda stream: 80)
 
 
 def read_summary(capsys):

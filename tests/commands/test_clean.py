@@ -7,7 +7,7 @@ from hashlib import sha256
 import pytest
 
 from rlhf_cli.cli import main
-from rlhf_cli.files import write_json, write_text
+from rlhf_cli.common.files import write_json, write_text
 from rlhf_cli.store.lock import lock
 
 STEP = "checkpoints/step_00000002"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.bundled import or_bundled, quickstart_dir
+from rlhf_cli.common.bundled import or_bundled, quickstart_dir
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import Outcome
 from tests.support import ROOT

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from rlhf_cli.notices import KINDS
+from rlhf_cli.common.notices import KINDS
 from tests.support.report_cases import PPO, make_run
 from tests.support.terminals import output_of
 

@@ -5,10 +5,10 @@ import pickle
 
 import pytest
 
+from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.compat.cells import CELLS, make_cell
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.output.metrics import read_metrics

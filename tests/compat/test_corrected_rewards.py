@@ -6,10 +6,10 @@ from unittest import mock
 
 import pytest
 
+from rlhf_cli.common.files import digest_file
 from rlhf_cli.compat.corrected_rewards import corrections_of_0_8, forget_corrected_scores, has_corrected_model
 from rlhf_cli.data.parse.transcripts import as_prompt, parse_transcript
 from rlhf_cli.data.rows import Message
-from rlhf_cli.files import digest_file
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format

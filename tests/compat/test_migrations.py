@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 from rlhf_cli import __version__
+from rlhf_cli.common.files import write_json
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.files import write_json
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest

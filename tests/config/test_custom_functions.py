@@ -3,10 +3,10 @@
 import pytest
 
 from rlhf_cli.commands.help import completions
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import CheckpointError, ConfigError
-from rlhf_cli.files import write_json
 from rlhf_cli.plan.rl.sources import reference_placement
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs

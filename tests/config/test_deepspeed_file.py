@@ -8,6 +8,7 @@ import torch
 import yaml
 from safetensors.torch import load_file
 
+from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.config.choices import record_choices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
@@ -18,7 +19,6 @@ from rlhf_cli.launch import job
 from rlhf_cli.plan.overrides import unset_options
 from rlhf_cli.runtime.engine import make_engine, param_groups
 from rlhf_cli.schema import STAGES, DeepspeedConfig, OptimConfig, flatten
-from rlhf_cli.stage_prefix import with_stage
 from tests.support.ppo_models import write_policy_run
 from tests.support.stage_cases import words, words_from, write_dialogues
 from tests.support.stored_runs import accepted_plan

@@ -13,9 +13,9 @@ import pytest
 import yaml
 from safetensors import SafetensorError
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.metrics import read_metrics

@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.rollout.builtin import decoder, kernels
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.prepare import cache, parallel
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
@@ -21,7 +22,6 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES, Template
 from rlhf_cli.data.rows import DialogueRow, LabelledRow, TextRow, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import write_rows
 from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PromptDataConfig, SourceConfig
 from tests.support.data_tokenizers import byte_bpe, data_keys
 

@@ -10,6 +10,7 @@ import datasets
 import filelock
 import pytest
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.read.sources import (
     SourceError,
     open_eval_sources,
@@ -19,7 +20,6 @@ from rlhf_cli.data.read.sources import (
     with_recorded_commits,
 )
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import write_rows
 from rlhf_cli.schema import DataConfig, SourceConfig
 
 COMMIT = "0123456789" * 4

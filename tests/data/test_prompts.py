@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.data.prepare import parallel
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons

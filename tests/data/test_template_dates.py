@@ -14,12 +14,12 @@ from transformers import AutoTokenizer
 from transformers.utils import chat_template_utils
 
 from rlhf_cli import __version__
+from rlhf_cli.common.files import write_json
 from rlhf_cli.data.prepare import cache, workers
 from rlhf_cli.data.render import clock
 from rlhf_cli.data.render.builtin_templates import CHATML, TEMPLATES, Template
 from rlhf_cli.data.render.templates import render
 from rlhf_cli.data.rows import Message
-from rlhf_cli.files import write_json
 from rlhf_cli.reward.function.arguments import rendered_prompt_and_query
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime import manifest

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 from torch.testing import assert_close
 
-from rlhf_cli.files import write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.family_runs import ZERO3
 from tests.support.handoff_models import (

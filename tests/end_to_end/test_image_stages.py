@@ -13,9 +13,9 @@ from peft import PeftModel
 from transformers import AutoModelForImageTextToText, AutoProcessor
 
 from rlhf_cli.cli import main
+from rlhf_cli.common.files import read_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, RlhfError
-from rlhf_cli.files import read_rows
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.vision.features import run_tower
 from rlhf_cli.reward.columns import with_ignored_images

@@ -13,6 +13,7 @@ import psutil
 import pytest
 import torch
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.render.builtin_templates import CHATML_TOOLS
 from rlhf_cli.data.render.templates import resolve_template
@@ -24,7 +25,6 @@ from rlhf_cli.environment.agent.starts import StartCheck, check_in_file_order
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.files import write_rows
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.reward.environment import episode_arguments

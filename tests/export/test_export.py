@@ -17,12 +17,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api, cli
 from rlhf_cli.artifacts import find
+from rlhf_cli.common.files import CARD_MARK, digest_tree
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
 from rlhf_cli.export.merge import parent_entry
 from rlhf_cli.export.source import open_source
 from rlhf_cli.export.verify import bucketed_kl
-from rlhf_cli.files import CARD_MARK, digest_tree
 from rlhf_cli.launch.job import request_problems
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.runtime.output.model_card import write_model_card

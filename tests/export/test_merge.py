@@ -20,16 +20,16 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, GenerationConfig
 
+from rlhf_cli.common.files import digest_tree, write_json
+from rlhf_cli.common.notices import was_raised
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.export import merge as merging
 from rlhf_cli.export.merge import find_inputs
-from rlhf_cli.files import digest_tree, write_json
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import auto_class, grow_embeddings, load_policy, new_model, read_config
 from rlhf_cli.models.lora.adapter import add_lora, load_adapter, save_adapter
 from rlhf_cli.models.save import save_model
-from rlhf_cli.notices import was_raised
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.schema import LoraConfig, MergeConfig, MergeLoraConfig, ModelConfig, ProgressConfig
 from rlhf_cli.stages import merge_lora

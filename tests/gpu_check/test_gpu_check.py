@@ -13,9 +13,9 @@ from safetensors.torch import save_file
 from transformers import AutoModelForSequenceClassification
 
 from rlhf_cli import cli
+from rlhf_cli.common.files import write_rows, write_text
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.files import write_rows, write_text
 from rlhf_cli.gpu_check import cases, chain_checks, checks, command, inputs, report, runs
 from rlhf_cli.gpu_check.sizes import GIB, SIZES, largest_size
 from rlhf_cli.launch import job

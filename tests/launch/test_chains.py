@@ -17,15 +17,16 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli import api, cli, files
+from rlhf_cli import api, cli
 from rlhf_cli.chain.check import check_chain
 from rlhf_cli.commands import status
+from rlhf_cli.common import files
+from rlhf_cli.common.files import read_yaml, write_json
+from rlhf_cli.common.messages import tell
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.files import read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.messages import tell
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run

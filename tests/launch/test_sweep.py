@@ -10,10 +10,10 @@ import pytest
 import yaml
 
 from rlhf_cli.cli import main
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.show import show_config
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep, split
 from rlhf_cli.launch.sweep_plan import plan_sweep

@@ -10,10 +10,10 @@ import pytest
 import torch
 from transformers import LlamaConfig, LlamaForCausalLM, MixtralConfig
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.files import write_rows
 from rlhf_cli.launch.job import checked, request_problems
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
 from rlhf_cli.plan import choice, disk, fit

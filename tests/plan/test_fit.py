@@ -7,7 +7,7 @@ from unittest import mock
 import pytest
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.memory.estimate import TrainingMemory, cache_bytes

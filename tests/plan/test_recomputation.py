@@ -8,8 +8,8 @@ import pytest
 import torch
 from transformers import LlamaConfig
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.files import write_json
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.plan import fit

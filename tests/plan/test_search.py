@@ -12,10 +12,10 @@ import torch
 from safetensors.torch import save_file
 from transformers import LlamaConfig
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
-from rlhf_cli.files import write_rows
 from rlhf_cli.launch import agent
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.load import meta_model

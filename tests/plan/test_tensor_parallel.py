@@ -12,9 +12,9 @@ import torch
 from transformers import LlamaConfig, Qwen3_5TextConfig, Qwen3Config, Qwen3MoeConfig
 
 from rlhf_cli import __version__, schema
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.files import write_json
 from rlhf_cli.plan import cost, fit, tensor_parallel
 from rlhf_cli.plan.choice import choose
 from rlhf_cli.plan.inference import plan_generation

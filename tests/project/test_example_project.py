@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli.cli import main
+from rlhf_cli.common.files import read_yaml
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.files import read_yaml
 from rlhf_cli.schema import flatten
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.directory import freeze

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
+from rlhf_cli.common.files import read_rows
 from rlhf_cli.data.prepare.text import eval_count
-from rlhf_cli.files import read_rows
 from tests.support import ROOT
 
 DATA = ROOT / "data" / "quickstart"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 from tests.support.pipeline_scripts import SCRIPTS
 
 RANKS = "import os\ndef test_draws(): assert os.environ['RLHF_TEST_DRAWS'] == '100'\n"

@@ -38,4 +38,4 @@ def test_only_stats_computes_standard_errors():
         for line in path.read_text(encoding="utf-8").splitlines()
         if FORMULAS.search(line)
     ]
-    assert not copies, "use rlhf_cli.stats.means"
+    assert not copies, "use rlhf_cli.common.stats.means"

@@ -12,7 +12,7 @@ import yaml
 from PIL import Image
 
 from rlhf_cli import cli
-from rlhf_cli.files import write_json, write_rows
+from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.report.gains import gain_charts
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import find_runs, read_runs

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.report.comparison import comparison_blocks
 from rlhf_cli.report.curves import chart_groups
 from rlhf_cli.report.legend import Legend

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from rlhf_cli.commands import status
+from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.report.page import render
 from rlhf_cli.report.ranking import labeled_settings, rank_settings

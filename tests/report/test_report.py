@@ -12,7 +12,7 @@ import pytest
 
 from rlhf_cli import api
 from rlhf_cli.cli import main
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.page import render
 from rlhf_cli.report.responses import compare_responses

@@ -4,8 +4,8 @@ import pytest
 import torch
 from tokenizers import processors
 
+from rlhf_cli.common.files import CARD_MARK
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import CARD_MARK
 from rlhf_cli.reward import open_reward
 from tests.support.data_tokenizers import sentencepiece_like
 from tests.support.handoff_models import Variant, edit_config, load_classifier, make_tokenizer, write_reward_model

@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 
 from rlhf_cli.cli import main
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.prompts import open_row
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import ConfigError, DataError, RunFailed
-from rlhf_cli.files import write_rows
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.function.conventions import detect_convention, read_parameters
 from rlhf_cli.reward.rewards import open_rewards

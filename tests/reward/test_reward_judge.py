@@ -8,11 +8,11 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.compat.verdicts import import_verdicts
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import CheckpointError, ConfigError, DataError, RunFailed
-from rlhf_cli.files import write_rows
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import Workload, try_sources
 from rlhf_cli.reward.judge.client import Judge, VerdictStore

@@ -8,10 +8,10 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaConfig
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.compat.reward_inputs import has_misread_inputs
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError, RlhfError
-from rlhf_cli.files import write_json
 from rlhf_cli.plan.reward_models import describe_memory, expect_lengths
 from rlhf_cli.plan.rl.sources import find_critic
 from rlhf_cli.reward import open_reward

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.reward.shaping import Response
 from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.held_out import record_evaluation

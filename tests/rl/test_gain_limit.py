@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.evaluation.delivery import Delivery

@@ -12,6 +12,7 @@ import torch
 from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
@@ -24,7 +25,6 @@ from rlhf_cli.schema.stages.rl import SelectionPlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.raft.selection import select
-from rlhf_cli.stats.means import mean_of
 from tests.support import ROOT
 
 NAN = math.nan

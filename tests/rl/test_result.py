@@ -5,9 +5,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import recipes
-from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.held_out import update_stored_values
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from rlhf_cli.commands import status
+from rlhf_cli.common.stats.means import Z_95, t_quantile
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import checked
 from rlhf_cli.report.ranking import rank_settings
@@ -16,7 +17,6 @@ from rlhf_cli.rl.evaluation.before_after import describe_response
 from rlhf_cli.rl.samples import write_samples
 from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.output.tables import with_interval
-from rlhf_cli.stats.means import Z_95, t_quantile
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import Runs, function, rows, said
 

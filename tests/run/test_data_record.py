@@ -9,12 +9,12 @@ import numpy as np
 import pytest
 from transformers import AutoTokenizer
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.compat.old_data import _has_other_inputs
 from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.prepare.record import Record
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.files import write_json
 from rlhf_cli.run.data.record import read_record
 from rlhf_cli.schema import PromptDataConfig
 from rlhf_cli.store.manifest import update_manifest

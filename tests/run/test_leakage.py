@@ -10,9 +10,9 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
-from rlhf_cli.files import write_json
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.rl.responses import read_questions
 from rlhf_cli.run.data.leakage import (

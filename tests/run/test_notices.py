@@ -11,11 +11,11 @@ from unittest import mock
 
 import pytest
 
-from rlhf_cli import notices
 from rlhf_cli.commands import status
+from rlhf_cli.common import notices
+from rlhf_cli.common.notices import KINDS, MAX_EVENTS, Handler, notify, stored_notices
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.notices import KINDS, MAX_EVENTS, Handler, notify, stored_notices
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.runtime.manifest import notice_handler

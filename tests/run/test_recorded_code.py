@@ -11,11 +11,11 @@ from types import SimpleNamespace
 import pytest
 
 from rlhf_cli import api
+from rlhf_cli.common.files import digest_file, read_yaml, write_json
+from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.files import digest_file, read_yaml, write_json
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
-from rlhf_cli.notices import stored_notices
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.edited_code import read_code
 from rlhf_cli.run.partial import source_keys

@@ -18,7 +18,7 @@ import pytest
 import torch
 import torch.distributed as dist
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 from rlhf_cli.errors import CheckpointError, RunFailed
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.checkpoint import CheckpointPart, rng_state, seed_everything, set_rng_state

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from rlhf_cli import cli
+from rlhf_cli.common.notices import Handler, Notice, install, notify
 from rlhf_cli.launch import job
-from rlhf_cli.notices import Handler, Notice, install, notify
 from rlhf_cli.runtime.output.closing import describe_metrics, show_closing
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import ESCAPES, Terminal

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
+from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.files import digest_file, digest_tree, write_json
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict

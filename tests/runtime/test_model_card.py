@@ -9,7 +9,7 @@ import yaml
 from huggingface_hub import ModelCard
 from tokenizers import Tokenizer, processors
 
-from rlhf_cli.files import digest_tree, write_json
+from rlhf_cli.common.files import digest_tree, write_json
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.published import BOS, START, edit, write_published

@@ -263,7 +263,7 @@ def told(run_dir: Path, overrides: list[str]) -> str:
 
 WARNS_ON_LAST_RANK = """
 import torch.distributed as dist
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 
 def letters(prompts, responses):
     if dist.get_rank() == dist.get_world_size() - 1:

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 from transformers import PreTrainedModel
 
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 from tests.support.ppo_models import write_policy_run, write_reward_run
 from tests.support.stage_cases import run_stage
 

@@ -12,7 +12,7 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.cli import main
-from rlhf_cli.files import write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.store import live
 

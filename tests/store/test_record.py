@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from rlhf_cli.files import write_json
+from rlhf_cli.common.files import write_json
 from rlhf_cli.store.decision import Action, Fact, decide
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.record import Manifest

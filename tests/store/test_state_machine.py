@@ -22,8 +22,8 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
 from rlhf_cli.chain.check import check_chain
+from rlhf_cli.common.files import read_yaml
 from rlhf_cli.errors import CheckpointError, ConfigError, ModelError
-from rlhf_cli.files import read_yaml
 from rlhf_cli.store import cleaning, needed
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.versions import is_set_aside

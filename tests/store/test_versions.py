@@ -10,8 +10,8 @@ from unittest import mock
 import pytest
 
 from rlhf_cli.chain.check import check_chain
+from rlhf_cli.common.files import write_json
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.files import write_json
 from rlhf_cli.launch import job
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import update_manifest

@@ -9,11 +9,11 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
+from rlhf_cli.common.files import whole_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.errors import ConfigError, DataError
-from rlhf_cli.files import whole_rows
 from rlhf_cli.launch.job import checked
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.report.results import results

@@ -8,8 +8,8 @@ from unittest import mock
 
 from transformers import Gemma4Config, GptOssConfig, Qwen3_5Config, Qwen3_5MoeConfig
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.files import write_rows
 from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.memory.estimate import SPARE
 from rlhf_cli.plan import choice

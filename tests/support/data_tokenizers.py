@@ -8,8 +8,8 @@ from typing import Any
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 from transformers import PreTrainedTokenizerFast
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.render.templates import TEMPLATES
-from rlhf_cli.files import write_rows
 
 SENTENCES = [
     "###Human: What is a floor?###Assistant: It is the lower side of a room.",

@@ -1,6 +1,6 @@
 """Record the notes and warnings that a test causes."""
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
 
 
 def record_notices(lines=None):

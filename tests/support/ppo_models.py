@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlhf_cli.common.files import digest_tree
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.files import digest_tree
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.save import save_model
 from rlhf_cli.reward.source import ScoredText

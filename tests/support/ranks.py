@@ -22,12 +22,12 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from rlhf_cli import notices, stage_prefix
-from rlhf_cli.files import memory_file
+from rlhf_cli.common import notices, stage_prefix
+from rlhf_cli.common.files import memory_file
+from rlhf_cli.common.messages import tell
 from rlhf_cli.launch.launcher import JobResult, JobStart, job_result
 from rlhf_cli.launch.layout import Layout
 from rlhf_cli.launch.worker import main
-from rlhf_cli.messages import tell
 from rlhf_cli.runtime.output import next_commands
 from rlhf_cli.runtime.process import STORE_VARIABLE, clear_last_start
 from tests.support import ROOT

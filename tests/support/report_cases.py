@@ -9,7 +9,7 @@ from xml.etree import ElementTree
 
 import yaml
 
-from rlhf_cli.files import write_rows
+from rlhf_cli.common.files import write_rows
 
 Rows = list[dict[str, Any]]
 

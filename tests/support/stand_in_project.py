@@ -18,14 +18,15 @@ import torch
 import yaml
 from safetensors.torch import load_file, save_file
 
-from rlhf_cli import cli, files
+from rlhf_cli import cli
 from rlhf_cli.artifacts import find_readable
 from rlhf_cli.automatic.facts import CONTEXT
 from rlhf_cli.automatic.resolver import Record
+from rlhf_cli.common import files
+from rlhf_cli.common.files import directory_aside, write_json, write_rows
 from rlhf_cli.config import compose
 from rlhf_cli.errors import EXIT_DONE
 from rlhf_cli.export import checkpoints
-from rlhf_cli.files import directory_aside, write_json, write_rows
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.run.saving.checkpointer import Checkpointer
@@ -218,7 +219,7 @@ def stand_in_project(folder):
             mock.patch.object(checkpoints, "convert", convert),
             mock.patch.multiple(manifest, git_commit=str, project_commit=dict, PACKAGES=()),
             mock.patch("rlhf_cli.run.session.write_model_card"),
-            mock.patch("rlhf_cli.user_code.imports._editable_folders", return_value=[]),
+            mock.patch("rlhf_cli.common.user_code.imports._editable_folders", return_value=[]),
             ExitStack() as patches,
         ):
             for replacement in CACHED:

@@ -8,7 +8,7 @@ import torch
 import torch.distributed as dist
 from safetensors.torch import load_file, save_file
 
-from rlhf_cli.files import check_space, directory_aside, write_json
+from rlhf_cli.common.files import check_space, directory_aside, write_json
 from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.saving.contents import Output, WeightSource
 from rlhf_cli.run.session import Run

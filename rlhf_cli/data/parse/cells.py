@@ -13,11 +13,11 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.cells import CELLS, scalar_of
 from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
 from rlhf_cli.data.parse.literals import parse_literal
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import SourceConfig
 
 REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}

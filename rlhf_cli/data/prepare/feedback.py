@@ -15,6 +15,7 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.images import ImageTokens
 from rlhf_cli.data.parse.formats import KTO_TAG, answer_row, describe_formats, to_training
@@ -38,7 +39,6 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
 from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, TrainingRow, is_blank, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import FeedbackDataConfig, KtoMethodConfig
 
 DESIRABLE = 0.0  # the ranks of a pair's chosen and rejected side

@@ -11,11 +11,11 @@ from collections.abc import Mapping, Sequence
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.prepare.examples import eval_count
 from rlhf_cli.data.prepare.summary import Report
 from rlhf_cli.data.rows import LabelledRow, RowError, half_character
-from rlhf_cli.notices import notify
 
 SHOWN_LABELS = 20  # in the terminal
 SLIP = 10  # a label that resembles another one with this many times its rows may be a typo

@@ -22,6 +22,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli import __version__
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data import rows
 from rlhf_cli.data.arrays import Tokens
 from rlhf_cli.data.images import ImagePath, ImageRef, Images, ImageTokens, without_paths
@@ -46,7 +47,6 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Encoder, encode_pieces, make_encoder
 from rlhf_cli.data.rows import RowColumns, RowError, original_row
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import PromptDataConfig
 from rlhf_cli.schema.data import MAX_PROMPT_LENGTH
 from rlhf_cli.schema.options import AUTO, AutoLength, known_length

@@ -9,10 +9,10 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.read.sources import paths_of
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
 from rlhf_cli.schema.options import AutoLength
 

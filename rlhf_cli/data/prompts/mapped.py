@@ -8,7 +8,7 @@ import tempfile
 import weakref
 from pathlib import Path
 
-from rlhf_cli.files import memory_file
+from rlhf_cli.common.files import memory_file
 
 BLOCK_BYTES = 1 << 21  # the most that one page fault maps
 MAX_RESIDENT_BLOCKS = 8

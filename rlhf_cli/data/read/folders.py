@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import parse_yaml
 from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import parse_yaml
 
 TEXT_TYPES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".txt")
 BINARY_TYPES = (".parquet", ".xlsx")

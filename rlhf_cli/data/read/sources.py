@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.artifacts import near
-from rlhf_cli.bundled import or_bundled
+from rlhf_cli.common.bundled import or_bundled
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.read import folders, hub
@@ -26,7 +27,6 @@ from rlhf_cli.data.read.tables import ARROW_BATCH_ROWS, count_parquet_rows, read
 from rlhf_cli.data.read.workbooks import read_workbook
 from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import SourceConfig
 from rlhf_cli.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
 from rlhf_cli.store.layout import MANIFEST

@@ -13,6 +13,7 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_prompt
 from rlhf_cli.data.rows import TOOLS, Message
@@ -24,7 +25,6 @@ from rlhf_cli.environment.calls import parse_turn, raw_message
 from rlhf_cli.environment.episode import ToolProtocol, call_id, number_hash, row_of
 from rlhf_cli.environment.sessions import Session, ToolServer
 from rlhf_cli.errors import DataError, ModelError, RunFailed
-from rlhf_cli.notices import notify
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import token_pieces

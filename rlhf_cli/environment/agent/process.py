@@ -20,13 +20,13 @@ from multiprocessing.connection import Connection
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.user_code import code_of, describe_error, import_afresh
 from rlhf_cli.compat.cell_uses import row_for
 from rlhf_cli.compat.cells import take_conflicts
 from rlhf_cli.environment.agent.endpoint import HOST, Endpoint, Exchange, server_config
 from rlhf_cli.environment.agent.parameters import Json
 from rlhf_cli.environment.agent.warm_up import warm_up
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.user_code import code_of, describe_error, import_afresh
 
 MAX_ERROR_CHARS = 1000
 MAX_REJECTIONS = 100  # that one event reports

@@ -19,11 +19,11 @@ from torch import Tensor
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import check_head_readable
+from rlhf_cli.common.files import read_object
 from rlhf_cli.data.render.score_token import (
     TOKEN,
 )
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import read_object
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import local_folder
 from rlhf_cli.store.manifest import read_json_object

@@ -31,6 +31,7 @@ from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 from transformers.modeling_outputs import BaseModelOutputWithPast
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import backbone, plain_model, text_config, vocab_size
@@ -41,7 +42,6 @@ from rlhf_cli.models.lora import wrapped_copies
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.token_rows import head_logits, rows_of
 from rlhf_cli.models.vision.inputs import taking_images, vision_of
-from rlhf_cli.notices import notify
 from rlhf_cli.ops import onednn
 from rlhf_cli.ops.divergence import Divergence, Target, linear_divergence
 from rlhf_cli.ops.logprobs import (

@@ -18,13 +18,13 @@ from typing import Any, get_args
 from transformers import PretrainedConfig
 
 from rlhf_cli.artifacts import Artifact, find_readable
+from rlhf_cli.common.files import CARD_MARK, read_object
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.score_token import OWN_TEMPLATE, OWN_TOKEN, SKIPS_PAD, TOKEN, Rule, ScoreToken
 from rlhf_cli.data.render.templates import DIALOGUE, named_template
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import CARD_MARK, read_object
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.reward_head import continues_head, read_reward_config
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import ReadModelConfig
 
 

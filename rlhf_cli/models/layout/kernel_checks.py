@@ -15,8 +15,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.notices import notify
 
 MAX_FLASH_WIDTH = 256
 FLASH_ALIGNMENT = 8

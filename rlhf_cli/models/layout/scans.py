@@ -18,9 +18,9 @@ from typing import Any, Literal, NamedTuple
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models.layout.kernel_checks import LOW_PRECISION_TOLERANCE
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.fast_paths import fast_paths
 
 BORDERS = "document_borders"  # the keyword argument of a model, which its layers pass on to their scans

@@ -20,6 +20,7 @@ from transformers import PreTrainedModel
 from transformers.masking_utils import sdpa_mask
 from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models import architecture
 from rlhf_cli.models.internals.of_transformers import (
     attention_implementation,
@@ -32,7 +33,6 @@ from rlhf_cli.models.layout.blockwise import Blockwise
 from rlhf_cli.models.layout.kernel_checks import TOLERANCE, Heads
 from rlhf_cli.models.layout.varlen import AttendVarlen, Spans
 from rlhf_cli.models.layout.varlen_sinks import sink_kernel
-from rlhf_cli.notices import notify
 
 BLOCKWISE = "rlhf_blockwise"  # transformers treats names with "sdpa" or "flash" specially
 

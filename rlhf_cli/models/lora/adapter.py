@@ -32,8 +32,9 @@ from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from transformers.pytorch_utils import Conv1D
 
 from rlhf_cli.artifacts import find
+from rlhf_cli.common.files import directory_aside, write_json
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import directory_aside, write_json
 from rlhf_cli.models.architecture import (
     has_tied_head,
     head,
@@ -55,7 +56,6 @@ from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_se
 from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.models.save.base import model_folder, warn_on_failure
 from rlhf_cli.models.save.processor import StoredProcessor, write_processor_files
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import LoraConfig
 from rlhf_cli.store.layout import ADAPTER
 from rlhf_cli.stored_heads import find_head

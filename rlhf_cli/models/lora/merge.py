@@ -12,10 +12,10 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from torch import Tensor, nn
 from transformers import PreTrainedModel
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models.architecture import has_tied_head, head, text_config
 from rlhf_cli.models.lora.rounding import KeptChange
 from rlhf_cli.models.token_rows import layers_with_rows, remove_rows, replaced_ids
-from rlhf_cli.notices import notify
 
 
 class Origin(NamedTuple):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 
 MIN_KEPT_FRACTION = 0.9
 KEPT_FRACTION = "kept_fraction"  # the metric's name

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 from rlhf_cli.models.save.base import (
     PROCESSOR_FILES,
     PROCESSOR_TEMPLATE,

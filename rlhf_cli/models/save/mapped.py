@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from rlhf_cli.files import check_space
+from rlhf_cli.common.files import check_space
 
 LARGE_BYTES = 2**20
 M_MMAP_THRESHOLD = -3  # malloc.h

@@ -22,7 +22,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 from transformers import GenerationConfig, PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.files import directory_aside
+from rlhf_cli.common.files import directory_aside
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.router import restore_router_outputs

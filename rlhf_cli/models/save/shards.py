@@ -10,7 +10,7 @@ from safetensors.torch import save_file
 from torch import Tensor
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, SAFE_WEIGHTS_NAME
 
-from rlhf_cli.files import write_json
+from rlhf_cli.common.files import write_json
 
 Shards = dict[str, dict[str, Tensor]]  # tensors by name, by file name
 

@@ -15,6 +15,8 @@ import torch
 from rlhf_cli.analysis.rollout_log import describe_limit
 from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.common.stage_prefix import with_stage
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
 from rlhf_cli.data.prompts.sequence import longest_prompt
 from rlhf_cli.environment.dry_run import try_episode
@@ -58,8 +60,6 @@ from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.schema import DataConfig, RlConfig
 from rlhf_cli.schema.alarms import MAX_KL_PER_TOKEN
 from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
-from rlhf_cli.stage_prefix import with_stage
-from rlhf_cli.wrapping import print_wrapped
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 

@@ -6,7 +6,7 @@ import logging
 from collections.abc import Sequence
 
 from rlhf_cli import schema
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.choice import Choice
 from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TENSOR_PARALLEL, unset_options

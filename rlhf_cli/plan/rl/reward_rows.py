@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.coverage import EVALUATED, TRAINING, RowCounts, check_coverage
 from rlhf_cli.reward.where import may_skip_rows, prompt_text
 from rlhf_cli.run.data.subsets import pick_prompts

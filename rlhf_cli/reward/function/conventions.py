@@ -8,9 +8,9 @@ from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
+from rlhf_cli.common.user_code import code_of, describe_error
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.reward.columns import REFERENCE_COLUMNS
-from rlhf_cli.user_code import code_of, describe_error
 
 Convention = Literal["rlhf", "trl", "verl", "openrlhf", "easyr1"]
 

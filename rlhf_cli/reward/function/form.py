@@ -10,8 +10,8 @@ import json
 from pathlib import Path
 from typing import NamedTuple
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.files import write_json
 from rlhf_cli.reward.function.conventions import Convention
 
 FORMS = ".reward_forms"  # in the run directory

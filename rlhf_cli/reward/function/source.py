@@ -14,13 +14,15 @@ from typing import Any
 import torch
 
 from rlhf_cli.artifacts import at_key, find
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
+from rlhf_cli.common.user_code.pinned import read_source
 from rlhf_cli.compat.cell_calls import CellCaller
 from rlhf_cli.compat.cells import as_value, map_cells
 from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_of
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.columns import (
     REFERENCE_COLUMNS,
     VERL_REFERENCE,
@@ -41,8 +43,6 @@ from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, chec
 from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.schema.reward import source_names
-from rlhf_cli.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
-from rlhf_cli.user_code.pinned import read_source
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)

@@ -11,9 +11,9 @@ from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.files import whole_rows
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import CheckpointError, RunFailed
-from rlhf_cli.files import whole_rows
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.client import JsonServer, Refused
 from rlhf_cli.reward.judge.prompts import COMPARISON, Question, read_verdict
 from rlhf_cli.reward.reasoning import split_reasoning

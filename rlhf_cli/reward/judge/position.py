@@ -7,9 +7,9 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.stats.intervals import fraction_estimate
 from rlhf_cli.reward.judge.prompts import CONSISTENT
-from rlhf_cli.stats.intervals import fraction_estimate
 
 FIRST_POSITION = "first_position_rate"
 CONSISTENCY = "order_consistency"

@@ -11,8 +11,8 @@ from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError, RunFailed
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.columns import reference_columns, reference_text
 from rlhf_cli.reward.math.answers import Answer, find_answer, without_echo
 from rlhf_cli.reward.math.compare import compare_directly, is_hedged

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import response_start
 from rlhf_cli.data.images import Images
 from rlhf_cli.data.render.pieces import TOKEN_BREAK
@@ -25,7 +26,6 @@ from rlhf_cli.data.render.tokenize import (
     tokenize_rows,
 )
 from rlhf_cli.data.rows import RowError, TextRow, TrainingRow, contents, plain_prompt, written_turns
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.model.truncation import common_length, kept_positions
 from rlhf_cli.reward.source import ScoredText
 

@@ -20,6 +20,7 @@ from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
 from rlhf_cli.artifacts import OWN_CLASS
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.architecture import plain_model
@@ -37,7 +38,6 @@ from rlhf_cli.models.load import grow_embeddings, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.vision.inputs import enable_images, has_bidirectional_images
 from rlhf_cli.models.vision.probe import check_untested_model
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.info import RewardModelInfo, source_errors

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from rlhf_cli.common.stats.intervals import fraction_estimate
 from rlhf_cli.data.parse.benchmarks import NUM_STYLES, RM_BENCH
-from rlhf_cli.stats.intervals import fraction_estimate
 
 SUBSET_COLUMNS = ("subset", "category", "domain", "data_source")
 MAX_SUBSETS = 100  # a column with more values identifies rows

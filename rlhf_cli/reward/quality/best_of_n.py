@@ -11,7 +11,7 @@ from typing import Any
 
 import numpy as np
 
-from rlhf_cli.stats.intervals import mean_estimate
+from rlhf_cli.common.stats.intervals import mean_estimate
 
 
 def selection_chances(scores: np.ndarray, n: int) -> np.ndarray:

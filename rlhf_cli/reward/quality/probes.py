@@ -17,7 +17,7 @@ from typing import Literal, TypedDict
 
 import numpy as np
 
-from rlhf_cli.stats.intervals import fraction_estimate
+from rlhf_cli.common.stats.intervals import fraction_estimate
 
 # The name of each probe in results, and how it completes "a response is ...".
 PROBES = {

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.stats.intervals import Estimate, fraction_estimate, mean_estimate
-from rlhf_cli.stats.means import Z_95, Mean
+from rlhf_cli.common.stats.intervals import Estimate, fraction_estimate, mean_estimate
+from rlhf_cli.common.stats.means import Z_95, Mean
 
 CHANCE = "chance"
 LENGTH = "length"

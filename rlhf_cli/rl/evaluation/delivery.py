@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 import numpy as np
 from torch import Tensor
 
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 from rlhf_cli.rl.evaluation.before_after import describe_length, describe_response
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome, final_metrics, selection_entry
 from rlhf_cli.rl.evaluation.summary import describe_gain, describe_kept, describe_last_policy, why_not_best

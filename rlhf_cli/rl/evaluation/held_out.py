@@ -14,10 +14,11 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.analysis.stored import evaluation_files
+from rlhf_cli.common.files import read_rows, write_rows
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.metrics import episode_metrics
-from rlhf_cli.files import read_rows, write_rows
 from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
@@ -37,7 +38,6 @@ from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
-from rlhf_cli.stats.means import mean_of
 from rlhf_cli.supervised.tax import TaxMeter
 from rlhf_cli.supervised.text import TextReader, loss_metrics
 

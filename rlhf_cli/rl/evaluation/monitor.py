@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from rlhf_cli.common.notices import DIVERGED, notify
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.notices import DIVERGED, notify
 from rlhf_cli.reward.shaping import Response
 from rlhf_cli.rl.alarms import (
     DISTINCT_2,

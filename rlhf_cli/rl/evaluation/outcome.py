@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from rlhf_cli.notices import COLLAPSE, DIVERGED, notify
+from rlhf_cli.common.notices import COLLAPSE, DIVERGED, notify
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.rl.alarms import counted_signs, exceeded_limits, watched_in_evaluations
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excesses
 from rlhf_cli.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
@@ -14,7 +15,6 @@ from rlhf_cli.rl.state import RlState
 from rlhf_cli.schema import RlConfig
 from rlhf_cli.schema.options import Unset
 from rlhf_cli.schema.stages.rl import HOLD_OUT, SelectionPlan
-from rlhf_cli.stats.means import mean_of
 
 WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
 COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")

@@ -18,10 +18,10 @@ import numpy as np
 import torch
 from typing_extensions import NotRequired
 
+from rlhf_cli.common.stats.means import ROUNDING, Mean, mean_of
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import LEAST_STD, Scores, Tier, rank_last
 from rlhf_cli.schema.stages.rl import MIN_PROMPTS
-from rlhf_cli.stats.means import ROUNDING, Mean, mean_of
 
 
 class Evaluation(TypedDict):

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from transformers import PretrainedConfig
 from transformers.cache_utils import Cache, DynamicCache
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import architecture
@@ -25,7 +26,6 @@ from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.row_layout import sliding_windows
 from rlhf_cli.models.layout.varlen import CachedRows, reads_cache
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.rollout.builtin import ragged
 from rlhf_cli.rollout.builtin.cache import InPlaceLayer, NewRow, Prefix, Window

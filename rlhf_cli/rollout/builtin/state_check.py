@@ -8,9 +8,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models import architecture
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.notices import notify
 
 PROMPT_LENGTHS = (8, 3, 6)
 NUM_STEPS = 3

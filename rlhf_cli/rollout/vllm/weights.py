@@ -24,8 +24,8 @@ from torch import Tensor, nn
 from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 from transformers.core_model_loading import revert_weight_conversion
 
+from rlhf_cli.common.files import memory_file
 from rlhf_cli.errors import ModelError
-from rlhf_cli.files import memory_file
 from rlhf_cli.models import architecture
 from rlhf_cli.models.internals.of_torch import is_unsaved_buffer
 from rlhf_cli.models.load import meta_model

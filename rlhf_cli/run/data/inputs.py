@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from rlhf_cli.artifacts import find
+from rlhf_cli.common.files import directory_aside
 from rlhf_cli.compat.added_pad import pad_as_started
 from rlhf_cli.compat.old_data import options_as_started
 from rlhf_cli.compat.score_tokens import token_as_started
@@ -31,7 +32,6 @@ from rlhf_cli.data.render.templates import (
     named_template,
     resolve_template,
 )
-from rlhf_cli.files import directory_aside
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.load import (
     load_config,

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import PreparedText
@@ -17,7 +18,6 @@ from rlhf_cli.data.prompts.sequence import LazyPrompts, Prompt
 from rlhf_cli.data.prompts.table import StoredPrompts
 from rlhf_cli.data.rows import DialogueRow, Message, row_digest
 from rlhf_cli.errors import ModelError
-from rlhf_cli.notices import notify
 from rlhf_cli.store.locate import find_parent, run_of
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest

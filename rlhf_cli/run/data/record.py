@@ -13,6 +13,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
+from rlhf_cli.common.files import write_json
 from rlhf_cli.compat.old_data import (
     ResumedRun,
     has_possible_parser,
@@ -23,7 +24,6 @@ from rlhf_cli.compat.old_data import (
 )
 from rlhf_cli.data.prepare.record import Prepare, PreparedT, Record, data_changed, edited_files, record_of
 from rlhf_cli.errors import CheckpointError, DataError
-from rlhf_cli.files import write_json
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import saved_state
 from rlhf_cli.runtime.distributed import from_main, gather_objects, local_first

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.errors import DataError
-from rlhf_cli.notices import notify
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle
 from rlhf_cli.run.data.leakage import trained_digests

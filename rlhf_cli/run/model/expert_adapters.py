@@ -12,13 +12,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import message
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.models.lora.adapter import ADAPTER_NAME
 from rlhf_cli.models.lora.experts import adapted_experts, use_factors
 from rlhf_cli.models.memory.errors import is_memory_error
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects

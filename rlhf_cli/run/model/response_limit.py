@@ -8,8 +8,8 @@ from typing import Any
 from rlhf_cli.automatic.facts import TEMPLATE, TRIALS
 from rlhf_cli.automatic.lengths import RESPONSE, SHORT_LIMIT, Trials
 from rlhf_cli.automatic.rule import Phase
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.sample import Sample
-from rlhf_cli.notices import notify
 from rlhf_cli.run.session import Run
 
 

@@ -17,11 +17,11 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.models.architecture import head, plain_model
 from rlhf_cli.models.lora.rows import can_add_rows, declare_rows
 from rlhf_cli.models.token_rows import ROWS, can_replace_rows, replace_rows, replaced_ids
-from rlhf_cli.notices import notify
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, from_main

@@ -11,8 +11,8 @@ from typing import Any
 from torch import Tensor, nn
 from transformers import PretrainedConfig
 
+from rlhf_cli.common.files import check_space
 from rlhf_cli.data.render.score_token import SKIPS_PAD, TOKEN
-from rlhf_cli.files import check_space
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.foreign_head import SCALE
 from rlhf_cli.models.heads.reward_head import HEAD_FACTOR, ScoreScale, score_scale, set_score_scale, with_scaled_head

@@ -25,9 +25,9 @@ from typing import Any, NoReturn
 
 import torch
 
-from rlhf_cli import notices
+from rlhf_cli.common import notices
+from rlhf_cli.common.notices import Notice, notify
 from rlhf_cli.errors import CheckpointError, RlhfError, RunFailed
-from rlhf_cli.notices import Notice, notify
 from rlhf_cli.run.edited_code import apply_code_changes
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.run.saving.contents import Output, Weights, WeightSource

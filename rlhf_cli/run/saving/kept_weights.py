@@ -14,7 +14,7 @@ from typing import Any
 
 from safetensors.torch import load_file, save_file
 
-from rlhf_cli.files import check_space, directory_aside
+from rlhf_cli.common.files import check_space, directory_aside
 from rlhf_cli.run.saving.contents import Gather, Weights, WeightSource
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks

@@ -10,7 +10,7 @@ from rich.cells import cell_len
 from rich.console import Console
 from rich.text import Text
 
-from rlhf_cli.wrapping import wrap
+from rlhf_cli.common.wrapping import wrap
 
 FRAME_WIDTH = len("│  │  │")
 

@@ -15,12 +15,12 @@ from rich.table import Column
 from rich.table import Table as RichTable
 from rich.text import Text
 
+from rlhf_cli.common.wrapping import wrap
 from rlhf_cli.errors import message, visible
 from rlhf_cli.runtime.output.box import boxed
 from rlhf_cli.runtime.output.tables import Table
 from rlhf_cli.runtime.process import Terminal
 from rlhf_cli.store import live
-from rlhf_cli.wrapping import wrap
 
 LINE_SECONDS = 10.0  # between two lines when there is no bar
 RECORD_SECONDS = 1.0  # between two records of the progress

@@ -10,8 +10,8 @@ from typing import Any, TextIO
 
 import torch
 
-from rlhf_cli.files import read_rows, write_rows
-from rlhf_cli.notices import notify
+from rlhf_cli.common.files import read_rows, write_rows
+from rlhf_cli.common.notices import notify
 from rlhf_cli.runtime.trackers import open_trackers
 from rlhf_cli.runtime.trackers.delivery import close_all
 from rlhf_cli.schema import LoggingConfig

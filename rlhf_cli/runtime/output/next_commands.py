@@ -6,7 +6,7 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from rlhf_cli.notices import stating_once
+from rlhf_cli.common.notices import stating_once
 
 VARIABLE = "RLHF_IN_CHAIN"  # the environment reaches every rank and node
 

@@ -16,11 +16,11 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal, NamedTuple
 
+from rlhf_cli.common.stats.means import padded_stderr
 from rlhf_cli.errors import visible
 from rlhf_cli.schema import STAGES, StageConfig
 from rlhf_cli.schema.reward import source_labels
 from rlhf_cli.schema.stages.info import KL, REWARD, Panel, StageInfo
-from rlhf_cli.stats.means import padded_stderr
 
 Row = dict[str, Any]
 LARGEST = 1e100  # larger numbers cannot be drawn to scale

@@ -10,8 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.stats.means import ROUNDING, Z_95, Mean, stderr_from_std, t_quantile
 from rlhf_cli.errors import visible
-from rlhf_cli.stats.means import ROUNDING, Z_95, Mean, stderr_from_std, t_quantile
 
 Cell = str | None  # None: not known, shown as –
 # What has a win rate: the reward (of several sources each one, as reward/NAME), and the judge.

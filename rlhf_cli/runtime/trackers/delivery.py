@@ -7,8 +7,8 @@ import time
 from collections import deque
 from typing import NamedTuple, Protocol
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import message
-from rlhf_cli.notices import notify
 
 RETRY_SECONDS = 15.0
 CLOSE_SECONDS = 30.0  # for all trackers together

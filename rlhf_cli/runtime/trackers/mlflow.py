@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlparse
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 from rlhf_cli.runtime.trackers.delivery import Point
 from rlhf_cli.schema import flatten
 

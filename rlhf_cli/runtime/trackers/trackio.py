@@ -6,7 +6,7 @@ import secrets
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 from rlhf_cli.runtime.trackers.delivery import Point
 
 NAME_FILE = "trackio_run.txt"  # in a run directory

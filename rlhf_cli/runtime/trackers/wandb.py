@@ -7,7 +7,7 @@ import secrets
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.files import write_text
+from rlhf_cli.common.files import write_text
 from rlhf_cli.runtime.trackers.delivery import Point
 
 ID_FILE = "wandb_id.txt"  # in a run directory

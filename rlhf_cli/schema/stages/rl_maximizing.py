@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Literal
 
+from rlhf_cli.common.notices import COLLAPSE
 from rlhf_cli.errors import Problem
-from rlhf_cli.notices import COLLAPSE
 from rlhf_cli.schema.alarms import AlarmConfig
 from rlhf_cli.schema.options import Options, opt, section, unread
 from rlhf_cli.schema.reward import ScorePlan, source_names

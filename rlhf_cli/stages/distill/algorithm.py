@@ -11,6 +11,7 @@ from statistics import fmean
 
 from torch import Tensor
 
+from rlhf_cli.common.stats.means import ratio_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
@@ -30,7 +31,6 @@ from rlhf_cli.schema import DistillConfig, RlConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller
-from rlhf_cli.stats.means import ratio_of
 
 SUMMARY = ("loss", "text/length", "perf/samples_per_s", "perf/tokens_per_s", "perf/peak_memory_gb", "perf/mfu")
 TRUNCATED_FRACTION = 0.95

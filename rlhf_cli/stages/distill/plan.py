@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.ops.schedule import warmup_steps
 from rlhf_cli.plan.rl.dry_run import show_plan
@@ -13,7 +14,6 @@ from rlhf_cli.run.model.end_tokens import find_end_tokens
 from rlhf_cli.schema import DistillConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
-from rlhf_cli.wrapping import print_wrapped
 
 
 def dry_run(config: DistillConfig, world_size: int) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from rlhf_cli.artifacts import at_key, find
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.renderer import TemplateRefusal
 from rlhf_cli.data.render.templates import Template, render, resolve_template
 from rlhf_cli.data.rows import Message
@@ -12,7 +13,6 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.tokenizer import PAD, tokenizer_of
-from rlhf_cli.notices import notify
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import find_start, policy_config
 from rlhf_cli.schema import DistillConfig

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import distinct_n
@@ -31,7 +32,6 @@ from rlhf_cli.runtime.output.tables import (
 from rlhf_cli.schema import EvaluateConfig
 from rlhf_cli.schema.reward import source_names
 from rlhf_cli.stages.evaluate.candidate import Candidate
-from rlhf_cli.stats.means import mean_of
 
 VERSION = 1  # of evaluation.json; a file without one has the same layout
 RATERS = "judge_vs_raters"

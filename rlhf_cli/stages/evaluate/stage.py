@@ -22,6 +22,9 @@ from typing import Any
 import numpy as np
 import torch
 
+from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.common.notices import kept_with, notify
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.compat.verdicts import restore_verdicts
 from rlhf_cli.data.kept_images import with_kept_images
@@ -29,9 +32,7 @@ from rlhf_cli.data.prompts.sequence import longest_prompt, select_prompts
 from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
-from rlhf_cli.files import write_json, write_rows
 from rlhf_cli.models.policy import open_processor
-from rlhf_cli.notices import kept_with, notify
 from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.plan.reward_models import describe_memory, expect_lengths
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
@@ -88,7 +89,6 @@ from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, RewardConfig, Writi
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
 from rlhf_cli.stages.evaluate.shown import model_inputs
-from rlhf_cli.wrapping import print_wrapped
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL

@@ -19,9 +19,9 @@ from functools import partial
 
 import torch
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.engine_check import EngineCheck

@@ -8,8 +8,8 @@ from typing import Any
 from rlhf_cli.artifacts import find
 from rlhf_cli.automatic.facts import EPISODES
 from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.files import read_object, write_json
-from rlhf_cli.notices import notify
+from rlhf_cli.common.files import read_object, write_json
+from rlhf_cli.common.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.runtime.output.metrics import read_metrics

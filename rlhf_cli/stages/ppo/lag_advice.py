@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.notices import notify
+from rlhf_cli.common.notices import notify
 from rlhf_cli.rollout.builtin.decoder import can_refill
 from rlhf_cli.schema import PpoConfig
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from rlhf_cli.common.stats.means import Mean, mean_of
 from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_sum
@@ -26,7 +27,6 @@ from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.lag_advice import suggest_lag
 from rlhf_cli.stages.ppo.mismatch import MASKED_TOKENS
 from rlhf_cli.stages.ppo.state import PpoState
-from rlhf_cli.stats.means import Mean, mean_of
 
 
 def report_iteration(

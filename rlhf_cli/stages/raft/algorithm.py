@@ -26,12 +26,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.notices import kept_with
 from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule, MicroBatch, collate
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_end
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.models import router
-from rlhf_cli.notices import kept_with
 from rlhf_cli.ops.schedule import learning_rate, num_steps
 from rlhf_cli.rl.forward import flat_layout
 from rlhf_cli.rl.loop import IterationLoop, open_prompts

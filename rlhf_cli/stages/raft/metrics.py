@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 
+from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.ops.diversity import distinct_n, msttr, ngram_entropy, self_bleu, unique_n
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
@@ -17,7 +18,6 @@ from rlhf_cli.runtime.output.tables import kl_cell
 from rlhf_cli.schema import RaftConfig
 from rlhf_cli.stages.raft.selection import Selection, response_columns
 from rlhf_cli.stages.raft.state import RaftState
-from rlhf_cli.stats.means import mean_of
 
 # Self-BLEU compares every pair of responses, so it is measured on a sample.
 BLEU_PROMPTS = 32

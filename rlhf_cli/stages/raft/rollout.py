@@ -14,10 +14,10 @@ from dataclasses import replace
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards

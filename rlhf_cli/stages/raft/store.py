@@ -13,12 +13,12 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.files import directory_aside, write_json, write_rows
 from rlhf_cli.compat.raft_prompts import has_prompt_texts
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import CheckpointError
-from rlhf_cli.files import directory_aside, write_json, write_rows
 from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.engine import EngineName

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 import numpy as np
 
+from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, Tokens
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.text import sequence_limit
@@ -19,7 +20,6 @@ from rlhf_cli.data.render.score_token import (
 )
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.quality.probes import first_part, other_responses
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.schema import RmConfig

@@ -14,12 +14,12 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
+from rlhf_cli.common.stats.intervals import Estimate, fraction_estimate
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.ops.losses import ranked_pairs
 from rlhf_cli.ops.ranking import pairwise_accuracy
 from rlhf_cli.ops.sampling import mix_64
 from rlhf_cli.stages.rm.losses import pair_losses
-from rlhf_cli.stats.intervals import Estimate, fraction_estimate
 
 NUM_FOLDS = 5
 # With a hundred prompts, the luck of a single partition into folds can choose a penalty that is ten times too weak.

@@ -15,6 +15,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.compat import padded_prompts
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.data.batches import GroupBatch
@@ -55,7 +56,6 @@ from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.responses import LEAST_SAVED, ResponseReader, saved_fraction
 from rlhf_cli.supervised.row_prompts import prompt_digests
 from rlhf_cli.supervised.train import prepare_run, train_model
-from rlhf_cli.wrapping import print_wrapped
 
 # Without evaluation data, the mean and standard deviation of the scores come from this many training rows.
 REFERENCE_ROWS = 1000

@@ -9,12 +9,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import check_space, sync, write_rows
+from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.result_keys import GRADING
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.read.sources import Source
 from rlhf_cli.data.rows import TRANSCRIPT, ParsedRow
-from rlhf_cli.files import check_space, sync, write_rows
-from rlhf_cli.notices import notify
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.rewards import Rewards, nan_to_none
 from rlhf_cli.reward.source import ScoredText

@@ -15,9 +15,9 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.rows import ParsedRow, RankedRow, RowColumns, original_row
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
-from rlhf_cli.files import write_rows
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, describe_judge
 from rlhf_cli.reward.function.source import FunctionSource

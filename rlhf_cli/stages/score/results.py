@@ -12,15 +12,15 @@ from typing import Any
 
 import numpy as np
 
+from rlhf_cli.common.files import write_rows
+from rlhf_cli.common.notices import notify
+from rlhf_cli.common.stats.means import accuracy_of
 from rlhf_cli.data.prepare.held_out import has_few_prompts
 from rlhf_cli.data.rows import template_columns
-from rlhf_cli.files import write_rows
-from rlhf_cli.notices import notify
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
 from rlhf_cli.reward.problems import ProblemKeys
 from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
-from rlhf_cli.stats.means import accuracy_of
 from rlhf_cli.store.layout import COMPARISONS
 
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import torch
 
+from rlhf_cli.common.files import write_json, write_rows
+from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
-from rlhf_cli.files import write_json, write_rows
-from rlhf_cli.notices import kept_with, notify
 from rlhf_cli.plan.reward_models import describe_memory
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
 from rlhf_cli.reward.distributed import total_metrics

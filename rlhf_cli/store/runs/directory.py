@@ -13,10 +13,10 @@ from typing import Any, TextIO
 
 import yaml
 
+from rlhf_cli.common.files import directory_aside, write_text
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.files import directory_aside, write_text
-from rlhf_cli.messages import tell
-from rlhf_cli.notices import notify
 from rlhf_cli.schema import STAGES, written
 from rlhf_cli.schema.edits import option_in
 from rlhf_cli.schema.effects import length_options

@@ -10,8 +10,8 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
+from rlhf_cli.common.files import Stamps
 from rlhf_cli.compat import old_inputs
-from rlhf_cli.files import Stamps
 from rlhf_cli.runtime.inputs import Input, current_stamps, differs, files_of
 from rlhf_cli.schema import split_function
 from rlhf_cli.schema.options import FromEnv

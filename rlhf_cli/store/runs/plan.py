@@ -11,9 +11,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
+from rlhf_cli.common.files import read_object
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
-from rlhf_cli.files import read_object
 from rlhf_cli.runtime.inputs import named_inputs
 from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.store.decision import Action, Fact, decide

@@ -10,9 +10,9 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from rlhf_cli.common.files import read_yaml
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
-from rlhf_cli.files import read_yaml
 from rlhf_cli.runtime.inputs import files_of, named_inputs, recorded_inputs, variable_names
 from rlhf_cli.schema import STAGES
 from rlhf_cli.schema.options import filled

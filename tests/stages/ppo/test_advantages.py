@@ -9,6 +9,7 @@ import pytest
 import torch
 from torch import Tensor
 
+from rlhf_cli.common.stats.means import Mean
 from rlhf_cli.ops.gae import compute_gae
 from rlhf_cli.ops.kl import kl_estimate, next_kl_coef
 from rlhf_cli.ops.masks import masked_mean, masked_sum, masked_variance, whiten
@@ -33,7 +34,6 @@ from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import explained_variance, initial_value_scale
 from rlhf_cli.stages.ppo.metrics import objective_metrics
 from rlhf_cli.stages.ppo.rewards import token_rewards
-from rlhf_cli.stats.means import Mean
 from tests.support.monitored import monitor_of
 
 Rows = list[list[float]]

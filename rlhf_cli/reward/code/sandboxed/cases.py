@@ -89,7 +89,7 @@ def _call(module: types.ModuleType, name: str, arguments: list[Any], descriptor:
 
 
 def _memory_file(name: str) -> int:
-    """As `rlhf_cli.files.memory_file`, which is not mounted in the sandbox."""
+    """As `rlhf_cli.common.files.memory_file`, which is not mounted in the sandbox."""
     descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(name.encode(), MFD_CLOEXEC)
     if descriptor < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

@@ -3,7 +3,7 @@
 import numpy as np
 import pytest
 
-from rlhf_cli.stats.intervals import fraction_estimate, mean_estimate
+from rlhf_cli.common.stats.intervals import fraction_estimate, mean_estimate
 
 
 @pytest.mark.parametrize(("count", "t"), [(2, 12.706), (5, 2.776), (11, 2.228), (121, 1.980)])

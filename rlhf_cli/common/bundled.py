@@ -11,7 +11,7 @@ QUICKSTART_DATA = Path("data/quickstart")  # relative to the working directory
 
 def conf_dir() -> Path:
     """The config tree: inside the installed package, or beside it in a checkout."""
-    package = Path(__file__).resolve().parent
+    package = Path(__file__).resolve().parents[1]
     for found in (package / "conf", package.parent / "conf"):
         if found.is_dir():
             return found
@@ -20,14 +20,14 @@ def conf_dir() -> Path:
 
 def quickstart_dir() -> Path:
     """Return the directory of the quickstart data: inside the installed package, or next to it in a checkout."""
-    package = Path(__file__).resolve().parent
+    package = Path(__file__).resolve().parents[1]
     installed = package / "quickstart_data"
     return installed if installed.is_dir() else package.parent / QUICKSTART_DATA
 
 
 def project_dir() -> Path:
     """Return the directory that `rlhf init` copies: inside the installed package, or next to it in a checkout."""
-    package = Path(__file__).resolve().parent
+    package = Path(__file__).resolve().parents[1]
     installed = package / "example_project"
     return installed if installed.is_dir() else package.parent / "examples/chain"
 

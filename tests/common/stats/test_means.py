@@ -7,7 +7,7 @@ import mpmath
 import numpy as np
 import pytest
 
-from rlhf_cli.stats.means import (
+from rlhf_cli.common.stats.means import (
     Z_95,
     mean_of,
     mean_over_seeds,

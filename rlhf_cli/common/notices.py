@@ -19,8 +19,8 @@ from tempfile import TemporaryDirectory
 from typing import Any, NamedTuple
 
 from rlhf_cli import errors
-from rlhf_cli.messages import tell
-from rlhf_cli.stage_prefix import with_stage
+from rlhf_cli.common.messages import tell
+from rlhf_cli.common.stage_prefix import with_stage
 
 NOTE, WARNING, RESULT = "note", "warning", "affects the result"
 # A check is made again at each start. An event is kept when the run resumes. An alarm is an event that is raised once.

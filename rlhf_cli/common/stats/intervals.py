@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from rlhf_cli.stats.means import Z_95, ratio_of, t_quantile
+from rlhf_cli.common.stats.means import Z_95, ratio_of, t_quantile
 
 
 class Estimate(NamedTuple):

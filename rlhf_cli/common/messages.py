@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import sys
 
+from rlhf_cli.common.stage_prefix import with_stage
+from rlhf_cli.common.wrapping import terminal_width, wrap
 from rlhf_cli.errors import (
     EXIT_BAD_REQUEST,
     EXIT_FAILED,
@@ -14,8 +16,6 @@ from rlhf_cli.errors import (
     message,
     unforeseen,
 )
-from rlhf_cli.stage_prefix import with_stage
-from rlhf_cli.wrapping import terminal_width, wrap
 
 
 def tell(text: str, longest: int = LONGEST) -> None:

@@ -15,8 +15,8 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
+from rlhf_cli.common.user_code.pinned import compiled, read_source
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.user_code.pinned import compiled, read_source
 
 MAX_CONCURRENT_CALLS = 32  # of an async function that scores one response per call
 

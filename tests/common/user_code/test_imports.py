@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from rlhf_cli.user_code.imports import Imports
+from rlhf_cli.common.user_code.imports import Imports
 
 PROJECT = {
     "rewards/beside.py": "import cycle",
@@ -37,7 +37,7 @@ PROJECT = {
 }
 LOADED = """
 import json, os, sys
-from rlhf_cli.user_code import import_name
+from rlhf_cli.common.user_code import import_name
 import_name(sys.argv[1] or None, sys.argv[2], "key", "function")()
 files = (getattr(module, "__file__", None) for module in list(sys.modules.values()))
 print(json.dumps([os.path.relpath(file) for file in files if file]))
