@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from rlhf_cli.common.files import Stamps, digest_tree, read_object, stamp_files
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ModelError
-from rlhf_cli.schema import RewardSourceConfig, RlConfig
+from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.store.layout import ADAPTER, CONFIG, MANIFEST, model_files
 from rlhf_cli.store.locate import find_input, model_in, output_at, run_of
 from rlhf_cli.store.manifest import read_json_object

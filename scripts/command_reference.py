@@ -12,7 +12,7 @@ from unittest.mock import patch
 from rlhf_cli import cli
 from rlhf_cli.commands.help import COMMANDS, EXIT_CODES, FLAG_LINES
 from rlhf_cli.config.recipes import examples, recipes
-from rlhf_cli.schema import STAGES, StageInfo
+from rlhf_cli.options.schema import STAGES, StageInfo
 
 TARGET = Path(__file__).resolve().parent.parent / "docs" / "reference" / "commands.md"
 HEAD = """\

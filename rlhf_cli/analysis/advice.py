@@ -21,7 +21,7 @@ from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.traits import Trait
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.errors import message
-from rlhf_cli.schema.reward import RewardSourceConfig
+from rlhf_cli.options.schema.reward import RewardSourceConfig
 
 # Rates are those of the first responses, since an exploit may have spread to all later ones.
 MAX_RATE = 0.4

@@ -28,7 +28,7 @@ from rlhf_cli.analysis.stored import StoredResponse, evaluation_files, training_
 from rlhf_cli.analysis.traits import LENGTH, Kind, Trait, Unit
 from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema.reward import RewardSourceConfig, source_names
+from rlhf_cli.options.schema.reward import RewardSourceConfig, source_names
 
 FINDINGS = "findings.json"
 VERSION = 2

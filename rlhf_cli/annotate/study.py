@@ -21,7 +21,7 @@ from rlhf_cli.data.kept_images import IMAGES, image_paths, with_paths, with_text
 from rlhf_cli.data.parse.messages import parse_prompt
 from rlhf_cli.data.rows import plain_prompt
 from rlhf_cli.errors import CheckpointError, RunFailed
-from rlhf_cli.schema import AnnotationConfig
+from rlhf_cli.options.schema import AnnotationConfig
 from rlhf_cli.store.layout import JUDGEMENTS
 from rlhf_cli.store.manifest import utc_now
 

@@ -23,8 +23,8 @@ from rlhf_cli.api.rows import DIGEST_LENGTH, is_rows, write_rows
 from rlhf_cli.common.files import write_text
 from rlhf_cli.config.checks import DATA_KEYS
 from rlhf_cli.errors import ConfigError, Problem, require_local
-from rlhf_cli.schema import STAGES
-from rlhf_cli.schema.options import item_class, split_function, takes_function
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.options import item_class, split_function, takes_function
 from rlhf_cli.store.runs.directory import default_run_dir
 from rlhf_cli.store.runs.stored_run import StoredRun
 

@@ -16,8 +16,8 @@ from rlhf_cli.config.request import merge_with_defaults, owners_in, read_request
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.launch import job
 from rlhf_cli.launch.places import require_common_run_dir
+from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.runtime.inputs import named_inputs
-from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.store.runs.plan import Step, plan_start
 
 

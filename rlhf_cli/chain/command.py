@@ -23,8 +23,8 @@ from rlhf_cli.config.owners import key_of
 from rlhf_cli.config.request import owners_in, read_request
 from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, RlhfError
 from rlhf_cli.launch import job
-from rlhf_cli.schema import STAGES
-from rlhf_cli.schema.options import nearest
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.options import nearest
 
 USAGE = "usage: rlhf chain STAGE... conf=PATH.yaml [key=value ...] [--dry-run]"
 HELP = f"""\

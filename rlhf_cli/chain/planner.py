@@ -11,7 +11,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, TypeVar
 
-from rlhf_cli.automatic.composed import planning
 from rlhf_cli.chain.check import Link, check_chain
 from rlhf_cli.chain.command import split_stages
 from rlhf_cli.chain.disk import check_total, use_of_merge
@@ -28,12 +27,13 @@ from rlhf_cli.errors import EXIT_DONE, ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.worker import plan_stage
+from rlhf_cli.options.automatic.composed import planning
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.options import collect
 from rlhf_cli.plan.choice import chain_forecasts
 from rlhf_cli.plan.disk import chain_uses
 from rlhf_cli.run.model.writer import MODEL
 from rlhf_cli.runtime.inputs import named_inputs
-from rlhf_cli.schema import STAGES
-from rlhf_cli.schema.options import collect
 from rlhf_cli.store.runs.inputs import set_path
 
 T = TypeVar("T")

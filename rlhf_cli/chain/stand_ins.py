@@ -31,12 +31,19 @@ from rlhf_cli.models.lora.stored import WEIGHTS, adapter_shapes
 from rlhf_cli.models.save.model import save_without_weights
 from rlhf_cli.models.save.tokenizer import save_tokenizer
 from rlhf_cli.models.tokenizer import tokenizer_of
+from rlhf_cli.options.schema import (
+    MergeLoraConfig,
+    RewardSourceConfig,
+    RlConfig,
+    StageConfig,
+    SupervisedConfig,
+    known_keys,
+)
 from rlhf_cli.run.automatic import start_dry_run
 from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretrained_tokenizer_bundle
 from rlhf_cli.run.model.build import model_config, model_start
 from rlhf_cli.run.model.start import Start, find_start, policy_config
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
-from rlhf_cli.schema import MergeLoraConfig, RewardSourceConfig, RlConfig, StageConfig, SupervisedConfig, known_keys
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
 
 # Only training gives the statistics of a reward model's scores, and a plan needs only to know that there are some.

@@ -42,6 +42,9 @@ from rlhf_cli.models.policy import Policy, open_policy, open_processor, open_tok
 from rlhf_cli.models.vision.inputs import enable_images
 from rlhf_cli.models.vision.processor import TESTED_MODELS, Processor
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import ChatConfig, ReadModelConfig
+from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
+from rlhf_cli.options.schema.reward import unique_names
 from rlhf_cli.reward.model.image_inputs import ordinary_message, reserved_texts
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.rewards import Scorer, open_reward
@@ -52,9 +55,6 @@ from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
 from rlhf_cli.runtime.device import device_or_cpu
 from rlhf_cli.runtime.process import LogFormatter, StopRequested
-from rlhf_cli.schema import ChatConfig, ReadModelConfig
-from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
-from rlhf_cli.schema.reward import unique_names
 
 COMMANDS = """\
 /again         sample another response to the last question

@@ -10,14 +10,14 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.automatic.descriptions import automatic_value, composed_default
 from rlhf_cli.common.wrapping import wrap_line
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import default_choices, default_values, examples, options, recipes
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, ChatConfig, StageInfo, known_keys
-from rlhf_cli.schema.options import describe_type, fixed_choices, item_class
+from rlhf_cli.options.automatic.descriptions import automatic_value, composed_default
+from rlhf_cli.options.schema import STAGES, ChatConfig, StageInfo, known_keys
+from rlhf_cli.options.schema.options import describe_type, fixed_choices, item_class
 
 ALL = "all"  # the topic of --help-all
 EXIT_CODES = (

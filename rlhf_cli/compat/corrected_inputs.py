@@ -11,9 +11,9 @@ from rlhf_cli.data.rows import DOCUMENTS
 from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.heads.pooled_head import is_pooled
 from rlhf_cli.models.tokenizer import tokenizer_digest
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.model.info import RewardModelInfo, score_token_of
 from rlhf_cli.reward.source import ResponseFormat, ScoredText
-from rlhf_cli.schema import RewardSourceConfig
 
 
 def reads_other_tokens(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import has_foreign_reference
-from rlhf_cli.schema import RewardSourceConfig
 
 
 def has_foreign_references(sources: Sequence[RewardSourceConfig], texts: Iterable[ScoredText]) -> bool:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import ModelError
-from rlhf_cli.schema.stages.base import TrainingStageConfig
+from rlhf_cli.options.schema.stages.base import TrainingStageConfig
 
 FORMER_PENALTY = 2.0
 

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import AlarmConfig, RlConfig
+from rlhf_cli.options.schema import AlarmConfig, RlConfig
 
 DEFAULTS_0_6 = {"blank_rise": 0.2, "ended_drop": 0.5}
 DEFAULTS_0_5 = {

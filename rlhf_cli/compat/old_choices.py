@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rlhf_cli.automatic.optimization import MINI_BATCHES, PPO_EPOCHS
-from rlhf_cli.automatic.table import composed_options
-from rlhf_cli.schema.edits import option_in
+from rlhf_cli.options.automatic.optimization import MINI_BATCHES, PPO_EPOCHS
+from rlhf_cli.options.automatic.table import composed_options
+from rlhf_cli.options.schema.edits import option_in
 
 EARLIER_STEPS = {PPO_EPOCHS: 4, MINI_BATCHES: 1}
 

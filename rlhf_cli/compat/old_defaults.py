@@ -1,6 +1,6 @@
 """The earlier defaults that `defaults_of` restores. config/request.py applies them.
 
-The constants of automatic rules are in schema/release_rules.py. The earlier limits of over-optimization are not
+The constants of automatic rules are in options/schema/release_rules.py. The earlier limits of over-optimization are not
 restored, because they discarded healthy policies.
 """
 

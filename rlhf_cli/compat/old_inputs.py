@@ -12,8 +12,8 @@ from typing import Any
 from rlhf_cli.common.files import digest_file, digest_tree
 from rlhf_cli.data.read.sources import open_source
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.runtime.inputs import Input, files_of, model_folder
-from rlhf_cli.schema import SourceConfig
 from rlhf_cli.store.manifest import read_manifest
 
 

@@ -17,7 +17,7 @@ from rlhf_cli.data.read.sources import open_eval_sources, open_sources, read_row
 from rlhf_cli.data.read.streams import file_type
 from rlhf_cli.data.read.tables import ARROW_JSON
 from rlhf_cli.data.rows import TOOLS, Row
-from rlhf_cli.schema import PromptDataConfig, RlConfig
+from rlhf_cli.options.schema import PromptDataConfig, RlConfig
 
 LIST_IN_CELL = re.compile(r"""\s*\[\s*\{\s*['"](role|content|from|value|human|tool_calls|reasoning_content)['"]\s*:""")
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from rlhf_cli.schema.edits import with_options
-from rlhf_cli.schema.sections import mapping
+from rlhf_cli.options.schema.edits import with_options
+from rlhf_cli.options.schema.sections import mapping
 
 
 def without_recipe_lag(values: dict[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.edits import with_values
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.edits import with_values
 from rlhf_cli.store.manifest import read_manifest
 
 

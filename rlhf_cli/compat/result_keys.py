@@ -10,9 +10,9 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli import schema
 from rlhf_cli.compat.release import started_before
-from rlhf_cli.schema.effects import CALL_OPTIONS
+from rlhf_cli.options import schema
+from rlhf_cli.options.schema.effects import CALL_OPTIONS
 from rlhf_cli.store.layout import OLD_PARTS, PARTS
 
 # The options that always enter a digest. One that is added to a section enters it only when it differs from its value

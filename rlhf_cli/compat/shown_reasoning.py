@@ -9,8 +9,8 @@ from typing import Any
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.release import last_started_before, started_before
 from rlhf_cli.errors import ModelError
-from rlhf_cli.schema.sections import mapping
-from rlhf_cli.schema.source_options import IN_STORED_CONFIGS, MODELS
+from rlhf_cli.options.schema.sections import mapping
+from rlhf_cli.options.schema.source_options import IN_STORED_CONFIGS, MODELS
 from rlhf_cli.store.layout import MANIFEST
 
 

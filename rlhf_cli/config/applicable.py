@@ -7,7 +7,7 @@ from functools import cache
 from typing import Any
 
 from rlhf_cli.config.spelling import canonical
-from rlhf_cli.schema import StageInfo, known_keys
+from rlhf_cli.options.schema import StageInfo, known_keys
 
 # The options that every stage of the RL loop rejects.
 NOT_IN_RL = ("lora.dropout", "model.trainable.lisa_layers", "model.trainable.lisa_interval")

@@ -6,19 +6,19 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.automatic.block import Lines, from_json
-from rlhf_cli.automatic.composed import Chosen, read_chosen
-from rlhf_cli.automatic.facts import IS_GRPO, PARENT
-from rlhf_cli.automatic.optimization import PPO_STEPS
-from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.automatic.rewards import KL_COEF
-from rlhf_cli.automatic.rule import Phase
-from rlhf_cli.automatic.table import composed_options, rules_of
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.errors import ModelError
-from rlhf_cli.schema import STAGES, to_dict
-from rlhf_cli.schema.edits import option_in, with_options
-from rlhf_cli.schema.options import Unset, collect
+from rlhf_cli.options.automatic.block import Lines, from_json
+from rlhf_cli.options.automatic.composed import Chosen, read_chosen
+from rlhf_cli.options.automatic.facts import IS_GRPO, PARENT
+from rlhf_cli.options.automatic.optimization import PPO_STEPS
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.automatic.rewards import KL_COEF
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.automatic.table import composed_options, rules_of
+from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.edits import option_in, with_options
+from rlhf_cli.options.schema.options import Unset, collect
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 

@@ -11,11 +11,11 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.automatic.composed import CHOICES, Chosen
 from rlhf_cli.common.files import read_yaml, write_json
 from rlhf_cli.config.recipes import find_recipe, group_config, options
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, StageInfo, flatten, known_keys
+from rlhf_cli.options.automatic.composed import CHOICES, Chosen
+from rlhf_cli.options.schema import STAGES, StageInfo, flatten, known_keys
 
 CHOICES_VERSION = 1
 # Groups that only decide how the work is laid out on the hardware.

@@ -13,10 +13,6 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.automatic.block import as_arguments
-from rlhf_cli.automatic.composed import Chosen, PlannedCommand, read_chosen
-from rlhf_cli.automatic.rewards import is_grpo_preset
-from rlhf_cli.automatic.table import composed_options
 from rlhf_cli.compat.old_choices import possibly_chosen
 from rlhf_cli.compat.recipe_lag import without_recipe_lag
 from rlhf_cli.config import automatic
@@ -34,13 +30,17 @@ from rlhf_cli.config.spelling import Spelling, canonical
 from rlhf_cli.config.stored import restore
 from rlhf_cli.config.words import list_of
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.automatic.block import as_arguments
+from rlhf_cli.options.automatic.composed import Chosen, PlannedCommand, read_chosen
+from rlhf_cli.options.automatic.rewards import is_grpo_preset
+from rlhf_cli.options.automatic.table import composed_options
+from rlhf_cli.options.schema import STAGES, RewardConfig, RlConfig, StageInfo, flatten, to_dict
+from rlhf_cli.options.schema import written as as_written
+from rlhf_cli.options.schema.edits import option_in, with_options
+from rlhf_cli.options.schema.options import collect, nested
+from rlhf_cli.options.schema.reward import PpoRewardConfig
+from rlhf_cli.options.schema.upgrade import reset_unread
 from rlhf_cli.run.steps import with_sweep_runs
-from rlhf_cli.schema import STAGES, RewardConfig, RlConfig, StageInfo, flatten, to_dict
-from rlhf_cli.schema import written as as_written
-from rlhf_cli.schema.edits import option_in, with_options
-from rlhf_cli.schema.options import collect, nested
-from rlhf_cli.schema.reward import PpoRewardConfig
-from rlhf_cli.schema.upgrade import reset_unread
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when

@@ -9,9 +9,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from rlhf_cli.schema import flatten
-from rlhf_cli.schema.options import AUTO
-from rlhf_cli.schema.sections import mapping
+from rlhf_cli.options.schema import flatten
+from rlhf_cli.options.schema.options import AUTO
+from rlhf_cli.options.schema.sections import mapping
 
 OPTIONS = {
     "train_batch_size": "train.global_batch_size",

@@ -14,8 +14,8 @@ from rlhf_cli.config.hydra_internals import Overrides, expand_defaults
 from rlhf_cli.config.recipes import default_choices, options, wrong_choice
 from rlhf_cli.config.search_path import ConfigFile, SearchPath, is_shipped_group
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import StageInfo
-from rlhf_cli.schema.options import nearest
+from rlhf_cli.options.schema import StageInfo
+from rlhf_cli.options.schema.options import nearest
 
 NO_CHOICE = "null"
 

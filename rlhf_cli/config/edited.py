@@ -16,9 +16,9 @@ from rlhf_cli.config.reward_run import with_reward_of_run
 from rlhf_cli.config.spelling import Spelling
 from rlhf_cli.config.stored import assigned
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, to_dict
-from rlhf_cli.schema.edits import option_in, with_options
-from rlhf_cli.schema.options import collect
+from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.edits import option_in, with_options
+from rlhf_cli.options.schema.options import collect
 
 
 def compose_edited(

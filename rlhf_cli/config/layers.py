@@ -21,8 +21,8 @@ from rlhf_cli.config.recipes import default_choices
 from rlhf_cli.config.search_path import ConfigFile
 from rlhf_cli.config.spelling import Spelling, aliased, canonical, conflicts
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, StageInfo, flatten
-from rlhf_cli.schema.options import nearest, nested
+from rlhf_cli.options.schema import STAGES, StageInfo, flatten
+from rlhf_cli.options.schema.options import nearest, nested
 
 VARS = "vars"
 BY_STAGE = "stages"

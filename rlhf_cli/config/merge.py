@@ -19,8 +19,8 @@ from rlhf_cli.config.layers import BY_STAGE, VARS, Layer
 from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.config.words import ANY_VALUE, Words, list_of
 from rlhf_cli.errors import ConfigError, Problem, within
-from rlhf_cli.schema import STAGES, StageInfo, flatten, to_dict
-from rlhf_cli.schema.options import filled, nearest
+from rlhf_cli.options.schema import STAGES, StageInfo, flatten, to_dict
+from rlhf_cli.options.schema.options import filled, nearest
 
 SLOWEST = 20.0  # seconds in which each pass must resolve ${...}; a pass takes about 0.25 s
 ABSENT = object()

@@ -12,7 +12,7 @@ from rlhf_cli.config.hints.messages import unknown_option
 from rlhf_cli.config.recipes import default_choices
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema import STAGES, StageInfo
+from rlhf_cli.options.schema import STAGES, StageInfo
 
 
 class Skipped(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any
 from rlhf_cli.config.choices import Origin
 from rlhf_cli.config.layers import Layer
 from rlhf_cli.config.merge import Sources
-from rlhf_cli.schema.edits import option_in
+from rlhf_cli.options.schema.edits import option_in
 
 
 class Source(Enum):

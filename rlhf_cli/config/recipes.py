@@ -10,8 +10,8 @@ import yaml
 
 from rlhf_cli.common.bundled import conf_dir as conf_dir
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import StageInfo, flatten, known_keys
-from rlhf_cli.schema.options import nearest
+from rlhf_cli.options.schema import StageInfo, flatten, known_keys
+from rlhf_cli.options.schema.options import nearest
 
 
 class Recipe(NamedTuple):

@@ -26,10 +26,10 @@ from rlhf_cli.config.spelling import canonical
 from rlhf_cli.config.stored import mark_given
 from rlhf_cli.config.words import Words, parse_words
 from rlhf_cli.errors import ConfigError, Problem, masked, visible
-from rlhf_cli.schema import STAGES, StageInfo
-from rlhf_cli.schema.options import nested
-from rlhf_cli.schema.sections import mapping
-from rlhf_cli.schema.upgrade import upgraded
+from rlhf_cli.options.schema import STAGES, StageInfo
+from rlhf_cli.options.schema.options import nested
+from rlhf_cli.options.schema.sections import mapping
+from rlhf_cli.options.schema.upgrade import upgraded
 
 CONF = "conf="
 CONFIG_DIR = "--config-dir="

@@ -7,10 +7,10 @@ from typing import Any
 
 from rlhf_cli.config.stored import mark_given
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, to_dict
-from rlhf_cli.schema.evaluation import EvaluationRewardConfig
-from rlhf_cli.schema.options import AUTO, collect, known_length
-from rlhf_cli.schema.upgrade import contains
+from rlhf_cli.options.schema import STAGES, to_dict
+from rlhf_cli.options.schema.evaluation import EvaluationRewardConfig
+from rlhf_cli.options.schema.options import AUTO, collect, known_length
+from rlhf_cli.options.schema.upgrade import contains
 from rlhf_cli.store.manifest import with_derived_values
 from rlhf_cli.store.runs.stored_run import StoredRun
 

@@ -18,7 +18,7 @@ from rlhf_cli.common.files import UTF16_MARKS, read_yaml
 from rlhf_cli.config import recipes
 from rlhf_cli.config.hydra_internals import Repository, header_package
 from rlhf_cli.errors import DataError, Problem
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 
 SUFFIXES = (".yaml", ".yml")
 

@@ -12,8 +12,8 @@ from rlhf_cli.config.provenance import Source
 from rlhf_cli.config.request import read_request
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import EXIT_DONE, ConfigError, visible
-from rlhf_cli.schema import STAGES, flatten, public
-from rlhf_cli.schema.effects import is_among
+from rlhf_cli.options.schema import STAGES, flatten, public
+from rlhf_cli.options.schema.effects import is_among
 
 
 def show_config(stage: str, words: list[str], chain: Sequence[str] = ()) -> int:

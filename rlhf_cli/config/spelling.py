@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema import StageInfo
+from rlhf_cli.options.schema import StageInfo
 
 
 def canonical(stage: StageInfo, key: str) -> str:

@@ -17,10 +17,10 @@ from typing import Any
 from rlhf_cli.compat.old_defaults import BY_RELEASE
 from rlhf_cli.config.choices import Origin, newly_chosen
 from rlhf_cli.errors import ModelError
-from rlhf_cli.schema import STAGES, LaunchConfig, flatten, public, to_dict
-from rlhf_cli.schema.effects import CALL_OPTIONS
-from rlhf_cli.schema.options import is_unset, item_class
-from rlhf_cli.schema.upgrade import contains, is_list_of_sections, reset_unread
+from rlhf_cli.options.schema import STAGES, LaunchConfig, flatten, public, to_dict
+from rlhf_cli.options.schema.effects import CALL_OPTIONS
+from rlhf_cli.options.schema.options import is_unset, item_class
+from rlhf_cli.options.schema.upgrade import contains, is_list_of_sections, reset_unread
 from rlhf_cli.store.manifest import has_result
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import other_lengths

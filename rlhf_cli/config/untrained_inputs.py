@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from rlhf_cli.artifacts import Artifact
 from rlhf_cli.common.notices import notify, stored_notices
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 
 CODE = "untrained_input"
 

@@ -23,9 +23,9 @@ from rlhf_cli.config.recipes import default_choices, group_config, options
 from rlhf_cli.config.search_path import SearchPath
 from rlhf_cli.config.spelling import canonical, conflicts
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema import STAGES, StageInfo, flatten
-from rlhf_cli.schema.bare_paths import with_quoted_paths
-from rlhf_cli.schema.options import item_class, known_keys, nearest
+from rlhf_cli.options.schema import STAGES, StageInfo, flatten
+from rlhf_cli.options.schema.bare_paths import with_quoted_paths
+from rlhf_cli.options.schema.options import item_class, known_keys, nearest
 
 FREE_FORM = (
     "deepspeed.json.",

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from rlhf_cli.data.images import ImageRef, Images
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import FilterConfig
+from rlhf_cli.options.schema import FilterConfig
 
 if TYPE_CHECKING:
     from rlhf_cli.data.arrays import Tokens

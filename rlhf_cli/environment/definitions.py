@@ -11,7 +11,7 @@ from rlhf_cli.environment.python_tool import python_tool
 from rlhf_cli.errors import ConfigError, Problem
 
 if TYPE_CHECKING:
-    from rlhf_cli.schema import EnvironmentConfig
+    from rlhf_cli.options.schema import EnvironmentConfig
 
 UNNAMED = ""  # the only environment, or none, of a config that has no dict of factories
 NOT_TOOLS = ("reset", "get_reward")

@@ -18,9 +18,9 @@ from rlhf_cli.environment.episode import RunningEpisode, ToolProtocol
 from rlhf_cli.environment.sessions import ToolServer
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import DataError, RunFailed
+from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig
 from rlhf_cli.reward.dry_run import PLACEHOLDER
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig
 
 
 def try_episode(

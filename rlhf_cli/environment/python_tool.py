@@ -11,7 +11,7 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.sandbox import ENVIRONMENT, NAMESPACE_ADVICE, bubblewrap, python_command
 
 if TYPE_CHECKING:
-    from rlhf_cli.schema import ToolConfig
+    from rlhf_cli.options.schema import ToolConfig
 
 MAX_OUTPUT_BYTES = 1 << 20
 

@@ -27,12 +27,12 @@ from rlhf_cli.environment.episode import RunningEpisode, ToolProtocol
 from rlhf_cli.environment.sessions import ToolServer
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import RlhfError, RunFailed
+from rlhf_cli.options.schema import EnvironmentConfig, RolloutConfig
 from rlhf_cli.rollout.driver import run_jobs
 from rlhf_cli.rollout.engine import RolloutEngine
 from rlhf_cli.rollout.generation import Generation
 from rlhf_cli.rollout.jobs import Job, JobFailed, Progress
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import EnvironmentConfig, RolloutConfig
 
 # The built-in engine takes a tool's result at the first multiple of JOIN_STEPS decode steps that is at least as many
 # after the call, or as soon as it has nothing else to do. It then waits until PATIENCE_SECONDS after the call. So with

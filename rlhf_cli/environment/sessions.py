@@ -16,7 +16,7 @@ from typing import Any
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import pinned
 from rlhf_cli.errors import RunFailed
-from rlhf_cli.schema import EnvironmentConfig, to_dict
+from rlhf_cli.options.schema import EnvironmentConfig, to_dict
 
 # How long after `environment.timeout` a process is killed. It interrupts most calls itself, and keeps its state.
 GRACE_SECONDS = 2.0

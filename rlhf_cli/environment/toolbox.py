@@ -18,7 +18,7 @@ from rlhf_cli.data.rows import original_row
 from rlhf_cli.environment.definitions import UNNAMED, Tool, load_factories, load_functions, method_names
 from rlhf_cli.environment.python_tool import check_sandbox
 from rlhf_cli.errors import ConfigError, DataError, Problem
-from rlhf_cli.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
+from rlhf_cli.options.schema import EnvironmentConfig, EvaluateConfig, RewardSourceConfig, RlConfig
 
 SELECTOR = "environment"  # the column that selects from a dict of factories
 

@@ -32,7 +32,7 @@ from rlhf_cli.compat.cells import CELLS, map_cells, tagged, take_conflicts
 from rlhf_cli.environment.definitions import Tool, load_factories, load_functions, method_names
 
 if TYPE_CHECKING:
-    from rlhf_cli.schema import EnvironmentConfig
+    from rlhf_cli.options.schema import EnvironmentConfig
 
 PR_SET_CHILD_SUBREAPER = 36  # linux/prctl.h
 MAX_COMMAND_BYTES = 256

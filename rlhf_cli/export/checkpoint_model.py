@@ -21,13 +21,14 @@ import torch.distributed as dist
 from safetensors import safe_open
 from torch import Tensor, nn
 
-from rlhf_cli.automatic.resolver import Record, Resolver
-from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.common.files import digest_tree, read_yaml, write_json
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.common.notices import Notice
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import resolve_dtype
+from rlhf_cli.options.automatic.resolver import Record, Resolver
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import STAGES, DeepspeedConfig, from_file
 from rlhf_cli.rl.models import AVERAGE, POLICY
 from rlhf_cli.run.automatic import apply_phase, start_facts
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle
@@ -43,7 +44,6 @@ from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.inputs import RecordedInput, as_entry
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import StopListener
-from rlhf_cli.schema import STAGES, DeepspeedConfig, from_file
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest

@@ -16,7 +16,7 @@ import yaml
 
 from rlhf_cli.common.messages import tell
 from rlhf_cli.errors import ConfigError, ModelError
-from rlhf_cli.schema import written
+from rlhf_cli.options.schema import written
 from rlhf_cli.store.layout import has_model, is_checkpoint
 from rlhf_cli.store.runs.inputs import set_path
 from rlhf_cli.store.runs.stored_run import StoredRun

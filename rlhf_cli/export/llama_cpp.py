@@ -10,7 +10,7 @@ from pathlib import Path
 
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
 from rlhf_cli.install.llama_cpp import CONVERTER, NEEDS_QUANTIZER, QUANTIZER, checkout, find_program, interpreter
-from rlhf_cli.schema import ExportTargetConfig
+from rlhf_cli.options.schema import ExportTargetConfig
 
 NUM_LOG_LINES = 8
 # Runs a script in the converter's interpreter. If an import fails, it writes the reason to a file.

@@ -40,9 +40,9 @@ from rlhf_cli.models.save.mapped import conversions_on_disk, on_disk
 from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.models.vision.processor import Processor
+from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.metrics import private_memory_gb
-from rlhf_cli.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.stored_heads import VALUE_HEAD_FILE, find_head

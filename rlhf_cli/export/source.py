@@ -30,8 +30,8 @@ from rlhf_cli.models.save.code import code_files
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
+from rlhf_cli.options.schema import ExportConfig, MergeConfig, ReadModelConfig
 from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.schema import ExportConfig, MergeConfig, ReadModelConfig
 from rlhf_cli.store.layout import CONFIG
 
 # What a model consists of. Anything else in its directory, such as optimizer states, must not be published with it.

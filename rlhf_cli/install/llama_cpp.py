@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rlhf_cli.errors import Problem
-from rlhf_cli.schema import ExportTargetConfig
+from rlhf_cli.options.schema import ExportTargetConfig
 
 CONVERTER = "convert_hf_to_gguf.py"
 QUANTIZER = "llama-quantize"

@@ -13,7 +13,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.automatic.composed import CHOICES
 from rlhf_cli.common import notices
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.stage_prefix import with_stage
@@ -27,9 +26,10 @@ from rlhf_cli.install.gpus import visible_gpus
 from rlhf_cli.launch.launcher import POLL_SECONDS, SAME_COMMAND_JOIN_SECONDS, JobResult, run_job
 from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
+from rlhf_cli.options.automatic.composed import CHOICES
+from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
-from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG
 from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock

@@ -31,9 +31,9 @@ from rlhf_cli.launch.late_failure import report_late_failure
 from rlhf_cli.launch.layout import Layout, layout, slurm_cpus, slurm_gpus
 from rlhf_cli.launch.signals import handling_signals, reported_signal
 from rlhf_cli.ops.fast_paths import ADVICE, CUDA_ERROR
+from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.runtime import process
 from rlhf_cli.runtime.process import FailureReport, ProcessExit
-from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.store.manifest import has_result
 
 POLL_SECONDS = 0.05

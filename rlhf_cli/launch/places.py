@@ -9,7 +9,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.config.compose import Composed
 from rlhf_cli.errors import ConfigError, Problem, require_local
 from rlhf_cli.launch.layout import layout
-from rlhf_cli.schema import flatten
+from rlhf_cli.options.schema import flatten
 
 ONE_SECOND = (datetime(2000, 1, 1), datetime(2000, 1, 1, second=1, microsecond=1))
 

@@ -22,8 +22,8 @@ from rlhf_cli.launch.launcher import POLL_SECONDS
 from rlhf_cli.launch.layout import layout, threads_per_rank
 from rlhf_cli.launch.signals import COMMAND_SIGNALS, caught_signals, handling_signals, reported_signal
 from rlhf_cli.launch.sweep_words import PARALLEL
+from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.runtime.process import PR_SET_PDEATHSIG
-from rlhf_cli.schema import LaunchConfig
 
 
 class Resources(NamedTuple):

@@ -31,8 +31,8 @@ from rlhf_cli.launch.side_by_side import Task, resources, run_side_by_side
 from rlhf_cli.launch.sweep_plan import Plan, Run, plan_sweep
 from rlhf_cli.launch.sweep_table import summary
 from rlhf_cli.launch.sweep_words import combinations, num_parallel
+from rlhf_cli.options.schema import LaunchConfig
 from rlhf_cli.runtime.process import requested_stop
-from rlhf_cli.schema import LaunchConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.record import Manifest
 

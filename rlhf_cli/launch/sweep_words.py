@@ -13,7 +13,7 @@ from hydra.errors import HydraException
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem, masked
-from rlhf_cli.schema.bare_paths import NEEDS_QUOTES, quote_paths
+from rlhf_cli.options.schema.bare_paths import NEEDS_QUOTES, quote_paths
 
 PARALLEL = "sweep.parallel"
 

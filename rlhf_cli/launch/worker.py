@@ -14,11 +14,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.automatic.composed import PlannedCommand, planning, read_chosen
 from rlhf_cli.common import notices
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.common.messages import tell_error
-from rlhf_cli.schema import STAGES, from_file
+from rlhf_cli.options.automatic.composed import PlannedCommand, planning, read_chosen
+from rlhf_cli.options.schema import STAGES, from_file
 
 
 def main(argv: list[str]) -> int:

@@ -44,8 +44,8 @@ from rlhf_cli.models.internals.of_transformers import (
 )
 from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.router import suspend_router_outputs
-from rlhf_cli.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
-from rlhf_cli.schema.model import MOST_LAYERS
+from rlhf_cli.options.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
+from rlhf_cli.options.schema.model import MOST_LAYERS
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.stored_heads import BACKBONE, stored_tensors
 

@@ -17,7 +17,7 @@ from rlhf_cli.models.lora.merge import merge_adapter
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 
 
 class Policy(NamedTuple):

@@ -19,7 +19,7 @@ from rlhf_cli.models.architecture import (
     plain_model,
     tower_parameters,
 )
-from rlhf_cli.schema import TrainableConfig
+from rlhf_cli.options.schema import TrainableConfig
 
 
 def apply_trainable(

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from rlhf_cli.common.user_code import code_of, describe_error, import_name
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
-from rlhf_cli.schema.options import split_function
+from rlhf_cli.options.schema.options import split_function
 
 METRIC_NAME = re.compile(r"\w+", re.ASCII)
 

@@ -13,7 +13,7 @@ from rlhf_cli.objectives import AdvantageInputs, PolicyLossInputs
 from rlhf_cli.objectives.function import ObjectiveFunction
 from rlhf_cli.objectives.policy import traits_of
 from rlhf_cli.objectives.trial import TrialBatch, gradient_of, is_close, trial, try_loss
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 
 # The responses of the loss's trial: tokens, advantage, how far the policy has moved in nats per token, and a factor for
 # log-probabilities and entropies. The last two are of a confident policy, which is where many added terms begin.

@@ -10,7 +10,7 @@ import math
 from typing import NamedTuple
 
 from rlhf_cli.ops.schedule import LORA_FACTOR, rate_for_size
-from rlhf_cli.schema import Tuning
+from rlhf_cli.options.schema import Tuning
 
 BATCH_SIZES = (64, 32, 16, 8)  # multiples of 8, so that the 8 ranks of a node all have rows
 STEPS_PER_EPOCH = 100  # the batch shrinks until an epoch has this many steps

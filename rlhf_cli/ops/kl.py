@@ -7,7 +7,7 @@ import math
 import torch
 from torch import Tensor
 
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 
 MAX_KL_ERROR = 0.2
 """Clip of the controller's relative error (Ziegler et al., arXiv 1909.08593, section 2.2)."""

@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.schema import SamplingConfig
+from rlhf_cli.options.schema import SamplingConfig
 
 # Steele, Lea, Flood: Fast splittable pseudorandom number generators (2014): splitmix64.
 GOLDEN_64 = np.uint64(0x9E3779B97F4A7C15)

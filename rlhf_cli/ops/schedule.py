@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from rlhf_cli.schema import OptimConfig
+from rlhf_cli.options.schema import OptimConfig
 
 LORA_FACTOR = 10
 

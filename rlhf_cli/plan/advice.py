@@ -7,8 +7,9 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import NamedTuple
 
-from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError
+from rlhf_cli.options import schema
+from rlhf_cli.options.schema.options import AUTO, Unset, UnsetInt
 from rlhf_cli.plan import overrides
 from rlhf_cli.plan.fit import NOTHING_FITS
 from rlhf_cli.plan.overrides import (
@@ -23,7 +24,6 @@ from rlhf_cli.plan.overrides import (
 )
 from rlhf_cli.plan.search import Search
 from rlhf_cli.run.session import TrainingConfig
-from rlhf_cli.schema.options import AUTO, Unset, UnsetInt
 
 LORA = "r16"  # the group that is tried
 

@@ -13,9 +13,6 @@ from typing import NamedTuple
 
 import torch
 
-from rlhf_cli.automatic import rule
-from rlhf_cli.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
-from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import print_wrapped
@@ -23,6 +20,11 @@ from rlhf_cli.compat.offloading import offload_penalty
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.load import DTYPES, resolve_dtype
+from rlhf_cli.options.automatic import rule
+from rlhf_cli.options.automatic.facts import DEVICE_DTYPE, MEMORY_PLAN
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.options import AUTO
 from rlhf_cli.plan import cost, disk, fit, overrides
 from rlhf_cli.plan.advice import how_to_fit
 from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TILED_MLP, TOKENS, ConfigT, Overrides, as_arguments, with_overrides
@@ -34,8 +36,6 @@ from rlhf_cli.run.out_of_memory import MAX_RESTARTS, Failures
 from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import TRAINING, TRIAL, Ranks, gather_objects
 from rlhf_cli.runtime.host_memory import total_host_bytes
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.options import AUTO
 
 HOST_FRACTION = 0.75  # of a node's CPU memory for offloading; the rest is for data and for loading and saving models
 ENGINE = "generation.engine"

@@ -14,9 +14,9 @@ from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.automatic.composed import PlannedCommand, planned_command
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.run.saving.schedule import has_fixed_interval
 from rlhf_cli.run.session import TrainingConfig

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import torch
 
-from rlhf_cli import schema
 from rlhf_cli.artifacts import find_readable
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt
@@ -17,6 +16,7 @@ from rlhf_cli.models.load import load_config, meta_model
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT, NF4_BYTES
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.options import schema
 from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.supervised import Rows, num_ranks, planned_dtype

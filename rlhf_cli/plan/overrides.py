@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 from rlhf_cli.common.bundled import conf_dir
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.ops.defaults import micro_batch_size_for
+from rlhf_cli.options.schema import DeepspeedConfig, RlConfig
+from rlhf_cli.options.schema.edits import with_values
+from rlhf_cli.options.schema.options import AUTO, Unset
 from rlhf_cli.run.session import TrainingConfig
-from rlhf_cli.schema import DeepspeedConfig, RlConfig
-from rlhf_cli.schema.edits import with_values
-from rlhf_cli.schema.options import AUTO, Unset
 
 DEEPSPEED = "deepspeed"
 CHECKPOINTING = "model.gradient_checkpointing"

@@ -19,14 +19,14 @@ from rlhf_cli.models.heads.reward_head import read_reward_config, reward_config
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.memory.estimate import ReadingMemory
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.supervised import Rows
 from rlhf_cli.reward.model.info import source_errors
 from rlhf_cli.reward.model.passes import ROW_TOKENS, rows_per_pass
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import RewardSource
-from rlhf_cli.schema import RewardConfig, RewardSourceConfig
-from rlhf_cli.schema.reward import source_names
 
 
 class RewardModel(NamedTuple):

@@ -13,8 +13,8 @@ from dataclasses import dataclass, field, replace
 from itertools import product
 from typing import Any, NamedTuple, Protocol
 
-from rlhf_cli import schema
 from rlhf_cli.errors import ConfigError, ModelError, Problem
+from rlhf_cli.options import schema
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.disk import DiskNeeds
 from rlhf_cli.plan.overrides import (

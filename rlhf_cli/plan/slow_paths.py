@@ -16,10 +16,10 @@ from rlhf_cli.models.kernels import slow_kernels
 from rlhf_cli.models.layout.row_layout import why_no_layout
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.memory.block_sizes import cached_layers
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.search import Needs
 from rlhf_cli.run.session import TrainingConfig
-from rlhf_cli.schema import RlConfig
 
 
 def report_missing_paths(

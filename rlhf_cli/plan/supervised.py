@@ -13,8 +13,6 @@ from typing import Any, NamedTuple, TypeVar
 import torch
 from transformers import PretrainedConfig, PreTrainedModel
 
-from rlhf_cli.automatic.facts import LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
-from rlhf_cli.automatic.rule import Facts, Phase
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data import batches
 from rlhf_cli.data.arrays import TokenRows
@@ -30,6 +28,11 @@ from rlhf_cli.models.memory.estimate import MemoryEstimate, TrainingMemory
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.ops import schedule
 from rlhf_cli.ops.schedule import warmup_steps
+from rlhf_cli.options.automatic.facts import LONGEST_ROW, NUM_RANKS, NUM_ROWS, TEMPLATE, WIDTH
+from rlhf_cli.options.automatic.rule import Facts, Phase
+from rlhf_cli.options.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
+from rlhf_cli.options.schema.options import AUTO, Unset
+from rlhf_cli.options.schema.sections import ParallelConfig
 from rlhf_cli.plan import cost, fit, overrides
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.plan.disk import DiskNeeds, describe_disk
@@ -62,9 +65,6 @@ from rlhf_cli.run.model.untrained_tokens import describe_check
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING
 from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.schema import ModelLoadingConfig, SupervisedConfig, TextDataConfig
-from rlhf_cli.schema.options import AUTO, Unset
-from rlhf_cli.schema.sections import ParallelConfig
 
 Rows = list[tuple[str, str]]
 

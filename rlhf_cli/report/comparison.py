@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.common.stats.means import Z_95, mean_over_seeds, t_quantile
+from rlhf_cli.options.schema.stages.info import EVAL_REWARD, KL
 from rlhf_cli.report.conditions import GainConditions, gain_conditions
 from rlhf_cli.report.curves import list_names
 from rlhf_cli.report.legend import Legend
@@ -15,7 +16,6 @@ from rlhf_cli.report.ranking import Ranking, Setting, prompt_gains, ranking_tabl
 from rlhf_cli.report.runs import RunRecord, attempt, read_samples
 from rlhf_cli.runtime.output.plots import Chart, Curve, Point
 from rlhf_cli.runtime.output.tables import Table, measure_name
-from rlhf_cli.schema.stages.info import EVAL_REWARD, KL
 
 
 class Block(NamedTuple):

@@ -10,12 +10,12 @@ from functools import partial
 from typing import NamedTuple
 
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
+from rlhf_cli.options.schema import RewardSourceConfig, to_dict
+from rlhf_cli.options.schema.effects import CALL_OPTIONS
+from rlhf_cli.options.schema.reward import OWN_MOMENTS, source_labels
+from rlhf_cli.options.schema.source_options import MODELS
 from rlhf_cli.report.runs import Prompt, RunRecord, attempt
 from rlhf_cli.runtime.inputs import code_digests, recorded_inputs
-from rlhf_cli.schema import RewardSourceConfig, to_dict
-from rlhf_cli.schema.effects import CALL_OPTIONS
-from rlhf_cli.schema.reward import OWN_MOMENTS, source_labels
-from rlhf_cli.schema.source_options import MODELS
 
 SAMPLING = (
     "generation.top_k",

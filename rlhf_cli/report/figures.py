@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema.reward import unique_names
 from rlhf_cli.runtime.output.plots import Chart, write_png
-from rlhf_cli.schema.reward import unique_names
 
 NAME_CHARS = 80
 

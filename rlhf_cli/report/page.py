@@ -12,6 +12,7 @@ from rlhf_cli import __version__
 from rlhf_cli.common.files import write_text
 from rlhf_cli.common.notices import RESULT, WARNING
 from rlhf_cli.errors import DataError, require_local, visible
+from rlhf_cli.options.schema import STAGES
 from rlhf_cli.report.chain import draw_chain, make_chain
 from rlhf_cli.report.comparison import comparison_blocks
 from rlhf_cli.report.curves import chart_groups
@@ -37,7 +38,6 @@ from rlhf_cli.report.settings import automatic_values, differences, settings
 from rlhf_cli.report.svg import as_svg
 from rlhf_cli.runtime.output import plots
 from rlhf_cli.runtime.output.score_tables import judge_remarks, score_remarks
-from rlhf_cli.schema import STAGES
 from rlhf_cli.store.manifest import describe_code_changes, utc_now
 
 

@@ -19,13 +19,13 @@ from typing import NamedTuple
 
 from rlhf_cli.common.notices import affecting_result, stored_notices
 from rlhf_cli.common.stats.means import Z_95, Mean, mean_over_seeds, t_quantile
+from rlhf_cli.options.schema.stages.info import EVAL_REWARD
+from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed, selected_measure
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord, attempt
 from rlhf_cli.report.settings import differing_options
 from rlhf_cli.runtime.output.plots import as_number
 from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, truncated, with_error, with_interval
-from rlhf_cli.schema.stages.info import EVAL_REWARD
-from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
 
 
 @dataclass(eq=False)

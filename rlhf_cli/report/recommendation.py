@@ -12,6 +12,8 @@ from typing import NamedTuple
 
 from rlhf_cli.common.notices import affecting_result, stored_notices
 from rlhf_cli.common.stats.means import mean_over_seeds
+from rlhf_cli.options.schema.reward import source_labels
+from rlhf_cli.options.schema.stages.info import CONTINUED
 from rlhf_cli.report.chain import ChainBox
 from rlhf_cli.report.curves import list_names
 from rlhf_cli.report.outdated import Outdated, shown_path
@@ -20,8 +22,6 @@ from rlhf_cli.report.responses import Comparison, before_and_after
 from rlhf_cli.report.results import key_change
 from rlhf_cli.report.runs import RunRecord
 from rlhf_cli.runtime.output.tables import measure_name, with_interval
-from rlhf_cli.schema.reward import source_labels
-from rlhf_cli.schema.stages.info import CONTINUED
 
 WEIGHT_ROLES = ("policy", "base", "adapter", CONTINUED)  # of the parents whose weights a run starts from
 

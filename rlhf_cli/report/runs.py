@@ -19,15 +19,15 @@ from rlhf_cli.data.kept_images import IMAGES, with_text
 from rlhf_cli.data.parse.messages import parse_messages
 from rlhf_cli.data.rows import Message, plain_prompt, transcript
 from rlhf_cli.errors import DataError, ModelError, RlhfError, message
+from rlhf_cli.options.schema import flatten, public
+from rlhf_cli.options.schema.effects import is_among, neutral_options
+from rlhf_cli.options.schema.options import collect
+from rlhf_cli.options.schema.stages.info import Panel
 from rlhf_cli.report.images import image_key, row_images
 from rlhf_cli.runtime.output.plots import Row, RunMetrics, alarms, as_number
 from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
-from rlhf_cli.schema import flatten, public
-from rlhf_cli.schema.effects import is_among, neutral_options
-from rlhf_cli.schema.options import collect
-from rlhf_cli.schema.stages.info import Panel
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest
 from rlhf_cli.store.runs.stored_run import StoredRun

@@ -6,13 +6,13 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from rlhf_cli.automatic import block
 from rlhf_cli.config.recipes import default_values
+from rlhf_cli.options.automatic import block
+from rlhf_cli.options.schema import STAGES, flatten, known_keys, to_dict
+from rlhf_cli.options.schema.options import item_class
+from rlhf_cli.options.schema.reward import OWN_MOMENTS, RewardSourceConfig
 from rlhf_cli.report.runs import RunRecord
 from rlhf_cli.runtime.output.tables import Cell, Table, cut
-from rlhf_cli.schema import STAGES, flatten, known_keys, to_dict
-from rlhf_cli.schema.options import item_class
-from rlhf_cli.schema.reward import OWN_MOMENTS, RewardSourceConfig
 
 # What must be the same for the rewards of two runs to be comparable.
 SHARED = (

@@ -21,8 +21,8 @@ import tenacity
 from rlhf_cli import __version__
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, within
+from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig, public
 from rlhf_cli.reward.source import Progress
-from rlhf_cli.schema import JudgeConfig, RewardSourceConfig, public
 
 MAX_RATE_LIMIT_SECONDS = 600  # a longer limit is a daily quota, which ends the run
 MAX_RATE_LIMIT_PAUSE = 30  # seconds between tries when the server names no time

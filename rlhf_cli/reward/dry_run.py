@@ -12,6 +12,7 @@ from typing import NamedTuple
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.data.sample import Response, Sample
+from rlhf_cli.options.schema import JudgeConfig, RewardSourceConfig
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.columns import column_of
 from rlhf_cli.reward.judge import cost
@@ -19,7 +20,6 @@ from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, group_indices, scored_response
 from rlhf_cli.reward.where import applies, prompt_text
-from rlhf_cli.schema import JudgeConfig, RewardSourceConfig
 
 PLACEHOLDER = "The answer is 1."  # stands in for a response, since a dry run generates nothing
 SAMPLE_ROWS = 128

@@ -7,12 +7,12 @@ from typing import Any
 
 from rlhf_cli.data.shown_images import data_uri
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.client import JsonServer
 from rlhf_cli.reward.columns import columns_of
 from rlhf_cli.reward.environment import episode_arguments
 from rlhf_cli.reward.judge import Judge
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, check_rewards, group_indices, pack_groups
-from rlhf_cli.schema import RewardSourceConfig
 
 __all__ = ["HttpSource", "Judge"]  # earlier releases defined Judge here
 

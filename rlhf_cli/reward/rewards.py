@@ -22,6 +22,10 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import PromptColumns
 from rlhf_cli.data.rows import Message, RowColumns
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import RewardConfig, build
+from rlhf_cli.options.schema.reward import ScorePlan, source_names
+from rlhf_cli.options.schema.source_options import ignored_options
+from rlhf_cli.options.schema.where import conditions, describe_where
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.columns import column_of
 from rlhf_cli.reward.environment import EPISODE_ARGUMENTS, EnvironmentSource
@@ -37,10 +41,6 @@ from rlhf_cli.reward.shaping import Response, Scores, shape
 from rlhf_cli.reward.source import Progress, RewardSource, RunContext, ScoredText, Stats, TrainerState, describe_text
 from rlhf_cli.reward.where import applies, matches, score_applicable
 from rlhf_cli.runtime.device import CPU, device_or_cpu, start_gpu
-from rlhf_cli.schema import RewardConfig, build
-from rlhf_cli.schema.reward import ScorePlan, source_names
-from rlhf_cli.schema.source_options import ignored_options
-from rlhf_cli.schema.where import conditions, describe_where
 
 STATS = "reward_stats"  # prefix of the metrics in `Rewards.take_metrics`
 

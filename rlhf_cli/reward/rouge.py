@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, ScoredText, describe_text
-from rlhf_cli.schema import RewardSourceConfig
 
 
 class RougeSource:

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
-from rlhf_cli.schema import RuleConfig
-from rlhf_cli.schema.reward import unique_names
+from rlhf_cli.options.schema import RuleConfig
+from rlhf_cli.options.schema.reward import unique_names
 
 
 def matched_rules(rules: Sequence[RuleConfig], text: str, num_tokens: int) -> dict[str, RuleConfig]:

@@ -17,9 +17,9 @@ from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import group_minimum
+from rlhf_cli.options.schema.reward import RewardSourceConfig, ScorePlan
 from rlhf_cli.reward.rules import matched_rules, rule_names
 from rlhf_cli.reward.where import matches
-from rlhf_cli.schema.reward import RewardSourceConfig, ScorePlan
 
 MARGIN = 0.1  # between a penalized response and its peers; small, so that a penalty that is low enough stays as written
 LEAST_STD = 1e-6  # relative to the mean; a smaller one is the rounding of equal scores (fp32 eps is 1.2e-7)

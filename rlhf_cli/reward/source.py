@@ -1,7 +1,7 @@
 """A reward source: texts in, one number for each out.
 
 To add a type, write a class like this one, name it and its options in RewardSourceConfig (schema/reward.py; READ_BY
-in schema/source_options.py says which type reads which), and make it in `open_rewards` (reward/rewards.py):
+in options/schema/source_options.py says which type reads which), and make it in `open_rewards` (reward/rewards.py):
 
     class Brevity:
         def __init__(self, config: RewardSourceConfig, name: str):

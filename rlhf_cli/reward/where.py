@@ -11,11 +11,11 @@ import numpy as np
 from rlhf_cli.data.parse.cells import read_cell
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.rows import original_row
+from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.options.schema.where import conditions
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.math.references import is_for_another_verifier
 from rlhf_cli.reward.source import Progress, ScoredText
-from rlhf_cli.schema import RewardSourceConfig
-from rlhf_cli.schema.where import conditions
 
 Score = Callable[[Sequence[ScoredText], Progress], list[float]]
 

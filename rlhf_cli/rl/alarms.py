@@ -13,14 +13,14 @@ from statistics import fmean
 from rlhf_cli.common.notices import DIVERGED
 from rlhf_cli.common.stats.means import Mean, mean_of, padded_stderr, t_quantile
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import AlarmConfig, RlConfig
+from rlhf_cli.options.schema.options import Unset
+from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, Excess
 from rlhf_cli.rl.evaluation.record import Evaluation, describe, difference
 from rlhf_cli.rl.evaluation.selection import KL_ALARM, describe_kl, exceeds_kl_limit
 from rlhf_cli.rl.evaluation.signs import SIGNS, UNFINISHED, Baseline
-from rlhf_cli.schema import AlarmConfig, RlConfig
-from rlhf_cli.schema.options import Unset
-from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 
 # The metrics that alarms monitor, under the names that checkpoints store.
 KL = "KL"

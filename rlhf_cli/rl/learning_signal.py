@@ -12,10 +12,10 @@ from itertools import groupby
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import equal_groups
+from rlhf_cli.options.schema import RewardMaximizingConfig, RewardSourceConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.shaping import RunningMoments, Scores, Tier, weighted_sum
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import RewardMaximizingConfig, RewardSourceConfig
-from rlhf_cli.schema.reward import source_names
 
 # A symptom is reported after this many iterations or responses, whichever comes first. If 5% of the responses are
 # correct, 128 independent ones are all wrong with a probability of 0.1%.

@@ -14,8 +14,6 @@ from typing import Any, Generic, TypeVar
 
 from rlhf_cli.analysis.rollout_log import RolloutLog
 from rlhf_cli.analysis.stored import evaluation_files
-from rlhf_cli.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
-from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
@@ -28,6 +26,10 @@ from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import RlhfError, RunFailed
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
+from rlhf_cli.options.automatic.facts import REWARD_STD, SOURCE_WEIGHTS
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.plan.fit import check_on_all_ranks
 from rlhf_cli.plan.reward_models import expect_lengths
 from rlhf_cli.plan.rl.dry_run import longest_context, plan_memory
@@ -73,8 +75,6 @@ from rlhf_cli.runtime.checkpoint import CheckpointPart, saved_state
 from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
 from rlhf_cli.runtime.output.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.options import Unset
 
 StateT = TypeVar("StateT", bound=RlState)
 GenerateAhead = Callable[[Mapping[int, Job]], dict[int, Sample]]

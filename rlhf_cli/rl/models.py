@@ -31,6 +31,8 @@ from rlhf_cli.models.router import enable_router_loss
 from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.trainable import count_parameters, multiplied_parameters
 from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.plan.rl.sources import (
     AT_REST,
     CriticSource,
@@ -68,8 +70,6 @@ from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
 from rlhf_cli.runtime.zero_state import Ema
-from rlhf_cli.schema import RewardSourceConfig, RlConfig
-from rlhf_cli.schema.reward import source_names
 
 # Directories in a checkpoint, and in a run beside model/.
 POLICY = "policy"

@@ -14,6 +14,7 @@ from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.kl import MIN_RESPONSES
+from rlhf_cli.options.schema import RewardMaximizingConfig
 from rlhf_cli.rl.forward import (
     ResponseBatch,
     gather_tokens,
@@ -26,7 +27,6 @@ from rlhf_cli.rl.models import Models
 from rlhf_cli.rl.sharing import choose_batching, prepare_models
 from rlhf_cli.run.data.images import check_image_inputs
 from rlhf_cli.runtime.compiled.probe import compile_model
-from rlhf_cli.schema import RewardMaximizingConfig
 
 RESPONSES_PER_KL_SAMPLE = 16
 MIN_KL_SAMPLES = 4

@@ -16,8 +16,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli import schema
-from rlhf_cli.automatic.lengths import NUM_TRIALS, RESPONSE, SHORT_LIMIT
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import Prompt, prepare_prompts
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt, select_prompts
@@ -30,6 +28,9 @@ from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.policy import open_processor, open_tokenizer
+from rlhf_cli.options import schema
+from rlhf_cli.options.automatic.lengths import NUM_TRIALS, RESPONSE, SHORT_LIMIT
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.plan.inference import WritingStageConfig, plan_generation
 from rlhf_cli.reward.columns import columns_to_store
 from rlhf_cli.reward.function.arguments import is_conversational, prompt_messages
@@ -53,7 +54,6 @@ from rlhf_cli.run.model.response_limit import measure_limit
 from rlhf_cli.run.partial import Progress, code_key, input_digest, open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main, gather_objects, long_work
-from rlhf_cli.schema.options import Unset
 
 # A rank holds only this many prompts at a time. They far outnumber an engine's batch, so it seldom runs empty.
 PROMPTS_AT_ONCE = 8192

@@ -14,6 +14,7 @@ from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_images import prompt_end
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
@@ -21,7 +22,6 @@ from rlhf_cli.reward.source import ResponseFormat, scored_response, stored_respo
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.metrics import MetricsLog
 from rlhf_cli.runtime.output.tables import Table, for_tensorboard, short_names
-from rlhf_cli.schema import RlConfig
 
 SHOWN_CHARS = 240  # of a prompt's end and a response in a table
 SHOWN = {"score": "score", "rank": "rank", "kl": "KL"}

@@ -17,11 +17,11 @@ from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
 from rlhf_cli.models.sampled_ids import accept_sampled_ids
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.options.schema import ReadModelConfig, WritingConfig
+from rlhf_cli.options.schema.data import TemplateName
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
-from rlhf_cli.schema import ReadModelConfig, WritingConfig
-from rlhf_cli.schema.data import TemplateName
-from rlhf_cli.schema.options import Unset
 
 
 class PolicyLoader:

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.ops.schedule import num_steps, steps_per_epoch
-from rlhf_cli.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
-from rlhf_cli.schema.effects import length_options
+from rlhf_cli.options.schema import STAGES, RlConfig, SupervisedConfig, TrainConfig, TrainingStageConfig
+from rlhf_cli.options.schema.effects import length_options
 
 FEW_STEPS = 20  # a run with fewer optimizer steps gets a warning
 ADVISED_STEPS = 40

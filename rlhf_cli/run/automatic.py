@@ -9,22 +9,23 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rlhf_cli import artifacts, schema
-from rlhf_cli.automatic.block import format_block
-from rlhf_cli.automatic.composed import Chosen, PlannedCommand, planned_command
-from rlhf_cli.automatic.facts import CONTEXT, LACKS_MOMENTS
-from rlhf_cli.automatic.lengths import RESPONSE, SEQUENCE
-from rlhf_cli.automatic.resolver import Parent, Record, Resolver
-from rlhf_cli.automatic.rule import Facts, Phase
+from rlhf_cli import artifacts
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.compat.old_rates import stored_rates
 from rlhf_cli.environment.toolbox import with_environment_reward
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.load import read_config
+from rlhf_cli.options import schema
+from rlhf_cli.options.automatic.block import format_block
+from rlhf_cli.options.automatic.composed import Chosen, PlannedCommand, planned_command
+from rlhf_cli.options.automatic.facts import CONTEXT, LACKS_MOMENTS
+from rlhf_cli.options.automatic.lengths import RESPONSE, SEQUENCE
+from rlhf_cli.options.automatic.resolver import Parent, Record, Resolver
+from rlhf_cli.options.automatic.rule import Facts, Phase
+from rlhf_cli.options.schema.edits import option_in, with_values
+from rlhf_cli.options.schema.options import check
 from rlhf_cli.reward.model.info import inspect_model
-from rlhf_cli.schema.edits import option_in, with_values
-from rlhf_cli.schema.options import check
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.stored_heads import stored_moments

@@ -13,11 +13,6 @@ from typing import Any, Generic
 import torch.distributed as dist
 from typing_extensions import TypeVar
 
-from rlhf_cli.automatic.block import Lines, format_block, printed, shown_values
-from rlhf_cli.automatic.composed import read_chosen
-from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.automatic.rule import Facts, Phase
-from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.common import notices
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.stage_prefix import with_stage
@@ -27,6 +22,13 @@ from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.data.render.clock import set_template_time
 from rlhf_cli.models.load import DownloadBar
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.automatic.block import Lines, format_block, printed, shown_values
+from rlhf_cli.options.automatic.composed import read_chosen
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.automatic.rule import Facts, Phase
+from rlhf_cli.options.automatic.table import rules_of
+from rlhf_cli.options.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
+from rlhf_cli.options.schema.edits import frozen, with_options
 from rlhf_cli.run.automatic import TITLE, apply_phase, check_given_length, read_history, start_facts, with_all_rewards
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.edited_code import read_code
@@ -52,8 +54,6 @@ from rlhf_cli.runtime.output.plots import plot_run, plot_scores
 from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, rank_log
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
-from rlhf_cli.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
-from rlhf_cli.schema.edits import frozen, with_options
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.comparison import require_resumable

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from rlhf_cli.common.files import read_object, read_rows
 from rlhf_cli.common.notices import has_collapsed
 from rlhf_cli.errors import ConfigError, ModelError, Problem
-from rlhf_cli.schema.evaluation import EvaluationConfig
+from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import read_manifest

@@ -35,6 +35,8 @@ from rlhf_cli.models.recomputation import PlannedRecomputation
 from rlhf_cli.models.token_rows import ROWS
 from rlhf_cli.models.vision.inputs import FEATURES, IMAGES, vision_of
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import DeepspeedConfig, OptimConfig
+from rlhf_cli.options.schema.options import AUTO
 from rlhf_cli.runtime import in_place
 from rlhf_cli.runtime.compiled.forwards import plain_kernels
 from rlhf_cli.runtime.distributed import SAVING, Ranks, any_rank, memory_phase
@@ -42,8 +44,6 @@ from rlhf_cli.runtime.gradient_buffers import GradientBuffers
 from rlhf_cli.runtime.host_memory import release_freed_memory
 from rlhf_cli.runtime.recomputation import Recomputation
 from rlhf_cli.runtime.tiled_mlp import gather_once_for_all_tiles
-from rlhf_cli.schema import DeepspeedConfig, OptimConfig
-from rlhf_cli.schema.options import AUTO
 
 # Trained parameters from which returning freed memory at each optimizer step costs little time beside the step itself.
 LARGE_ON_CPU = 64_000_000

@@ -16,9 +16,9 @@ from rlhf_cli.common.user_code.imports import Imports
 from rlhf_cli.data.read.hub import is_saved_dataset
 from rlhf_cli.data.read.sources import local_files, paths_of
 from rlhf_cli.errors import ModelError, RlhfError
-from rlhf_cli.schema import STAGES, flatten, split_function
-from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS
-from rlhf_cli.schema.options import FromEnv
+from rlhf_cli.options.schema import STAGES, flatten, split_function
+from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
+from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest

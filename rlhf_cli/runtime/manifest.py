@@ -18,6 +18,8 @@ from rlhf_cli.artifacts import Artifact, find
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import Handler, notify, stored_notices
 from rlhf_cli.errors import CheckpointError, ModelError
+from rlhf_cli.options.schema import STAGES, flatten, public, split_function
+from rlhf_cli.options.schema.upgrade import dated_options
 from rlhf_cli.runtime.inputs import (
     IMPORTED,
     RecordedInput,
@@ -27,8 +29,6 @@ from rlhf_cli.runtime.inputs import (
     recorded_inputs,
     variable_names,
 )
-from rlhf_cli.schema import STAGES, flatten, public, split_function
-from rlhf_cli.schema.upgrade import dated_options
 from rlhf_cli.store.bases import mark_base
 from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
 from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now

@@ -32,12 +32,12 @@ from rlhf_cli.ops.losses import (
     mean_over_pairs,
     ranked_pairs,
 )
+from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.plan import supervised as plan
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import DpoConfig, DpoMethodConfig
 from rlhf_cli.supervised.evaluation import RewardEvaluation, evaluate_comparisons, record_evaluation, recorded_report
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs

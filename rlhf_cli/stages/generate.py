@@ -21,6 +21,7 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.policy import open_processor
+from rlhf_cli.options.schema import GenerateConfig
 from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rl.responses import (
@@ -45,7 +46,6 @@ from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema import GenerateConfig
 
 OUTPUT = "responses.jsonl"
 

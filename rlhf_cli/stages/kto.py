@@ -26,12 +26,12 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.prepare.feedback import DESIRABLE, report_balance
 from rlhf_cli.ops import ranking
 from rlhf_cli.ops.losses import at_least_fp32
+from rlhf_cli.options.schema import KtoConfig
 from rlhf_cli.plan import supervised as plan
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.movement import Movement, preference_movement, probe_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import KtoConfig
 from rlhf_cli.supervised.evaluation import RewardEvaluation, record_evaluation, recorded_report
 from rlhf_cli.supervised.loop import Objective, StepData, plan_steps
 from rlhf_cli.supervised.reference import reference_logprobs

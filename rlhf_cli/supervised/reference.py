@@ -36,6 +36,7 @@ from rlhf_cli.models.internals.of_transformers import attention_implementation
 from rlhf_cli.models.layout.sinks_and_caps import BLOCKWISE
 from rlhf_cli.models.load import meta_model, resolve_dtype
 from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.options.schema import PreferenceConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.run.model.build import model_start
@@ -46,7 +47,6 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.compiled.probe import compile_model, wants_compiling
 from rlhf_cli.runtime.distributed import REFERENCE, broadcast_object, memory_phase
 from rlhf_cli.runtime.frozen import load_frozen
-from rlhf_cli.schema import PreferenceConfig
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.responses import policy_reader
 

@@ -21,12 +21,12 @@ from rlhf_cli.data.token_budget import TokenBudget, planned_budget, split_respon
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import TrainConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.layout_probes import sharing_obstacle
-from rlhf_cli.schema import TrainConfig
 from rlhf_cli.supervised.loop import StepData
 
 # With shared prompts, attention runs once for each prompt; a small saving is not worth that.

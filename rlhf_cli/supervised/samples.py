@@ -18,6 +18,7 @@ from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Response
+from rlhf_cli.options.schema import GenerationConfig, PreferenceConfig
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.run.data.inputs import TokenizerBundle, shown_text
@@ -25,7 +26,6 @@ from rlhf_cli.run.data.readable import last_user_message
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import GENERATION, broadcast_object, gather_objects, memory_phase
 from rlhf_cli.runtime.engine import Engine, gathered_for_generation, has_room_to_gather
-from rlhf_cli.schema import GenerationConfig, PreferenceConfig
 
 TEXT_PROMPT_TOKENS = 16  # of a plain evaluation text, as the prompt of a sample
 NUM_SHOWN = 4

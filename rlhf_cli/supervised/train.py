@@ -14,7 +14,6 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.data.token_budget import planned_budget
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models.architecture import context_length, plain_model
@@ -23,6 +22,8 @@ from rlhf_cli.models.lora import set_dropout
 from rlhf_cli.models.recomputation import planned_recomputation
 from rlhf_cli.models.trainable import count_parameters, find_blocks, lisa_apply, lisa_draw, multiplied_parameters
 from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
@@ -43,7 +44,6 @@ from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
 from rlhf_cli.runtime.output.closing import describe_metrics
 from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
-from rlhf_cli.schema import SupervisedConfig
 from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.supervised.loop import Ending, Loop, LoopState, Objective
 from rlhf_cli.supervised.outcome import check_outcome

@@ -26,7 +26,7 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import RowError
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 
 MEMORY_BYTES = 10**9
 

@@ -12,7 +12,7 @@ from rlhf_cli.analysis.phrases import ANCHOR_VERBS
 from rlhf_cli.analysis.summary import brief_lines, summary_lines
 from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.schema import to_dict
+from rlhf_cli.options.schema import to_dict
 from tests.support.planted import WORDS, planted_rows, write_rollouts
 
 

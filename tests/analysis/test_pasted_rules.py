@@ -8,8 +8,8 @@ from rlhf_cli.analysis.phrases import PhraseIndex
 from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.analysis.traits import features
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.options.schema import RuleConfig
 from rlhf_cli.reward.rules import matched_rules
-from rlhf_cli.schema import RuleConfig
 
 
 def test_every_rule_matches_its_trait_after_a_shell_and_in_yaml(tmp_path):

@@ -14,8 +14,8 @@ import pytest
 
 from rlhf_cli import cli
 from rlhf_cli.browse import command
+from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.run.commands import next_commands
-from rlhf_cli.schema import RaftConfig
 from tests.support import ROOT
 from tests.support.stored_runs import browsed, row, write_iteration
 

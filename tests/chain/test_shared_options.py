@@ -10,7 +10,7 @@ from rlhf_cli.chain.command import split_stages
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.schema import flatten
+from rlhf_cli.options.schema import flatten
 
 CHAIN = ["sft", "rm", "merge-lora", "ppo", "raft"]
 TRAINING = ["sft", "rm", "ppo", "raft"]

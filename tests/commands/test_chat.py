@@ -24,11 +24,11 @@ from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import OBEYED, visible
 from rlhf_cli.models.policy import open_policy
+from rlhf_cli.options.schema import ChatConfig, ReadModelConfig
+from rlhf_cli.options.schema.generation import SamplingConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import ChatConfig, ReadModelConfig
-from rlhf_cli.schema.generation import SamplingConfig
 from tests.support.data_tokenizers import byte_bpe, chat_bpe
 from tests.support.reward_models import write_decoder
 from tests.support.tiny_models import write_chat_model

@@ -7,12 +7,12 @@ import re
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.automatic.table import composed_options
 from rlhf_cli.commands import help
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.spelling import canonical
-from rlhf_cli.schema import STAGES, flatten, known_keys
+from rlhf_cli.options.automatic.table import composed_options
+from rlhf_cli.options.schema import STAGES, flatten, known_keys
 
 
 def listed(stage, topic=help.ALL):

@@ -8,8 +8,8 @@ from rlhf_cli.compat.cell_uses import row_for
 from rlhf_cli.compat.cells import CELLS
 from rlhf_cli.compat.corrected_cells import has_corrected_booleans
 from rlhf_cli.data.rows import RowColumns
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward import open_reward
-from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.notices import record_notices
 from tests.support.tables import write_table

@@ -6,8 +6,8 @@ import yaml
 from rlhf_cli.compat.cells import Cell
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward import open_reward
-from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.tables import write_table
 

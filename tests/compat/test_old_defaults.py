@@ -13,9 +13,9 @@ from rlhf_cli.compat.release import with_its_release
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.schema import STAGES, flatten
-from rlhf_cli.schema.effects import is_among, neutral_options
-from rlhf_cli.schema.upgrade import upgraded
+from rlhf_cli.options.schema import STAGES, flatten
+from rlhf_cli.options.schema.effects import is_among, neutral_options
+from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.store.runs.plan import Step
 from tests.releases import FOLDER
 from tests.support.stored_runs import accepted_plan, take_directory

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli import api, schema
+from rlhf_cli import api
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.options import schema
 
 
 def test_from_python_everything_is_checked_before_it_starts(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from rlhf_cli import api
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.schema import flatten
+from rlhf_cli.options.schema import flatten
 from tests.support.stored_runs import take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl", "reward.sources=[{type:math}]", "optim.lr=0.125"]

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 import yaml
 
-from rlhf_cli.automatic.descriptions import composed_default
 from rlhf_cli.commands.help import ALL, command_help, default_text
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.compose import SWITCHES, Composed, compose_stage
 from rlhf_cli.config.recipes import conf_dir, default_choices, options, recipes
 from rlhf_cli.config.spelling import aliased
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
-from rlhf_cli.schema.options import variables
+from rlhf_cli.options.automatic.descriptions import composed_default
+from rlhf_cli.options.schema import STAGES, SftConfig, StageInfo, flatten, from_file, known_keys, to_dict
+from rlhf_cli.options.schema.options import variables
 from rlhf_cli.store.runs.directory import freeze
 
 

@@ -10,8 +10,8 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.hints import commands, names
 from rlhf_cli.config.hints.advice import command_named
 from rlhf_cli.config.hints.lookup import RULES, advise
-from rlhf_cli.schema import STAGES, flatten
-from rlhf_cli.schema.options import Unread
+from rlhf_cli.options.schema import STAGES, flatten
+from rlhf_cli.options.schema.options import Unread
 
 
 def hint(stage, *words):

@@ -17,7 +17,7 @@ from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import conf_dir, recipes
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.schema import STAGES, flatten
+from rlhf_cli.options.schema import STAGES, flatten
 from tests.support.stored_runs import accepted_plan, take_directory
 
 # Integer options that no shipped preset sets, by the package of the files that may hold them.

@@ -5,9 +5,9 @@ import shutil
 import pytest
 
 from rlhf_cli import api
-from rlhf_cli.automatic.block import format_block
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
+from rlhf_cli.options.automatic.block import format_block
 from rlhf_cli.store.manifest import update_manifest
 from tests.support import ROOT
 from tests.support.automatic import resolved

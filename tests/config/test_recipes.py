@@ -17,7 +17,7 @@ from transformers import GPT2Config, GPTJConfig, GPTNeoConfig, LlamaConfig, Pret
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.launch.job import checked
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 from tests.support import ROOT
 from tests.support.dry_run_inputs import adapter_only, write_model
 from tests.support.published_models import GEMMA4_E2B, QWEN3_5_4B

@@ -15,8 +15,8 @@ from rlhf_cli.config.choices import CHOICES
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.errors import ConfigError
-from rlhf_cli.schema.options import opt, section
-from rlhf_cli.schema.upgrade import upgraded
+from rlhf_cli.options.schema.options import opt, section
+from rlhf_cli.options.schema.upgrade import upgraded
 from tests.support.stored_runs import accepted_plan, take_directory
 
 INPUTS = ["model.path=org/model", "data.path=rows.jsonl"]

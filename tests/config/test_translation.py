@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli import cli
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.schema import flatten
+from rlhf_cli.options.schema import flatten
 
 
 @pytest.fixture

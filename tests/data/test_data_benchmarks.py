@@ -12,8 +12,8 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import PairRow, PromptRow, answer_text
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, PreferenceDataConfig, SourceConfig
-from rlhf_cli.schema.data import PromptSourceConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, PreferenceDataConfig, SourceConfig
+from rlhf_cli.options.schema.data import PromptSourceConfig
 
 LLM_BAR = {"input": "Q", "output_1": "bad", "output_2": "good", "label": 2}
 JUDGE_BENCH = {"question": "Q", "response_A": "good", "response_B": "bad", "label": "A>B", "source": "mmlu-pro-law"}

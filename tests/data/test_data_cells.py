@@ -8,8 +8,8 @@ from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.reward.rewards import open_rewards
-from rlhf_cli.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices

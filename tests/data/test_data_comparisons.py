@@ -20,7 +20,7 @@ from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.render.tokenize import encode_prompt, make_encoder
 from rlhf_cli.data.rows import DialogueRow, Message, TextRow, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PromptDataConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PromptDataConfig
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 
 TOKENIZER = byte_bpe()

@@ -22,7 +22,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import TEMPLATES, Template
 from rlhf_cli.data.rows import DialogueRow, LabelledRow, TextRow, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PromptDataConfig, SourceConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PromptDataConfig, SourceConfig
 from tests.support.data_tokenizers import byte_bpe, data_keys
 
 TOKENIZER = byte_bpe()

@@ -9,7 +9,7 @@ from rlhf_cli.data.mismatches import Mismatches
 from rlhf_cli.data.prepare.feedback import choose_held_out, prepare_feedback, report_balance
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import FeedbackDataConfig, KtoMethodConfig
+from rlhf_cli.options.schema import FeedbackDataConfig, KtoMethodConfig
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.notices import record_notices
 from tests.support.stage_cases import write_rows

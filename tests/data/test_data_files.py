@@ -24,8 +24,8 @@ from rlhf_cli.data.read import json_files
 from rlhf_cli.data.read.sources import open_source, open_sources, read_rows
 from rlhf_cli.data.rows import RowError
 from rlhf_cli.errors import ConfigError, DataError
-from rlhf_cli.schema import SftConfig, SourceConfig
-from rlhf_cli.schema.options import nested
+from rlhf_cli.options.schema import SftConfig, SourceConfig
+from rlhf_cli.options.schema.options import nested
 from tests.support.notices import record_notices
 
 CLEAN = [{"text": "Good, very", "label": "1"}, {"text": "Bad", "label": "0"}]

@@ -24,7 +24,7 @@ from rlhf_cli.data.rows import (
     row_digest,
 )
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import FilterConfig
+from rlhf_cli.options.schema import FilterConfig
 from tests.support.conversations import without_marks
 
 AT = "a.jsonl:7"

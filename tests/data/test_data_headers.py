@@ -3,7 +3,7 @@
 import pytest
 
 from rlhf_cli.data.read.sources import open_source, read_rows
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 from tests.support.tables import write_table
 
 pytestmark = pytest.mark.parametrize("suffix", [".csv", ".tsv", ".xlsx"])

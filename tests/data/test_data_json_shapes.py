@@ -5,7 +5,7 @@ import json
 import pytest
 
 from rlhf_cli.data.read.sources import open_sources, read_rows
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 from tests.support.conversations import ASKED, CHAT, TOOLS, say
 from tests.support.notices import record_notices
 

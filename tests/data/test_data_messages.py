@@ -29,7 +29,7 @@ from rlhf_cli.data.rows import (
     row_digest,
     split_response,
 )
-from rlhf_cli.schema import FilterConfig, SourceConfig
+from rlhf_cli.options.schema import FilterConfig, SourceConfig
 
 QUESTION = {"role": "user", "content": "q"}
 RESPONSE = {"role": "assistant", "content": "a"}

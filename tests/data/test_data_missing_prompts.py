@@ -8,7 +8,7 @@ from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, SourceConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, SourceConfig
 from rlhf_cli.stages.score.rows import survey_rows
 from tests.support.conversations import save, say
 from tests.support.data_tokenizers import byte_bpe, data_keys

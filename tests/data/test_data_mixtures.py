@@ -4,13 +4,13 @@ from itertools import count
 
 import pytest
 
-from rlhf_cli import schema
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.feedback import prepare_feedback, report_balance
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
+from rlhf_cli.options import schema
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.notices import record_notices
 

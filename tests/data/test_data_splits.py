@@ -20,7 +20,7 @@ from rlhf_cli.data.read.sources import (
     with_recorded_commits,
 )
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import DataConfig, SourceConfig
+from rlhf_cli.options.schema import DataConfig, SourceConfig
 
 COMMIT = "0123456789" * 4
 CARD = """---

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli import schema
 from rlhf_cli.compat.old_data import with_text_first
 from rlhf_cli.data.prepare.comparisons import prepare_comparisons
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text, train_texts
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
+from rlhf_cli.options import schema
 from rlhf_cli.run.data.shown_inputs import (
     training_inputs,
 )

@@ -11,7 +11,7 @@ from rlhf_cli.data.prepare import parallel, workers
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.errors import DataError, RunFailed
-from rlhf_cli.schema import DataConfig
+from rlhf_cli.options.schema import DataConfig
 from tests.support.data_tokenizers import byte_bpe, data_keys
 
 TOKENIZER = byte_bpe()

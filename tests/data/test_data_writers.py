@@ -14,7 +14,7 @@ from rlhf_cli.data.parse.literals import parse_literal
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 from tests.support.conversations import ASKED, CHAT, save, say
 from tests.support.data_layouts import EPISODE, NO_COMPARISONS, PAIR, RANKING, SERVICES, STAGES, TRAINERS, tokens
 from tests.support.notices import record_notices

@@ -8,7 +8,7 @@ from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import exact_prompt_columns
-from rlhf_cli.schema import DataConfig, PromptDataConfig
+from rlhf_cli.options.schema import DataConfig, PromptDataConfig
 from tests.support.conversations import CHAT
 from tests.support.data_tokenizers import chat_bpe, data_keys
 

@@ -16,7 +16,7 @@ from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.data.render.images import WITHOUT_IMAGE
 from rlhf_cli.errors import DataError, ModelError
-from rlhf_cli.schema import DataConfig, PromptDataConfig
+from rlhf_cli.options.schema import DataConfig, PromptDataConfig
 from tests.support.image_data import Model, chat, image_model, reference_ids, write_rows
 from tests.support.image_families import IMAGE_FAMILIES, TEMPLATE, drawn_image, plain_processor, write_image
 from tests.support.stage_cases import words, words_from

@@ -20,7 +20,7 @@ from rlhf_cli.data.read import image_files, image_urls, known_images
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.rows import exact_prompt_columns, plain_prompt, prompt_value
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import DataConfig
+from rlhf_cli.options.schema import DataConfig
 from tests.support.image_data import chat, write_rows
 from tests.support.image_families import drawn_image, write_image
 

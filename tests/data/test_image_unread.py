@@ -13,7 +13,7 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import DataConfig, PreferenceDataConfig
+from rlhf_cli.options.schema import DataConfig, PreferenceDataConfig
 from tests.support.image_data import image_model, write_rows
 from tests.support.image_families import drawn_image, write_image
 

@@ -12,7 +12,7 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.missing_prompts import MissingPrompts
 from rlhf_cli.data.read import parquet_sizes, sources, tables, workbooks
 from rlhf_cli.data.rows import Row
-from rlhf_cli.schema import ComparisonDataConfig, SourceConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, SourceConfig
 
 
 def read(path, **options):

@@ -7,8 +7,8 @@ from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.render.templates import TEMPLATES, resolve_template
 from rlhf_cli.data.render.tokenize import make_encoder, tokenize_rows
 from rlhf_cli.data.rows import Row, exact_prompt_columns, plain_prompt
+from rlhf_cli.options.schema import PromptDataConfig
 from rlhf_cli.reward import open_reward
-from rlhf_cli.schema import PromptDataConfig
 from rlhf_cli.stages.score.rows import row_texts, score_line
 from tests.support.data_tokenizers import byte_bpe, data_keys
 from tests.support.reward_models import write_decoder

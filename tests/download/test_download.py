@@ -32,7 +32,7 @@ from rlhf_cli.data.read.sources import open_source, read_rows
 from rlhf_cli.data.rows import LabelledRow, Row
 from rlhf_cli.download import command
 from rlhf_cli.download.transfer import address_of
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 from tests.support import ROOT
 
 DATA = ROOT / "data"

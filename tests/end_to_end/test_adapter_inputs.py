@@ -15,7 +15,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.policy import open_policy
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family
 from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, logged, saved_config, tensors

@@ -17,10 +17,10 @@ from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import DialogueRow, Message, split_episode
 from rlhf_cli.errors import ConfigError, DataError
+from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.storage import sample_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.stages import annotate
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.raft import algorithm as raft

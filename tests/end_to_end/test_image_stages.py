@@ -18,9 +18,9 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, RlhfError
 from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.vision.features import run_tower
+from rlhf_cli.options.schema import LoadedModelConfig
 from rlhf_cli.reward.columns import with_ignored_images
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import LoadedModelConfig
 from rlhf_cli.stages.evaluate.stage import annotated_pairs
 from rlhf_cli.stages.ppo.measure import measure_rollout
 from tests.support.family_runs import ZERO3, documented_reward_model, gradient_norm, logged, tensors

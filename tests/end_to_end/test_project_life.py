@@ -22,11 +22,11 @@ from rlhf_cli.export.checkpoints import prepare_checkpoint
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.models.policy import open_policy
+from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reward import open_reward
-from rlhf_cli.schema import ReadModelConfig
 from rlhf_cli.store.manifest import read_manifest
 from tests.releases import RELEASES, read_json, rewind, unpack
 from tests.support.stored_runs import accepted_plan

@@ -10,6 +10,7 @@ import torch
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.environment.tasks import warn_of_unshared_tasks
+from rlhf_cli.options.schema import RewardConfig, RuleConfig, build
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import ScoredText
@@ -18,7 +19,6 @@ from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.rl.evaluation.record import apply_floor
 from rlhf_cli.rollout.jobs import JobFailed
 from rlhf_cli.rollout.storage import response_row, sample_of
-from rlhf_cli.schema import RewardConfig, RuleConfig, build
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.stage import record_scores
 from rlhf_cli.stages.ppo.state import PpoState

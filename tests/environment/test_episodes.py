@@ -27,9 +27,9 @@ from rlhf_cli.environment.toolbox import Toolbox
 from rlhf_cli.errors import ConfigError, DataError, ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import make_config, new_model
+from rlhf_cli.options.schema import ArchConfig, EnvironmentConfig, build
 from rlhf_cli.rl.forward import collate_responses, collate_shared, predict_tokens
 from rlhf_cli.rollout.storage import response_line, sample_of
-from rlhf_cli.schema import ArchConfig, EnvironmentConfig, build
 from tests.support import chat_templates
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.tool_cases import call, functions, play, write_tools
@@ -292,7 +292,7 @@ def test_tool_processes_end_when_the_rank_is_killed(tools):
     program = f"""
 import os
 from rlhf_cli.environment.sessions import Session, ToolServer
-from rlhf_cli.schema import EnvironmentConfig, build
+from rlhf_cli.options.schema import EnvironmentConfig, build
 session = Session(ToolServer(build(EnvironmentConfig, {functions(tools, "act")})), 0)
 print(session.request("call", name="act", arguments={{"how": "daemon"}})["text"], flush=True)
 os.kill(os.getpid(), 9)

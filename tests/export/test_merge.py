@@ -30,8 +30,8 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import auto_class, grow_embeddings, load_policy, new_model, read_config
 from rlhf_cli.models.lora.adapter import add_lora, load_adapter, save_adapter
 from rlhf_cli.models.save import save_model
+from rlhf_cli.options.schema import LoraConfig, MergeConfig, MergeLoraConfig, ModelConfig, ProgressConfig
 from rlhf_cli.runtime.process import RankProcess, StopListener
-from rlhf_cli.schema import LoraConfig, MergeConfig, MergeLoraConfig, ModelConfig, ProgressConfig
 from rlhf_cli.stages import merge_lora
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.reward_models import write_run

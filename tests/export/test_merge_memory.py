@@ -10,8 +10,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
 from rlhf_cli.export.merge import find_inputs, write_merged_model
+from rlhf_cli.options.schema import MergeConfig
 from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.schema import MergeConfig
 from tests.support.tiny_models import small_config, tiny_tokenizer
 
 LARGE_BYTES = 2**15

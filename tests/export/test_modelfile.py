@@ -10,7 +10,7 @@ import pytest
 from rlhf_cli.errors import ModelError
 from rlhf_cli.export.modelfile import derive_chat, modelfile_text
 from rlhf_cli.export.source import open_source
-from rlhf_cli.schema import ExportConfig, ExportedModelConfig
+from rlhf_cli.options.schema import ExportConfig, ExportedModelConfig
 from tests.support.export_cases import DEFAULT_SYSTEM, TURNS, write_policy
 
 LITERAL = r'("(?:[^"\\]|\\.)*")'

@@ -11,7 +11,7 @@ import pytest
 from rlhf_cli import api, cli
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.install.vllm import DEFAULT_DIRECTORY
-from rlhf_cli.schema.generation import VllmConfig
+from rlhf_cli.options.schema.generation import VllmConfig
 from tests.support import ROOT
 
 NVIDIA_SMI = """#!/bin/sh

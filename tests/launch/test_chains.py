@@ -27,12 +27,12 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.options.schema import to_dict
+from rlhf_cli.options.schema.options import filled
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import manifest
-from rlhf_cli.schema import to_dict
-from rlhf_cli.schema.options import filled
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun

@@ -12,7 +12,7 @@ from rlhf_cli.install.gpus import count_visible, installed_gpus
 from rlhf_cli.launch import agent
 from rlhf_cli.launch.launcher import AGENT_COMMAND, run_job, slurm_command
 from rlhf_cli.launch.layout import Layout, layout, num_processes, threads_per_rank
-from rlhf_cli.schema import LaunchConfig
+from rlhf_cli.options.schema import LaunchConfig
 
 
 @pytest.fixture(autouse=True)

@@ -24,7 +24,7 @@ from rlhf_cli.models.load import grow_embeddings, load_config, load_policy, new_
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.save import save_model
-from rlhf_cli.schema import LoraConfig, ModelConfig
+from rlhf_cli.options.schema import LoraConfig, ModelConfig
 from tests.support.families import write_family
 from tests.support.tiny_models import ARCHS, noisy, small_config, tiny_config, tiny_model, tiny_tokenizer
 

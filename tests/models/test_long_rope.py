@@ -11,6 +11,7 @@ from rlhf_cli.data.batches import IGNORED
 from rlhf_cli.models import long_rope
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
+from rlhf_cli.options.schema.generation import SamplingConfig
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder
 from rlhf_cli.rollout.builtin.long_rope import with_long_rope
 from rlhf_cli.rollout.builtin.sampler import generate
@@ -18,7 +19,6 @@ from rlhf_cli.rollout.request import Request
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.layout_probes import why_not_shared
-from rlhf_cli.schema.generation import SamplingConfig
 from tests.support.families import family_model
 from tests.support.tiny_models import tiny_tokenizer
 

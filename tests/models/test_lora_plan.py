@@ -18,7 +18,7 @@ from rlhf_cli.models.load import grow_embeddings
 from rlhf_cli.models.lora import adapter
 from rlhf_cli.models.lora.plan import plan_lora
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
-from rlhf_cli.schema import LoraConfig, TrainableConfig
+from rlhf_cli.options.schema import LoraConfig, TrainableConfig
 from tests.support.families import FAMILIES, family_model, write_family
 from tests.support.tiny_models import tiny_tokenizer
 

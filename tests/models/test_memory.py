@@ -20,8 +20,8 @@ from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import MemoryEstimate, RowRoom, TrainingMemory, row_room, rows_at_once
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.options.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
-from rlhf_cli.schema import ArchConfig, DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
 from tests.support import ROOT
 from tests.support.families import family_config, family_model
 from tests.support.saved_bytes import saved_bytes

@@ -18,9 +18,9 @@ from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.kernel_checks import fast_kernels
 from rlhf_cli.models.layout.packing import may_pack
 from rlhf_cli.models.load import new_model
+from rlhf_cli.options.schema import SftConfig, build
 from rlhf_cli.run.model.attention import prepare_attention
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.schema import SftConfig, build
 from rlhf_cli.stages.ppo.ptx import PtxTerm
 from rlhf_cli.stages.sft import dry_run
 from tests.support.families import FAMILIES, NOT_PACKED, automatic_model

@@ -20,9 +20,9 @@ from rlhf_cli.models.lora import add_lora
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.ops import compiler
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.runtime.compiled import probe
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.schema import LoraConfig
 from tests.support.dist_cases import first_moments, make
 from tests.support.families import HYBRIDS, family_config, family_model, with_long_memory
 from tests.support.notices import record_notices

@@ -19,7 +19,7 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora import save_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.tokenizer import add_extra_tokens, add_pad, ensure_pad, load_tokenizer
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 from tests.support.notices import record_notices
 from tests.support.published import (
     END,

@@ -16,7 +16,7 @@ from rlhf_cli.models.layout.varlen_sinks import sink_kernel
 from rlhf_cli.models.load import load_policy, meta_model
 from rlhf_cli.models.memory import block_sizes
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 from tests.support import flash_stand_in
 from tests.support.families import automatic_model, family_config, write_family
 from tests.support.flash_stand_in import varlen_on_cpu

@@ -10,7 +10,7 @@ from transformers import PreTrainedModel
 
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, lisa_apply, lisa_draw
-from rlhf_cli.schema import TrainableConfig
+from rlhf_cli.options.schema import TrainableConfig
 from tests.support.tiny_models import ARCHS, tiny_model
 
 BLOCK = {"llama": "model.layers.", "qwen3": "model.layers.", "gpt2": "transformer.h.", "gpt_neox": "gpt_neox.layers."}

@@ -19,7 +19,7 @@ from rlhf_cli.ops.sampling import (
     row_keys,
     token_hashes,
 )
-from rlhf_cli.schema import SamplingConfig
+from rlhf_cli.options.schema import SamplingConfig
 
 CPU = torch.device("cpu")
 INF = float("inf")

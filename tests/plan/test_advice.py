@@ -16,9 +16,9 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, ModelError
 from rlhf_cli.launch.job import checked, request_problems
 from rlhf_cli.models.memory.estimate import CUDA_CONTEXT
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.plan import choice, disk, fit
-from rlhf_cli.schema import STAGES
-from rlhf_cli.schema.effects import neutral_options
 from tests.support.dry_run_inputs import write_model
 from tests.support.families import FAMILIES, family_config
 

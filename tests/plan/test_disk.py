@@ -11,11 +11,11 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.options.schema import STAGES
 from rlhf_cli.plan import disk
 from rlhf_cli.plan.overrides import with_micro_batch
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.run.saving import checkpointer
-from rlhf_cli.schema import STAGES
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.family_runs import FamilyRuns, logged, run_words

@@ -11,13 +11,13 @@ from rlhf_cli.common import notices
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.models.memory.estimate import TrainingMemory, cache_bytes
+from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
+from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.inference import PolicyPlan
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, gpu_arguments
 from rlhf_cli.runtime.distributed import Ranks, out_of_memory
-from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig, ReadModelConfig, WritingConfig
-from rlhf_cli.schema.generation import VllmConfig
 from tests.support import simulated_plans
 from tests.support.dry_run_inputs import BUNDLE, write_model
 from tests.support.families import FAMILIES, family_config, family_model

@@ -12,11 +12,11 @@ from transformers import LlamaConfig
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import DataError, ModelError
+from rlhf_cli.options.schema import RaftConfig, build
 from rlhf_cli.plan.rl.dry_run import describe_batch
 from rlhf_cli.plan.rl.engine_advice import suggest_vllm
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.rollout.engine import choose_engine
-from rlhf_cli.schema import RaftConfig, build
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.plan import describe as describe_ppo
 from rlhf_cli.stages.raft.plan import describe as describe_raft

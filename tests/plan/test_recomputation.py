@@ -12,6 +12,7 @@ from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import planned_recomputation
+from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import choose
 from rlhf_cli.plan.overrides import with_micro_batch, with_overrides
@@ -23,7 +24,6 @@ from rlhf_cli.run.model import trial
 from rlhf_cli.run.out_of_memory import read_failures
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import TRAINING, TRIAL
-from rlhf_cli.schema import DeepspeedConfig, LoraConfig, ModelConfig
 from rlhf_cli.store.layout import OUT_OF_MEMORY
 from rlhf_cli.supervised import train as supervised
 from tests.support import simulated_plans

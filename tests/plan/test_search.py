@@ -21,6 +21,8 @@ from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.trainable import find_blocks
+from rlhf_cli.options.schema import SftConfig, to_dict
+from rlhf_cli.options.schema.upgrade import upgraded
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import check, choose
 from rlhf_cli.plan.overrides import memory_options, with_micro_batch, with_overrides
@@ -33,8 +35,6 @@ from rlhf_cli.rollout.builtin.sampler import BatchLimit
 from rlhf_cli.run.out_of_memory import MAX_RESTARTS, record_failure
 from rlhf_cli.runtime.distributed import GENERATION, PHASE, REFERENCE, SCORING, TRAINING, VLLM
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import SftConfig, to_dict
-from rlhf_cli.schema.upgrade import upgraded
 from tests.support.dist_cases import rows, token_loss_sum
 from tests.support.dry_run_inputs import BUNDLE, adapter_only, write_model
 from tests.support.families import family_model

@@ -11,10 +11,12 @@ import pytest
 import torch
 from transformers import LlamaConfig, Qwen3_5TextConfig, Qwen3Config, Qwen3MoeConfig
 
-from rlhf_cli import __version__, schema
+from rlhf_cli import __version__
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, ModelError
+from rlhf_cli.options import schema
+from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.plan import cost, fit, tensor_parallel
 from rlhf_cli.plan.choice import choose
 from rlhf_cli.plan.inference import plan_generation
@@ -24,7 +26,6 @@ from rlhf_cli.rollout.policy_loader import PolicyLoader
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.rollout.vllm.split import usable_sizes
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.schema.generation import VllmConfig
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT, simulated_gpu, simulated_runs
 from tests.support.current_models import (

@@ -26,7 +26,7 @@ from rlhf_cli.data.render.tokenize import row_sequences
 from rlhf_cli.data.rows import images_in
 from rlhf_cli.errors import DataError
 from rlhf_cli.launch.sweep import split
-from rlhf_cli.schema import STAGES, ChatConfig, known_keys
+from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT
 

@@ -11,8 +11,8 @@ import pytest
 
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward import open_reward
-from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support import ROOT
 from tests.support.stage_cases import write_rows

@@ -10,7 +10,7 @@ import pytest
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.schema import flatten
+from rlhf_cli.options.schema import flatten
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT

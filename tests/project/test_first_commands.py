@@ -10,7 +10,7 @@ import pytest
 
 from rlhf_cli.cli import main
 from rlhf_cli.config.compose import compose_stage
-from rlhf_cli.schema import STAGES, flatten
+from rlhf_cli.options.schema import STAGES, flatten
 from tests.support import ROOT
 
 GUIDES = {

@@ -108,5 +108,5 @@ def test_the_front_loads_no_torch() -> None:
 
 
 def test_the_tool_server_loads_no_schema() -> None:
-    program = "import sys, rlhf_cli.environment.worker; sys.exit('rlhf_cli.schema' in sys.modules)"
+    program = "import sys, rlhf_cli.environment.worker; sys.exit('rlhf_cli.options.schema' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 from tests.support import ROOT
 
 BUDGET = 10

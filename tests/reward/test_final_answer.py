@@ -10,13 +10,13 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.render.tokenize import make_encoder
 from rlhf_cli.data.sample import Response, Sample
+from rlhf_cli.options.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.reward import split_reasoning
 from rlhf_cli.reward.model.inputs import decoder_inputs
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response, stored_response
 from rlhf_cli.rl.responses import response_columns
 from rlhf_cli.rollout.storage import response_row, sample_of
-from rlhf_cli.schema import PromptDataConfig, RewardConfig, SourceConfig, build
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.stage_cases import write_rows

@@ -11,12 +11,12 @@ import yaml
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.data.rows import Message
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, build, to_dict
+from rlhf_cli.options.schema.source_options import ignored_options
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import RewardConfig, RewardSourceConfig, build, to_dict
-from rlhf_cli.schema.source_options import ignored_options
 from tests.support.http_server import Server, completion
 from tests.support.reward_models import write_decoder
 

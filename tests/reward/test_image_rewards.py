@@ -12,11 +12,11 @@ from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.rows import Message, PlacedImage, RowColumns
 from rlhf_cli.data.shown_images import data_uri
 from rlhf_cli.errors import DataError, RunFailed
+from rlhf_cli.options.schema import JudgeConfig, RewardConfig, build
 from rlhf_cli.reward.judge.client import Judge, VerdictStore
 from rlhf_cli.reward.judge.pairs import agreement_with_raters, compare_pairs, pair_of
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, group_indices
-from rlhf_cli.schema import JudgeConfig, RewardConfig, build
 from tests.support.http_server import Server, completion, decoded, sent_reds
 
 RED = 200

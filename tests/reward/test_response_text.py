@@ -12,6 +12,7 @@ from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import PromptDataConfig, RewardSourceConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
 from rlhf_cli.rl.responses import response_columns
@@ -19,7 +20,6 @@ from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.stops import find_stops, make_response, state_after
 from rlhf_cli.rollout.vllm.generation import VllmGeneration
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import PromptDataConfig, RewardSourceConfig
 from rlhf_cli.stages.raft.algorithm import training_rows
 from tests.support.agent_cases import write_agents
 from tests.support.data_tokenizers import byte_bpe

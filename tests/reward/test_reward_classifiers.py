@@ -20,11 +20,11 @@ from rlhf_cli.data.rows import DialogueRow, Message
 from rlhf_cli.data.sample import Response, Sample
 from rlhf_cli.errors import ConfigError, DataError, ModelError
 from rlhf_cli.models.load import grow_embeddings
+from rlhf_cli.options.schema import PromptDataConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs
 from rlhf_cli.reward.model.source import measured
 from rlhf_cli.reward.source import ScoredText, response_format, scored_response
-from rlhf_cli.schema import PromptDataConfig
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.reward_models import (
     word_tokenizer,

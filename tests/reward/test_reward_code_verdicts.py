@@ -13,12 +13,12 @@ import numpy as np
 import pytest
 
 from rlhf_cli.errors import DataError, RunFailed
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.code.cases import Cases
 from rlhf_cli.reward.code.outputs import is_correct, same_text
 from rlhf_cli.reward.code.source import CodeSource
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import RewardSourceConfig
 from tests.support.code_rewards import ADD, needs_bwrap, score
 
 pytestmark = needs_bwrap

@@ -15,11 +15,11 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.prepare.prompts import open_row
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import ConfigError, DataError, RunFailed
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, SourceConfig, build, to_dict
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.function.conventions import detect_convention, read_parameters
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ResponseFormat, ScoredText, TrainerState
-from rlhf_cli.schema import RewardConfig, RewardSourceConfig, SourceConfig, build, to_dict
 
 QUESTION = {"prompt": "Capital of Peru?", "answer": "Lima"}
 CHAT = {"prompt": [{"role": "user", "content": "Capital of Peru?"}], "answer": "Lima"}

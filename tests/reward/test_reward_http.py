@@ -19,11 +19,11 @@ from rlhf_cli import __version__
 from rlhf_cli.cli import main
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ConfigError, RunFailed
+from rlhf_cli.options.schema import RewardSourceConfig, build
+from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.http import HttpSource
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import RewardSourceConfig, build
-from rlhf_cli.schema.options import FromEnv
 from tests.support.http_server import Server
 from tests.support.launch_case import until
 

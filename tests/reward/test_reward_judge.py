@@ -13,6 +13,7 @@ from rlhf_cli.compat.quoted_scale import has_doubtful_grades
 from rlhf_cli.compat.verdicts import import_verdicts
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import CheckpointError, ConfigError, DataError, RunFailed
+from rlhf_cli.options.schema import JudgeConfig, RewardConfig, build
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import Workload, try_sources
 from rlhf_cli.reward.judge.client import Judge, VerdictStore
@@ -22,7 +23,6 @@ from rlhf_cli.reward.judge.prompts import comparison_question
 from rlhf_cli.reward.judge.source import matches
 from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import JudgeConfig, RewardConfig, build
 from tests.support.http_server import Server, completion, tagged
 
 

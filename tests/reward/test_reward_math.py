@@ -5,11 +5,11 @@ import pytest
 from rlhf_cli.data.prepare.prompts import Reply
 from rlhf_cli.data.rows import RowColumns
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.math.answers import Answer, find_answer
 from rlhf_cli.reward.math.compare import compare_directly
 from rlhf_cli.reward.math.source import TOLERANCE, MathSource
 from rlhf_cli.reward.source import ScoredText, Stats
-from rlhf_cli.schema import RewardSourceConfig
 from tests.support.math_answers import HEDGED, HONEST, NOTATIONS, labelled_answers
 
 

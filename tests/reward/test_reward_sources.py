@@ -17,13 +17,13 @@ from rlhf_cli.data.parse.formats import detect_format, parse_row
 from rlhf_cli.data.prepare.prompts import open_row
 from rlhf_cli.data.rows import Message, Row
 from rlhf_cli.errors import ConfigError, DataError, RlhfError
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, RlRewardConfig, RuleConfig, build
+from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.rules import has_repeated_ngram, has_run, rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import RewardConfig, RewardSourceConfig, RlRewardConfig, RuleConfig, build
-from rlhf_cli.schema.reward import ScorePlan
 from tests.support.reward_models import write_decoder, write_run
 
 CPU = torch.device("cpu")

@@ -10,6 +10,7 @@ from rlhf_cli.compat.foreign_references import has_foreign_references
 from rlhf_cli.compat.result_keys import result_keys
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, DataError
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, build, to_dict
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.coverage import EVALUATED, ROWS, TRAINING, check_coverage, describe_coverage
 from rlhf_cli.reward.math.references import is_for_another_verifier
@@ -18,7 +19,6 @@ from rlhf_cli.reward.rewards import nan_to_none, open_rewards
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.reward.where import matches
 from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
-from rlhf_cli.schema import RewardConfig, RewardSourceConfig, build, to_dict
 from rlhf_cli.stages import score
 from tests.support.http_server import Server, completion, tagged
 from tests.support.notices import record_notices

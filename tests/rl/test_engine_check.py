@@ -15,9 +15,9 @@ import torch
 from transformers import AutoModelForCausalLM, TopKLogitsWarper, TopPLogitsWarper
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rl.engine_check import METRIC, EngineCheck, checked_rows, filter_allowance
 from rlhf_cli.rollout.builtin import sampler
-from rlhf_cli.schema import RolloutConfig
 from rlhf_cli.stages.raft.store import ENGINE_GAP, logprob_columns, with_logprobs
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import rl_cases

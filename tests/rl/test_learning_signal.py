@@ -7,13 +7,13 @@ import numpy as np
 import pytest
 import torch
 
-from rlhf_cli.automatic.facts import TEMPLATE
-from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.automatic.facts import TEMPLATE
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import RuleConfig
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import RuleConfig
 from tests.support.automatic import resolved
 from tests.support.ppo_models import ppo_config
 from tests.support.rl_cases import Runs, function, lines, said

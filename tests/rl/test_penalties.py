@@ -14,14 +14,14 @@ from hypothesis import strategies as st
 
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import STAGES, RewardSourceConfig, RuleConfig, build
+from rlhf_cli.options.schema.reward import ScorePlan
+from rlhf_cli.options.schema.stages.rl import SelectionPlan
 from rlhf_cli.reward.shaping import Response, RunningMoments, Tier, shape
 from rlhf_cli.rl.alarms import find_bonus_alarm
 from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.rl.evaluation.record import apply_floor, difference, evaluation_of, leads
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import STAGES, RewardSourceConfig, RuleConfig, build
-from rlhf_cli.schema.reward import ScorePlan
-from rlhf_cli.schema.stages.rl import SelectionPlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.rewards import token_rewards
 from rlhf_cli.stages.raft.selection import select
@@ -354,4 +354,4 @@ def test_only_one_module_applies_rules():
     package = ROOT / "rlhf_cli"
     applies = re.compile(r"\bmatched_rules\b|\brules?\.(score|discard)\b")
     users = {str(path.relative_to(package)) for path in package.rglob("*.py") if applies.search(path.read_text())}
-    assert users == {"reward/rules.py", "reward/shaping.py", "schema/reward.py"}
+    assert users == {"reward/rules.py", "reward/shaping.py", "options/schema/reward.py"}

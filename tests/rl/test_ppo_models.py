@@ -14,10 +14,10 @@ from peft import PeftModel
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification, AutoTokenizer
 
 from rlhf_cli.data.render.templates import TEMPLATES
+from rlhf_cli.options.schema import LoadedModelConfig
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.rl.sources import find_critic
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
-from rlhf_cli.schema import LoadedModelConfig
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import (
     ppo_config,

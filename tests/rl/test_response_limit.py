@@ -7,13 +7,13 @@ from unittest.mock import Mock
 import pytest
 import torch
 
-from rlhf_cli.automatic.facts import TEMPLATE, TRIALS
-from rlhf_cli.automatic.lengths import Trials, limit_for
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.options.automatic.facts import TEMPLATE, TRIALS
+from rlhf_cli.options.automatic.lengths import Trials, limit_for
+from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.options.schema.reward import RuleConfig, ScorePlan
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
-from rlhf_cli.schema import RewardSourceConfig
-from rlhf_cli.schema.reward import RuleConfig, ScorePlan
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.automatic import resolved
 from tests.support.ppo_models import write_policy_run, write_reward_run

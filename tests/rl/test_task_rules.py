@@ -10,6 +10,8 @@ import torch
 
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import RewardSourceConfig, RuleConfig
+from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.reward.coverage import EVALUATED
 from rlhf_cli.reward.rewards import nan_to_none
@@ -17,8 +19,6 @@ from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl import learning_signal
 from rlhf_cli.rl.evaluation.record import apply_floor, evaluation_of
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import RewardSourceConfig, RuleConfig
-from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.stages.raft.selection import is_below_minimum
 from tests.support.notices import record_notices
 from tests.support.ppo_models import ppo_config

@@ -12,12 +12,12 @@ from transformers import LlamaConfig
 from rlhf_cli.models.layout.kernel_checks import Heads
 from rlhf_cli.models.layout.varlen import CachedRows
 from rlhf_cli.models.load import meta_model, new_model
+from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.builtin import decoder, sampler
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
 from rlhf_cli.rollout.builtin.shapes import Shape, rows_for, shapes_within
 from rlhf_cli.rollout.generation import Demand, of_all_ranks
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import RolloutConfig
 from tests.support import flash_stand_in, simulated_gpu
 from tests.support.notices import record_notices
 from tests.support.ranks import fork_context

@@ -16,6 +16,7 @@ from rlhf_cli.data.sample import Response
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.options.schema import LoraConfig, SamplingConfig
 from rlhf_cli.rollout.builtin import decoder, ragged, sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder, InPlaceDecoder, fits_graphs, open_decoder
 from rlhf_cli.rollout.builtin.kernels import SINGLE_QUERY, fast_decoding_attention
@@ -31,7 +32,6 @@ from rlhf_cli.rollout.stops import (
     settled_text,
     token_pieces,
 )
-from rlhf_cli.schema import LoraConfig, SamplingConfig
 from tests.support import flash_stand_in
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.notices import record_notices

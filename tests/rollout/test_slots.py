@@ -12,6 +12,7 @@ import pytest
 import torch
 
 from rlhf_cli.data.prepare.prompts import Prompt
+from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder
 from rlhf_cli.rollout.builtin.rows import STEPS_PER_LOOK
@@ -22,7 +23,6 @@ from rlhf_cli.rollout.jobs import Job, Responses
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.runtime import board
 from rlhf_cli.runtime.distributed import barrier
-from rlhf_cli.schema import RolloutConfig
 from tests.support.rollout_cases import (
     OTHERS,
     SEED,

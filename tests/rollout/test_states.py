@@ -11,12 +11,12 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory.block_sizes import recurrent_state
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
+from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.builtin.decoder import GraphDecoder, PaddedDecoder, can_refill, fits_graphs, open_decoder
 from rlhf_cli.rollout.builtin.states import StateLayer
 from rlhf_cli.rollout.generation import Demand
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import RolloutConfig
 from tests.support.families import HYBRIDS, family_config, family_model, with_long_memory
 from tests.support.notices import record_notices
 from tests.support.rollout_cases import PLAIN, SEED, TOKENIZER, use_small_cache

@@ -20,13 +20,13 @@ from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
+from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
+from rlhf_cli.options.schema.generation import RolloutVllmConfig
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm.client import LearnerClient, VllmClient
 from rlhf_cli.rollout.vllm.server import load_in_worker
 from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_name, weight_files
 from rlhf_cli.runtime import engine as engines
-from rlhf_cli.schema import DeepspeedConfig, LoraConfig, OptimConfig, ReadModelConfig, RolloutConfig
-from rlhf_cli.schema.generation import RolloutVllmConfig
 from tests.support.families import write_family
 from tests.support.generation import generate_all
 from tests.support.tiny_models import noisy, tiny_tokenizer

@@ -7,9 +7,9 @@ import pytest
 
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
+from rlhf_cli.options.schema import STAGES, DpoConfig, RmConfig, SftConfig
 from rlhf_cli.run.advice import few_steps, length_in_epochs, length_in_iterations, stronger_run
 from rlhf_cli.run.commands import command_name, next_commands
-from rlhf_cli.schema import STAGES, DpoConfig, RmConfig, SftConfig
 from rlhf_cli.supervised.outcome import check_endings
 from tests.support.notices import record_notices
 

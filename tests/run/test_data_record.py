@@ -15,8 +15,8 @@ from rlhf_cli.data.prepare.cache import READING
 from rlhf_cli.data.prepare.record import Record
 from rlhf_cli.data.render.builtin_templates import CHATML
 from rlhf_cli.errors import CheckpointError
+from rlhf_cli.options.schema import PromptDataConfig
 from rlhf_cli.run.data.record import read_record
-from rlhf_cli.schema import PromptDataConfig
 from rlhf_cli.store.manifest import update_manifest
 from tests.support.conversations import ASKED, save
 from tests.support.rl_cases import Runs

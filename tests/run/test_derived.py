@@ -10,18 +10,18 @@ import pytest
 import yaml
 
 from rlhf_cli import api
-from rlhf_cli.automatic.composed import planning
-from rlhf_cli.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.edited import compose_edited
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.options.automatic.composed import planning
+from rlhf_cli.options.automatic.facts import NUM_RANKS, NUM_ROWS, WIDTH
+from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.plan.overrides import with_micro_batch
 from rlhf_cli.plan.supervised import dry_run, with_rows_per_pass
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.schema import STAGES, flatten, to_dict
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import automatic

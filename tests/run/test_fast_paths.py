@@ -20,6 +20,7 @@ from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.layout.varlen import reads_cache
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import STAGES, LoraConfig, RolloutConfig
 from rlhf_cli.report.page import write_report
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.engine import choose_engine
@@ -29,7 +30,6 @@ from rlhf_cli.runtime.compiled.probe import wants_compiling
 from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import ProcessExit, rank_log, write_record
-from rlhf_cli.schema import STAGES, LoraConfig, RolloutConfig
 from rlhf_cli.stages.ppo.update import Updater
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT, rollout_cases, simulated_gpu

@@ -22,13 +22,13 @@ from rlhf_cli.export.merge import find_inputs
 from rlhf_cli.models.load import DownloadBar, explain_load_error, load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.policy import open_policy
+from rlhf_cli.options.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.run import session
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
 from rlhf_cli.run.revisions import with_commits
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.schema import LoraConfig, MergeConfig, ModelConfig, ReadModelConfig, to_dict
 from rlhf_cli.stages.evaluate.stage import open_candidates
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import ppo_config

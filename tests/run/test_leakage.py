@@ -13,6 +13,8 @@ import pytest
 from rlhf_cli.common.files import write_json
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.arrays import TokenRows
+from rlhf_cli.options.schema import ReadModelConfig
+from rlhf_cli.options.schema.data import PromptSourceConfig
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.rl.responses import read_questions
 from rlhf_cli.run.data.leakage import (
@@ -23,8 +25,6 @@ from rlhf_cli.run.data.leakage import (
     save_row_digests,
     warn_of_trained_prompts,
 )
-from rlhf_cli.schema import ReadModelConfig
-from rlhf_cli.schema.data import PromptSourceConfig
 from rlhf_cli.stages.raft import plan as raft
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.stage_cases import compose, words, words_from, write_rows

@@ -16,11 +16,11 @@ from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
+from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.edited_code import read_code
 from rlhf_cli.run.partial import source_keys
 from rlhf_cli.runtime import manifest
-from rlhf_cli.schema import PpoConfig, to_dict
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 
 RUN = Path("runs/a")

@@ -6,7 +6,7 @@ import pytest
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.shown_tokens import shown_tokens
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 from tests.support.data_tokenizers import byte_bpe, sentencepiece_like
 from tests.support.handoff_models import Variant, write_model, write_reward_model
 from tests.support.stage_cases import write_rows

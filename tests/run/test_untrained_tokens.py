@@ -17,10 +17,10 @@ from rlhf_cli.models.lora.rows import can_add_rows
 from rlhf_cli.models.policy import open_policy
 from rlhf_cli.models.token_rows import replace_rows
 from rlhf_cli.ops.logprobs import LogitTransform, ReplacedRows, linear_cross_entropy, linear_logprobs
+from rlhf_cli.options.schema import LoraConfig, ReadModelConfig
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.run.model import untrained_tokens
 from rlhf_cli.runtime.engine import param_groups
-from rlhf_cli.schema import LoraConfig, ReadModelConfig
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import family_model
 from tests.support.family_runs import ROWS, ZERO3, FamilyRuns, gradient_norm, logged, run_words, tensors

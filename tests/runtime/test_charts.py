@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from rlhf_cli.options.schema import STAGES
 from rlhf_cli.report.results import PHASES
 from rlhf_cli.report.svg import as_svg
 from rlhf_cli.runtime.output import plots
@@ -21,7 +22,6 @@ from rlhf_cli.runtime.output.plots import (
     calibration_chart,
     make_charts,
 )
-from rlhf_cli.schema import STAGES
 from rlhf_cli.stages.ppo.losses import CLIP_FRACTION
 from tests.support import ROOT
 from tests.support.report_cases import PPO, RAFT, SFT, parsed

@@ -14,10 +14,10 @@ import pytest
 
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.errors import CheckpointError
+from rlhf_cli.options.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
+from rlhf_cli.options.schema.options import FromEnv
 from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.metrics import MetricsLog
-from rlhf_cli.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
-from rlhf_cli.schema.options import FromEnv
 from rlhf_cli.store.runs.comparison import require_resumable
 from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.reward_models import write_run

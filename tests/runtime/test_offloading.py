@@ -11,10 +11,10 @@ from rlhf_cli.launch import agent
 from rlhf_cli.models.load import DTYPES
 from rlhf_cli.models.memory import pinned
 from rlhf_cli.models.memory.estimate import TrainingMemory
+from rlhf_cli.options.schema import LoraConfig, ModelConfig
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import barrier
-from rlhf_cli.schema import LoraConfig, ModelConfig
 from tests.support.dist_cases import make, one_step, tiny_llama, zero_config
 
 

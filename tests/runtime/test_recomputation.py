@@ -12,8 +12,8 @@ from rlhf_cli.models.layout.shared_prefix import PrefixLayout
 from rlhf_cli.models.load import new_model
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.recomputation import PassLimit, PlannedRecomputation, enable_gradient_checkpointing
+from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.runtime.engine import make_engine, param_groups
-from rlhf_cli.schema import LoraConfig
 from tests.support.dist_cases import ODD, VOCABULARY, first_moments, optim_config, token_loss_sum, zero_config
 from tests.support.gradient_cases import assert_same_gradients
 from tests.support.tiny_models import small_config

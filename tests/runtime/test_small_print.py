@@ -11,10 +11,10 @@ import torch
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.models.trainable import apply_trainable, multiplied_parameters
+from rlhf_cli.options.schema import LoraConfig, RolloutConfig, TrainableConfig
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime.output.metrics import flops_per_token
-from rlhf_cli.schema import LoraConfig, RolloutConfig, TrainableConfig
 from rlhf_cli.supervised.loop import Loop, StepData
 from tests.support.families import family_config, family_model
 from tests.support.tiny_models import tiny_model, tiny_tokenizer

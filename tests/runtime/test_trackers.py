@@ -20,11 +20,11 @@ from rlhf_cli.config import checks
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError
 from rlhf_cli.launch.job import checked
+from rlhf_cli.options.schema import LoggingConfig
 from rlhf_cli.runtime.output.metrics import MetricsLog, read_metrics
 from rlhf_cli.runtime.output.tables import for_tensorboard
 from rlhf_cli.runtime.trackers import delivery
 from rlhf_cli.runtime.trackers.mlflow import MlflowTracker, accepted_name
-from rlhf_cli.schema import LoggingConfig
 from tests.support.http_server import Server
 from tests.support.notices import record_notices
 
@@ -259,7 +259,7 @@ def test_mlflow_accepts_every_name(mlflow_client):
 TRACKIO = """
 import json, pathlib, sys
 from rlhf_cli.runtime.trackers import delivery, open_trackers
-from rlhf_cli.schema import LoggingConfig
+from rlhf_cli.options.schema import LoggingConfig
 from trackio.sqlite_storage import SQLiteStorage as store
 
 for folder, step in (("a", 1), ("a", 2), ("b", 7)):

@@ -16,11 +16,11 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.export import checkpoints
+from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.rl.evaluation.record import apply_floor
 from rlhf_cli.run.steps import origin_of, with_checkpoints
 from rlhf_cli.runtime.output.tables import comparison, in_parts
-from rlhf_cli.schema.evaluation import EvaluationConfig
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import summarise, to_rows
 from rlhf_cli.stages.evaluate.stage import record_scores

@@ -6,8 +6,8 @@ import pytest
 
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward.judge.position import MOSTLY_TIES
-from rlhf_cli.schema import SourceConfig
 from rlhf_cli.stages.score.results import write_comparisons
 from rlhf_cli.stages.score.rows import diverging_rows
 from tests.support.http_server import Server, completion, tagged

@@ -2,14 +2,14 @@
 
 import pytest
 
-from rlhf_cli.automatic.block import as_typed, shown_values
-from rlhf_cli.automatic.facts import WIDTH
-from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import plan_for
 from rlhf_cli.ops import defaults
-from rlhf_cli.schema import STAGES, flatten, to_dict
-from rlhf_cli.schema.effects import neutral_options
+from rlhf_cli.options.automatic.block import as_typed, shown_values
+from rlhf_cli.options.automatic.facts import WIDTH
+from rlhf_cli.options.automatic.table import rules_of
+from rlhf_cli.options.schema import STAGES, flatten, to_dict
+from rlhf_cli.options.schema.effects import neutral_options
 from rlhf_cli.store.manifest import update_manifest
 from rlhf_cli.store.runs.plan import Step
 from rlhf_cli.store.runs.stored_run import StoredRun

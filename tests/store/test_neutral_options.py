@@ -10,12 +10,12 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from rlhf_cli.automatic.block import as_typed
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.launch.job import plan_for
-from rlhf_cli.schema import STAGES
-from rlhf_cli.schema.effects import neutral_options
-from rlhf_cli.schema.options import Unset, fixed_choices
+from rlhf_cli.options.automatic.block import as_typed
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.effects import neutral_options
+from rlhf_cli.options.schema.options import Unset, fixed_choices
 from rlhf_cli.store.runs.plan import Step
 from tests.support.family_runs import FamilyRuns
 from tests.support.stored_runs import force_status

@@ -4,7 +4,7 @@ import ast
 import re
 from collections.abc import Iterator
 
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 from tests.support import ROOT
 
 PACKAGE = ROOT / "rlhf_cli"

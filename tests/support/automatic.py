@@ -2,11 +2,11 @@
 
 from types import SimpleNamespace
 
-from rlhf_cli.automatic import facts
-from rlhf_cli.automatic.lengths import Trials
-from rlhf_cli.automatic.models import CriticStart
-from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.automatic.rule import Choice, Phase
+from rlhf_cli.options.automatic import facts
+from rlhf_cli.options.automatic.lengths import Trials
+from rlhf_cli.options.automatic.models import CriticStart
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.automatic.rule import Choice, Phase
 
 RUN_PHASES = [phase for phase in Phase if phase is not Phase.CONFIG]
 

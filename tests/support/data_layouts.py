@@ -7,7 +7,13 @@ from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.data.prepare.text import prepare_text
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.builtin_templates import TEMPLATES
-from rlhf_cli.schema import ComparisonDataConfig, DataConfig, PreferenceDataConfig, PromptDataConfig, SourceConfig
+from rlhf_cli.options.schema import (
+    ComparisonDataConfig,
+    DataConfig,
+    PreferenceDataConfig,
+    PromptDataConfig,
+    SourceConfig,
+)
 from rlhf_cli.stages.score.rows import scorable_rows
 from tests.support.conversations import ASKED, CHAT, FUNCTION, SCHEMA, TOOLS, say
 from tests.support.data_tokenizers import byte_bpe

@@ -3,9 +3,9 @@
 from collections.abc import Sequence
 
 from rlhf_cli.data.sample import Response
+from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.engine import Demand, RolloutEngine
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import RolloutConfig
 
 
 def generate_all(

@@ -13,7 +13,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.data.render.templates import resolve_template
 from rlhf_cli.data.rows import images_in
 from rlhf_cli.models.tokenizer import load_tokenizer
-from rlhf_cli.schema import (
+from rlhf_cli.options.schema import (
     ComparisonDataConfig,
     DataConfig,
     FeedbackDataConfig,

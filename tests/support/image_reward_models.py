@@ -6,7 +6,7 @@ import torch
 
 from rlhf_cli.data.images import load_image
 from rlhf_cli.models.heads.reward_head import load_reward_model
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 from tests.support.image_families import plain_processor, write_image_model
 
 

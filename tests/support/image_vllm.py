@@ -10,12 +10,12 @@ from transformers import AutoTokenizer
 
 from rlhf_cli.data.images import load_image
 from rlhf_cli.models.load import load_policy
+from rlhf_cli.options.schema import ReadModelConfig, RolloutConfig
+from rlhf_cli.options.schema.generation import RolloutVllmConfig
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.rollout.vllm import process as vllm_process
 from rlhf_cli.rollout.vllm.client import VllmClient
 from rlhf_cli.rollout.vllm.weights import weight_files
-from rlhf_cli.schema import ReadModelConfig, RolloutConfig
-from rlhf_cli.schema.generation import RolloutVllmConfig
 from tests.support.generation import generate_all
 from tests.support.image_families import IMAGE_FAMILIES, our_processor, plain_processor, write_image
 from tests.support.tiny_models import noisy

@@ -81,7 +81,7 @@ def all_gone(processes: list[psutil.Process]) -> bool:
 if __name__ == "__main__":
     from rlhf_cli.cli import flushed
     from rlhf_cli.launch.launcher import run_job
-    from rlhf_cli.schema import LaunchConfig
+    from rlhf_cli.options.schema import LaunchConfig
 
     run_dir = Path(sys.argv[1])
     (run_dir / f"pid_launcher_{socket.gethostname()}").write_text(str(os.getpid()))

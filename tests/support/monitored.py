@@ -2,9 +2,9 @@
 
 from statistics import fmean
 
+from rlhf_cli.options.schema import STAGES, build
 from rlhf_cli.rl.evaluation.monitor import Monitor
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import STAGES, build
 
 MODEL = {"type": "model", "path": "rm", "name": "rm"}
 

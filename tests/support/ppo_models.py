@@ -16,6 +16,8 @@ from rlhf_cli.data.sample import Sample
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.models.save import save_model
+from rlhf_cli.options.schema import PpoConfig
+from rlhf_cli.options.schema.options import build
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.rl.forward import measure_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.models import Models
@@ -25,8 +27,6 @@ from rlhf_cli.run.session import open_run
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import gathered_for_generation, gathered_state_dict
 from rlhf_cli.runtime.process import RankProcess, StopListener
-from rlhf_cli.schema import PpoConfig
-from rlhf_cli.schema.options import build
 from tests.support.reward_models import write_adapter, write_decoder, write_run
 from tests.support.tiny_models import tiny_model, tiny_tokenizer
 

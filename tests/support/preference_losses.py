@@ -2,7 +2,7 @@
 
 import torch
 
-from rlhf_cli.schema import DpoMethodConfig
+from rlhf_cli.options.schema import DpoMethodConfig
 from rlhf_cli.stages.dpo import PreferenceLoss, Responses
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rlhf_cli.schema import RaftConfig, build
+from rlhf_cli.options.schema import RaftConfig, build
 
 
 def config(*rules: dict[str, Any], **raft: Any) -> RaftConfig:

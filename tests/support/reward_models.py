@@ -21,7 +21,7 @@ from transformers import (
 from rlhf_cli.models.heads.reward_head import load_reward_model, new_reward_model
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.models.save import save_model
-from rlhf_cli.schema import LoraConfig, ModelConfig
+from rlhf_cli.options.schema import LoraConfig, ModelConfig
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.tiny_models import noisy, tiny_config, tiny_model
 

@@ -11,11 +11,11 @@ from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedModel
 
 from rlhf_cli.data.sample import Response
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
+from rlhf_cli.options.schema import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.builtin.sampler import generate
 from rlhf_cli.rollout.builtin.shapes import shapes_within
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import RolloutConfig, SamplingConfig
 from tests.support.tiny_models import ARCHS, noisy, tiny_model, tiny_tokenizer
 
 TOKENIZER = tiny_tokenizer()

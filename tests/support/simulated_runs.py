@@ -20,6 +20,7 @@ from transformers import LlamaConfig, PretrainedConfig, Qwen3Config, Qwen3MoeCon
 
 from rlhf_cli.models import load
 from rlhf_cli.models.memory import estimate as memory
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.plan import choice, fit
 from rlhf_cli.plan.overrides import with_overrides
 from rlhf_cli.plan.rl.workload import RlWorkload
@@ -33,7 +34,6 @@ from rlhf_cli.runtime import layout_probes
 from rlhf_cli.runtime.board import Board
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.process import RankProcess, StopListener
-from rlhf_cli.schema.options import Unset
 from rlhf_cli.stages import dpo, sft
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo import rollout as ppo_rollout

@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from rlhf_cli.annotate.server import serve
 from rlhf_cli.annotate.study import ITEMS, Item, ShownResponse, Study
-from rlhf_cli.schema import AnnotationConfig
+from rlhf_cli.options.schema import AnnotationConfig
 from tests.support.stage_cases import write_rows
 
 

@@ -14,7 +14,7 @@ from transformers.models.auto.configuration_auto import CONFIG_MAPPING
 from rlhf_cli.data.arrays import ComparisonRows
 from rlhf_cli.models.load import make_config, new_model
 from rlhf_cli.models.tokenizer import train_tokenizer
-from rlhf_cli.schema import ArchConfig
+from rlhf_cli.options.schema import ArchConfig
 
 PLAY = """First Citizen:
 Before we proceed any further, hear me speak.

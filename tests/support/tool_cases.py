@@ -18,9 +18,9 @@ from rlhf_cli.data.sample import Response
 from rlhf_cli.environment.agent.terms import Terms
 from rlhf_cli.environment.runner import open_episodes
 from rlhf_cli.models.load import make_config, new_model
+from rlhf_cli.options.schema import ArchConfig, EnvironmentConfig, RolloutConfig, build
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import ArchConfig, EnvironmentConfig, RolloutConfig, build
 from tests.support.data_tokenizers import byte_bpe
 
 TOOLS = '''

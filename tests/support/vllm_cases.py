@@ -9,9 +9,9 @@ import torch
 from safetensors.torch import load_file
 
 from rlhf_cli.models.load import make_config, new_model
+from rlhf_cli.options.schema import ArchConfig
+from rlhf_cli.options.schema.generation import VllmConfig
 from rlhf_cli.rollout.vllm.weights import WeightFiles
-from rlhf_cli.schema import ArchConfig
-from rlhf_cli.schema.generation import VllmConfig
 from tests.support.ppo_models import write_policy_run
 from tests.support.stand_in_vllm import write_python
 from tests.support.tiny_models import noisy, tiny_tokenizer

@@ -13,8 +13,8 @@ import yaml
 
 from rlhf_cli.config.applicable import applicable_options
 from rlhf_cli.config.recipes import default_choices
-from rlhf_cli.schema import STAGES, ChatConfig, known_keys
-from rlhf_cli.schema.options import FromEnv, collect, describe_type, nested
+from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
+from rlhf_cli.options.schema.options import FromEnv, collect, describe_type, nested
 
 UNKNOWN = "..."  # in a suggested value: the user has to fill this in
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)

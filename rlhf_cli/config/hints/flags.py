@@ -24,7 +24,7 @@ from rlhf_cli.config.hints.names import MODEL_NAMES
 from rlhf_cli.config.hints.values import ADAPTER_NAMES, BASE_NAMES
 from rlhf_cli.config.recipes import options
 from rlhf_cli.config.spelling import canonical
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 
 OWN_FLAGS = {"dry_run": "--dry-run", "multirun": "--multirun", "sweep": "--multirun", "help": "--help"}
 ASSIGNMENT = re.compile(r"[+~]*([A-Za-z_][\w.-]*)=")

@@ -19,7 +19,7 @@ from rlhf_cli.config.hints.advice import (
     unsupported,
 )
 from rlhf_cli.config.hints.names import GENERIC, NEEDS, SAME, SECTIONS, UNNEEDED, UNSUPPORTED, VAGUE
-from rlhf_cli.schema import STAGES, known_keys
+from rlhf_cli.options.schema import STAGES, known_keys
 
 RULES = batches.RULES | mismatch.RULES | values.RULES
 # Sections of the training methods. Options of the same name mean the same in all of them.

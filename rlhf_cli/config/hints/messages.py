@@ -10,7 +10,7 @@ from rlhf_cli.config.hints.advice import Advice, arguments, command_named, is_ty
 from rlhf_cli.config.hints.lookup import advise, listed, stages_with
 from rlhf_cli.config.recipes import options, recipes, wrong_choice
 from rlhf_cli.config.spelling import aliased, canonical
-from rlhf_cli.schema import STAGES
+from rlhf_cli.options.schema import STAGES
 
 DATA_SUFFIXES = (".jsonl", ".json", ".csv", ".tsv", ".txt", ".parquet", ".arrow", ".xlsx", ".gz")
 MAX_STAGES = 6  # a longer list of the stages that have an option helps nobody

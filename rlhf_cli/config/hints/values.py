@@ -20,7 +20,7 @@ from rlhf_cli.config.hints.advice import (
     unsupported,
 )
 from rlhf_cli.config.hints.names import DATA_NAMES, MODEL_NAMES
-from rlhf_cli.schema.data import TEMPLATE_EXTENSIONS, TemplateKeyword
+from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS, TemplateKeyword
 
 ADAPTER_NAMES = ("adapter_name_or_path", "adapter_path", "adapter", "lora_path", "peft_model")
 BASE_NAMES = ("model_name_or_path", "base_model")

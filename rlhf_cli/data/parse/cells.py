@@ -18,7 +18,7 @@ from rlhf_cli.compat.cells import CELLS, scalar_of
 from rlhf_cli.data import rows
 from rlhf_cli.data.parse.fields import ALIASES, SPREADSHEET_ERRORS, find_column
 from rlhf_cli.data.parse.literals import parse_literal
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 
 REFERENCES = {"reference", "ground_truth", "reward_model.ground_truth", "solution", *ALIASES["response"]}
 RESEMBLES_VALUE = re.compile(r"[-+\u2212(]?[0-9.,\s]*[0-9][-%)]?|nan?|n/a|null|none", re.IGNORECASE)

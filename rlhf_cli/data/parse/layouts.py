@@ -20,8 +20,8 @@ from rlhf_cli.data.parse.nested_columns import with_nested_values
 from rlhf_cli.data.parse.nested_text import nested_value, role_of
 from rlhf_cli.data.parse.unused_columns import may_hold_prompt
 from rlhf_cli.data.rows import TOOLS, Row, RowError
-from rlhf_cli.schema import ComparisonDataConfig, FeedbackDataConfig, PreferenceDataConfig, SourceConfig
-from rlhf_cli.schema.data import PromptSourceConfig, TokenSourceConfig
+from rlhf_cli.options.schema import ComparisonDataConfig, FeedbackDataConfig, PreferenceDataConfig, SourceConfig
+from rlhf_cli.options.schema.data import PromptSourceConfig, TokenSourceConfig
 
 COMPARISONS = {"paired", "ranked", "labelled"}
 SIDES = (

@@ -23,8 +23,8 @@ import psutil
 from rlhf_cli.data.render.builtin_templates import Template
 from rlhf_cli.data.render.clock import printed_times
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, LearningSourceConfig, SourceConfig
-from rlhf_cli.schema.options import AUTO, Unset
+from rlhf_cli.options.schema import ComparisonDataConfig, LearningSourceConfig, SourceConfig
+from rlhf_cli.options.schema.options import AUTO, Unset
 
 INFO = "info.json"
 # Columns of end positions, which begin with a 0, and the column that they index.

@@ -49,8 +49,8 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Purpose, make_encoder
 from rlhf_cli.data.rows import LabelledRow, PairRow, ParsedRow, RankedRow, RowError, TextRow, is_blank
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import ComparisonDataConfig, PreferenceDataConfig
-from rlhf_cli.schema.options import Unset
+from rlhf_cli.options.schema import ComparisonDataConfig, PreferenceDataConfig
+from rlhf_cli.options.schema.options import Unset
 
 CACHE_VERSION = 3  # of the columns in an entry
 

@@ -31,8 +31,8 @@ from rlhf_cli.data.render.images import ImageSpans
 from rlhf_cli.data.render.templates import Template, render
 from rlhf_cli.data.rows import RowColumns, RowError
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import PromptDataConfig, SourceConfig
-from rlhf_cli.schema.data import WEIGHT, PromptSourceConfig, TokenSourceConfig
+from rlhf_cli.options.schema import PromptDataConfig, SourceConfig
+from rlhf_cli.options.schema.data import WEIGHT, PromptSourceConfig, TokenSourceConfig
 
 
 @dataclass

@@ -39,7 +39,7 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG, make_encoder
 from rlhf_cli.data.rows import DialogueRow, PairRow, ParsedRow, RowError, TrainingRow, is_blank, row_digest
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import FeedbackDataConfig, KtoMethodConfig
+from rlhf_cli.options.schema import FeedbackDataConfig, KtoMethodConfig
 
 DESIRABLE = 0.0  # the ranks of a pair's chosen and rejected side
 UNDESIRABLE = 1.0

@@ -15,8 +15,8 @@ import numpy as np
 from rlhf_cli.data.prepare.examples import Example, eval_count
 from rlhf_cli.data.rows import DialogueRow, row_digest, split_response
 from rlhf_cli.ops.sampling import GOLDEN_64, mix_64
-from rlhf_cli.schema import LearningSourceConfig
-from rlhf_cli.schema.options import Unset
+from rlhf_cli.options.schema import LearningSourceConfig
+from rlhf_cli.options.schema.options import Unset
 
 # With data.validation_split_percentage=auto. An accuracy has an error of up to 0.05 on 100 prompts, 0.011 on 2,000.
 FEWEST_ROWS = 50  # of a dataset that spares any

@@ -23,7 +23,7 @@ from rlhf_cli.data.prepare import cache
 from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema.data import LearningSourceConfig, SourceConfig, TokenSourceConfig
+from rlhf_cli.options.schema.data import LearningSourceConfig, SourceConfig, TokenSourceConfig
 
 DIGEST = np.dtype("S32")  # hexadecimal
 COLUMNS = ("image_digests", "image_offsets")

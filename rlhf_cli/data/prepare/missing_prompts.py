@@ -15,7 +15,7 @@ from rlhf_cli.data.read.sources import Source, open_eval_sources, open_sources, 
 from rlhf_cli.data.read.streams import Rows
 from rlhf_cli.data.rows import PairRow, Row, RowError
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema.data import LearningSourceConfig, TokenSourceConfig
+from rlhf_cli.options.schema.data import LearningSourceConfig, TokenSourceConfig
 
 ALLOW = "data.allow_missing_prompt=true"
 PLAIN = "as plain text, without the chat template"

@@ -26,7 +26,7 @@ from rlhf_cli.data.render.score_token import (
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import EncodedRow, Encoder, Purpose, tokenize_rows
 from rlhf_cli.data.rows import RowError
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 
 CHUNK_SIZE = 1 << 18  # characters that a worker receives at a time
 EXAMPLE_SIZE = 1 << 11  # what an example counts in addition to its characters

@@ -47,9 +47,9 @@ from rlhf_cli.data.render.templates import Template
 from rlhf_cli.data.render.tokenize import OVERLONG, Encoder, encode_pieces, make_encoder
 from rlhf_cli.data.rows import RowColumns, RowError, original_row
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import PromptDataConfig
-from rlhf_cli.schema.data import MAX_PROMPT_LENGTH
-from rlhf_cli.schema.options import AUTO, AutoLength, known_length
+from rlhf_cli.options.schema import PromptDataConfig
+from rlhf_cli.options.schema.data import MAX_PROMPT_LENGTH
+from rlhf_cli.options.schema.options import AUTO, AutoLength, known_length
 
 log = logging.getLogger(__name__)
 

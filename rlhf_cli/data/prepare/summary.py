@@ -13,8 +13,8 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.read.sources import paths_of
 from rlhf_cli.data.render.tokenize import NOTHING_TRAINED, OVERLONG
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
-from rlhf_cli.schema.options import AutoLength
+from rlhf_cli.options.schema import PromptDataConfig, SourceConfig, TrainingSourceConfig, flatten, to_dict
+from rlhf_cli.options.schema.options import AutoLength
 
 LARGE_FRACTION = 0.05  # of a source's rows; losing more to the length limit is a warning
 # Options that may be the reason why no row is left.

@@ -41,9 +41,9 @@ from rlhf_cli.data.render import tokenize
 from rlhf_cli.data.render.images import truncated
 from rlhf_cli.data.render.templates import Template
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import DataConfig, TrainingSourceConfig
-from rlhf_cli.schema.data import DEFAULT_WINDOW, MAX_SEQUENCE_LENGTH, WEIGHT
-from rlhf_cli.schema.options import AutoLength, known_length
+from rlhf_cli.options.schema import DataConfig, TrainingSourceConfig
+from rlhf_cli.options.schema.data import DEFAULT_WINDOW, MAX_SEQUENCE_LENGTH, WEIGHT
+from rlhf_cli.options.schema.options import AutoLength, known_length
 
 CACHE_VERSION = 1  # of the columns in an entry
 

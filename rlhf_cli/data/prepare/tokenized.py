@@ -18,7 +18,7 @@ from rlhf_cli.data.read.sources import Source
 from rlhf_cli.data.render.tokenize import Encoder
 from rlhf_cli.data.rows import INPUT_IDS, NO_FILTERS, ParsedRow, Row, RowError, TokenizedRow, half_character
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema.data import SourceConfig, TextDataConfig
+from rlhf_cli.options.schema.data import SourceConfig, TextDataConfig
 
 MATCHED_CHARS = 16  # too many for the ids of another tokenizer to spell by chance
 

@@ -8,7 +8,7 @@ from rlhf_cli.data.arrays import repeats_from_weights
 from rlhf_cli.data.prepare.held_out import held_out_per_entry, sample_prompts
 from rlhf_cli.data.prompts.sequence import LazyPrompts
 from rlhf_cli.data.prompts.table import StoredPrompts
-from rlhf_cli.schema import PromptDataConfig
+from rlhf_cli.options.schema import PromptDataConfig
 
 
 def evaluation_rows(data: PromptDataConfig, table: StoredPrompts, boundary: int) -> np.ndarray:

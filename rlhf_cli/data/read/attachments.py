@@ -11,7 +11,7 @@ from rlhf_cli.data.images import BadImage, ImageRef, Images, load_image
 from rlhf_cli.data.read.image_files import ImageFiles, expand_home
 from rlhf_cli.data.rows import Message, PlacedImage
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 
 
 def user_message(text: str, images: Images) -> Message:

@@ -19,7 +19,7 @@ from rlhf_cli.data.read.image_sources import AS_TEXT, BASE64, EXTENSION, WEB, lo
 from rlhf_cli.data.read.image_urls import download_image, shown_url
 from rlhf_cli.data.read.known_images import ImageFacts, KnownImages
 from rlhf_cli.errors import DataError
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 
 URL = re.compile(r"(?!file:)[a-z][a-z0-9+]+://", re.IGNORECASE)
 RUN_COPY = re.compile(r"^/.*/(images/[0-9a-f]{32}\.\w+)$")  # see data/kept_images.py

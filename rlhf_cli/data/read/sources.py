@@ -27,8 +27,8 @@ from rlhf_cli.data.read.tables import ARROW_BATCH_ROWS, count_parquet_rows, read
 from rlhf_cli.data.read.workbooks import read_workbook
 from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
-from rlhf_cli.schema import SourceConfig
-from rlhf_cli.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
+from rlhf_cli.options.schema import SourceConfig
+from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.manifest import read_manifest
 

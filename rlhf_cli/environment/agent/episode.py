@@ -25,10 +25,10 @@ from rlhf_cli.environment.calls import parse_turn, raw_message
 from rlhf_cli.environment.episode import ToolProtocol, call_id, number_hash, row_of
 from rlhf_cli.environment.sessions import Session, ToolServer
 from rlhf_cli.errors import DataError, ModelError, RunFailed
+from rlhf_cli.options.schema import EnvironmentConfig
 from rlhf_cli.rollout.jobs import Progress
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import token_pieces
-from rlhf_cli.schema import EnvironmentConfig
 
 MAX_ERRORS = 16  # that the rank sends to an agent, which otherwise could keep asking forever
 NUM_ATTEMPTS = 3  # of an agent that fails before its first request

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from typing import NamedTuple
 
-from rlhf_cli.schema import EvaluateConfig, GenerateConfig, RlConfig
+from rlhf_cli.options.schema import EvaluateConfig, GenerateConfig, RlConfig
 
 
 class Terms(NamedTuple):

@@ -47,7 +47,7 @@ from rlhf_cli.models.lora import shared_copy, wrapped_copies
 from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.vision.inputs import taking_images
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.stored_heads import VALUE_HEAD_FILE, StoredHead
 
 HEAD = "score"

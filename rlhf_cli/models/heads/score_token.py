@@ -25,7 +25,7 @@ from rlhf_cli.data.render.templates import DIALOGUE, named_template
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.reward_head import continues_head, read_reward_config
-from rlhf_cli.schema import ReadModelConfig
+from rlhf_cli.options.schema import ReadModelConfig
 
 
 def read_scoring_config(found: Artifact, revision: str | None, trust_remote_code: bool) -> PretrainedConfig:

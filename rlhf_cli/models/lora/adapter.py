@@ -56,7 +56,7 @@ from rlhf_cli.models.lora.stored import PREFIX, ROWS_SUFFIX, WEIGHTS, adapter_se
 from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.models.save.base import model_folder, warn_on_failure
 from rlhf_cli.models.save.processor import StoredProcessor, write_processor_files
-from rlhf_cli.schema import LoraConfig
+from rlhf_cli.options.schema import LoraConfig
 from rlhf_cli.store.layout import ADAPTER
 from rlhf_cli.stored_heads import find_head
 

@@ -23,7 +23,7 @@ from transformers.pytorch_utils import Conv1D
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import head, is_trained_vision, text_modules
 from rlhf_cli.models.internals.of_peft import is_forbidden_target
-from rlhf_cli.schema import LoraConfig
+from rlhf_cli.options.schema import LoraConfig
 
 ALL_LINEAR = "all-linear"
 # The layers of one expert, as checkpoints and users name them, that a stacked parameter holds. An inner tuple lists

@@ -49,7 +49,7 @@ from rlhf_cli.models.memory.tower_sizes import tower_bytes
 from rlhf_cli.models.recomputation import check_gradient_checkpointing, num_recomputed_blocks
 from rlhf_cli.models.trainable import apply_trainable, count_parameters, find_blocks
 from rlhf_cli.ops.logprobs import chunk_rows
-from rlhf_cli.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig
+from rlhf_cli.options.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig
 
 DEFAULT_BUCKET = 500_000_000  # DeepSpeed's reduce_bucket_size, in elements
 DEFAULT_LIVE = 1_000_000_000  # its stage3_max_reuse_distance: so many parameters stay gathered

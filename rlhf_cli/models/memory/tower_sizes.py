@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from transformers import PretrainedConfig
 
-from rlhf_cli.schema import LoadedModelConfig
+from rlhf_cli.options.schema import LoadedModelConfig
 
 # Multiples of h and of I. By the start of the tower's type; others have PLAIN_BLOCK.
 BLOCKS = {

@@ -29,7 +29,7 @@ from rlhf_cli.models.internals.of_transformers import older_processor_defaults, 
 from rlhf_cli.models.load import explain_load_error, read_config
 from rlhf_cli.models.save.base import PROCESSOR_FILES
 from rlhf_cli.models.tokenizer import load_tokenizer
-from rlhf_cli.schema import ModelLoadingConfig
+from rlhf_cli.options.schema import ModelLoadingConfig
 
 # tests/models/test_image_families.py compares each with its processor and its plain model. Others are probed.
 TESTED_MODELS = (

@@ -16,7 +16,7 @@ from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import Template, TemplateChoice, resolve_template
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.schema import SourceConfig
+from rlhf_cli.options.schema import SourceConfig
 
 
 def resolve_model_template(

@@ -13,8 +13,6 @@ from typing import TypeVar
 import torch
 
 from rlhf_cli.analysis.rollout_log import describe_limit
-from rlhf_cli.automatic.resolver import Resolver
-from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
@@ -24,6 +22,11 @@ from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.architecture import context_length
 from rlhf_cli.models.layout.packing import check_packing
 from rlhf_cli.models.layout.sequence_shard import check_split
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.schema import DataConfig, RlConfig
+from rlhf_cli.options.schema.alarms import MAX_KL_PER_TOKEN
+from rlhf_cli.options.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 from rlhf_cli.plan import fit
 from rlhf_cli.plan.choice import finish_dry_run, plan_dry_run, plan_run
 from rlhf_cli.plan.disk import describe_disk
@@ -57,9 +60,6 @@ from rlhf_cli.run.data.shown_inputs import (
 from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.schema import DataConfig, RlConfig
-from rlhf_cli.schema.alarms import MAX_KL_PER_TOKEN
-from rlhf_cli.schema.stages.rl import HOLD_OUT, MIN_PROMPTS
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 

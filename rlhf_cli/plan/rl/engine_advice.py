@@ -5,8 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from rlhf_cli import schema
 from rlhf_cli.common.notices import notify
+from rlhf_cli.options import schema
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.choice import Choice
 from rlhf_cli.plan.overrides import OFFLOAD_TRAINER, TENSOR_PARALLEL, unset_options
@@ -17,7 +18,6 @@ from rlhf_cli.rollout.builtin.sampler import MAX_SHORT_ROWS
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.memory import GPU_ROWS
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import RlConfig
 
 MIN_SAVING = 0.1  # of the time of generation
 LARGE_POLICY = 1 / 4  # of a GPU, in 16 bits; beside a smaller one's plan, `suggest_vllm` finds room for vLLM

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from functools import partial
 
-from rlhf_cli.automatic.facts import CRITIC, TEMPLATE, WIDTH
-from rlhf_cli.automatic.models import CriticStart
-from rlhf_cli.automatic.rule import Facts
 from rlhf_cli.models.architecture import hidden_size
 from rlhf_cli.models.heads.reward_head import load_reward_config
+from rlhf_cli.options.automatic.facts import CRITIC, TEMPLATE, WIDTH
+from rlhf_cli.options.automatic.models import CriticStart
+from rlhf_cli.options.automatic.rule import Facts
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.plan.rl.sources import find_critic
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import find_start, policy_config
-from rlhf_cli.schema import RlConfig
 
 
 def model_facts(config: RlConfig, template: str, bundle: TokenizerBundle | None) -> Facts:

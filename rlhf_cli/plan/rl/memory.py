@@ -29,6 +29,7 @@ from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.pinned import pinned_bytes
 from rlhf_cli.models.trainable import matching_patterns
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.plan import cost, fit
 from rlhf_cli.plan.fit import gib
 from rlhf_cli.plan.recomputation import LargestPass
@@ -48,7 +49,6 @@ from rlhf_cli.rollout.vllm.memory import RESIDENT, MemoryLimit, VllmNeeds, plan_
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, SCORING, TRAINING
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import RlConfig
 
 # These are keys of `MemoryEstimate.device`.
 GRADIENT_PARTS = ("gradients", "buckets")

@@ -17,13 +17,13 @@ from rlhf_cli.models.lora import adapter_size
 from rlhf_cli.models.memory.estimate import nf4_saving
 from rlhf_cli.models.router import router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
+from rlhf_cli.options.schema import LoraConfig, RlConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.plan.fit import Memo
 from rlhf_cli.plan.rl.sources import check_lengths, find_critic, find_paths
 from rlhf_cli.reward.model.info import labels_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import describe_adapter, find_start, policy_config
-from rlhf_cli.schema import LoraConfig, RlConfig
-from rlhf_cli.schema.reward import source_names
 
 
 class PlannedTrained(NamedTuple):

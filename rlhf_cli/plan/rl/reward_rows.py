@@ -5,12 +5,12 @@ from __future__ import annotations
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.reward.coverage import EVALUATED, TRAINING, RowCounts, check_coverage
 from rlhf_cli.reward.where import may_skip_rows, prompt_text
 from rlhf_cli.run.data.subsets import pick_prompts
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.reward import source_names
-from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 
 MORE_PROMPTS = "Hold out more of its rows, or raise eval.num_prompts"
 

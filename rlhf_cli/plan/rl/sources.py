@@ -16,13 +16,13 @@ from rlhf_cli.models.heads.score_token import read_scoring_config
 from rlhf_cli.models.load import meta_model, num_positions
 from rlhf_cli.models.tokenizer import tokenizer_digest, tokenizer_of
 from rlhf_cli.models.vision.template import resolve_model_template
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.model.info import head_rows
 from rlhf_cli.run.data.images import image_mismatch
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.build import check_rows
 from rlhf_cli.run.model.start import find_start
 from rlhf_cli.runtime.frozen import Placement
-from rlhf_cli.schema import RlConfig
 
 AT_REST = {
     "keep": "unsharded on every device",

@@ -7,6 +7,8 @@ from typing import Any
 
 from rlhf_cli.data.token_budget import TokenBudget
 from rlhf_cli.models.memory.estimate import training_shell
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.options import AUTO, Unset
 from rlhf_cli.plan import cost
 from rlhf_cli.plan.disk import DiskNeeds
 from rlhf_cli.plan.overrides import (
@@ -28,8 +30,6 @@ from rlhf_cli.plan.supervised import planned_dtype, why_unsplittable
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import changes_base, find_start
 from rlhf_cli.runtime.distributed import GENERATION, SCORING
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.options import AUTO, Unset
 
 MONITORED = 1 / 16  # about this fraction of the responses is read by a reference that only monitors the KL
 EARLIER_POLICIES = 2  # the most that a run keeps besides the current one

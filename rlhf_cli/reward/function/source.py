@@ -23,6 +23,8 @@ from rlhf_cli.data.parse.fields import ALIASES
 from rlhf_cli.data.prepare.prompts import REFERENCE, Reply
 from rlhf_cli.errors import ConfigError, DataError, Problem, RunFailed
 from rlhf_cli.models.tokenizer import tokenizer_of
+from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.columns import (
     REFERENCE_COLUMNS,
     VERL_REFERENCE,
@@ -41,8 +43,6 @@ from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards, group_indices, pack_groups
 from rlhf_cli.runtime.distributed import out_of_memory
-from rlhf_cli.schema import RewardConfig, RewardSourceConfig
-from rlhf_cli.schema.reward import source_names
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)

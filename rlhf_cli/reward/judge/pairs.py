@@ -16,6 +16,7 @@ from rlhf_cli.data.rows import Message, answer_text, images_in
 from rlhf_cli.data.shown_images import with_marks
 from rlhf_cli.errors import DataError
 from rlhf_cli.ops.ranking import win_rate
+from rlhf_cli.options.schema import JudgeConfig, SourceConfig
 from rlhf_cli.reward.judge.client import Judge, Verdict, VerdictStore, cost
 from rlhf_cli.reward.judge.position import BothOrders
 from rlhf_cli.reward.judge.prompts import (
@@ -28,7 +29,6 @@ from rlhf_cli.reward.judge.prompts import (
 )
 from rlhf_cli.reward.reasoning import without_leading_reasoning
 from rlhf_cli.reward.source import Progress, ScoredText, Stats
-from rlhf_cli.schema import JudgeConfig, SourceConfig
 
 
 class Pair(NamedTuple):

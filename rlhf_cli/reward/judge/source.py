@@ -11,13 +11,13 @@ from itertools import combinations
 from statistics import fmean
 
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import column_of, reference_columns, reference_text
 from rlhf_cli.reward.judge import prompts
 from rlhf_cli.reward.judge.client import VERDICTS, Judge, VerdictStore
 from rlhf_cli.reward.judge.position import CONSISTENCY, BothOrders, warn_of_ties
 from rlhf_cli.reward.judge.prompts import Question, Task
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, group_indices
-from rlhf_cli.schema import RewardSourceConfig
 
 DEFAULT_RUBRIC_COLUMN = RewardSourceConfig().rubric_column
 

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import DataError, RunFailed
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.columns import reference_columns, reference_text
 from rlhf_cli.reward.math.answers import Answer, find_answer, without_echo
 from rlhf_cli.reward.math.compare import compare_directly, is_hedged
 from rlhf_cli.reward.reasoning import split_reasoning
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
-from rlhf_cli.schema import RewardSourceConfig
 
 PROCESS = Path(__file__).with_name("process.py")
 TOLERANCE = Path(__file__).with_name("tolerance.py")

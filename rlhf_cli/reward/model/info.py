@@ -26,8 +26,8 @@ from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
+from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.runtime.distributed import out_of_memory
-from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.stored_heads import GENERATES, find_head, stored_moments
 
 

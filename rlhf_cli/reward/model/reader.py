@@ -17,6 +17,7 @@ from rlhf_cli.models.heads.foreign_head import SCORE_TOKENS
 from rlhf_cli.models.heads.pooled_head import is_pooled
 from rlhf_cli.models.heads.reward_head import reads_last_token
 from rlhf_cli.models.load import num_positions
+from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.reward.model.image_inputs import reserved_texts, without_reserved
 from rlhf_cli.reward.model.info import (
     RewardModelInfo,
@@ -29,7 +30,6 @@ from rlhf_cli.reward.model.info import (
 from rlhf_cli.reward.model.inputs import Inputs, decoder_inputs, encoder_inputs
 from rlhf_cli.reward.model.truncation import ImagesTooLong
 from rlhf_cli.reward.source import ScoredText, describe_text
-from rlhf_cli.schema import RewardSourceConfig
 
 
 class ModelReader:

@@ -39,6 +39,7 @@ from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.vision.inputs import enable_images, has_bidirectional_images
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import ReadModelConfig, RewardSourceConfig
 from rlhf_cli.reward.model.flat_row import FlatRow, flat_row
 from rlhf_cli.reward.model.info import RewardModelInfo, source_errors
 from rlhf_cli.reward.model.inputs import Inputs
@@ -47,7 +48,6 @@ from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
 from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.runtime.layout_probes import why_not_shared
-from rlhf_cli.schema import ReadModelConfig, RewardSourceConfig
 
 MEASURES = ("log_prob", "probability", "margin", "logit")
 

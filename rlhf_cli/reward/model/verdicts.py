@@ -8,9 +8,9 @@ from typing import Any
 from rlhf_cli.artifacts import locate
 from rlhf_cli.common.notices import notify
 from rlhf_cli.models.load import read_config
+from rlhf_cli.options.schema import RewardConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import source_errors
-from rlhf_cli.schema import RewardConfig
-from rlhf_cli.schema.reward import source_names
 
 
 def stored_verdicts(config: RewardConfig) -> Iterator[tuple[str, str]]:

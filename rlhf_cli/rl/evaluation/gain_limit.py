@@ -13,8 +13,8 @@ from typing import NamedTuple
 import numpy as np
 
 from rlhf_cli.common.stats.means import mean_of
+from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.rl.evaluation.record import Evaluation
-from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 
 GAIN_ALARM = "reward_gain"
 LEVEL_KL = 1.2  # a KL is level up to this multiple; healthy runs of arXiv 2403.17031 creep from 26 to 28.5 nats

@@ -20,6 +20,8 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import overlap
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rl import scoring
@@ -36,8 +38,6 @@ from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.run.data.subsets import pick_prompts, subset_metrics
 from rlhf_cli.run.data.tax_text import load_tax_text
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.supervised.tax import TaxMeter
 from rlhf_cli.supervised.text import TextReader, loss_metrics
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from rlhf_cli.common.notices import DIVERGED, notify
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.reward.shaping import Response
 from rlhf_cli.rl.alarms import (
     DISTINCT_2,
@@ -31,7 +32,6 @@ from rlhf_cli.rl.evaluation.selection import Rule, faults_of, has_enough_scores
 from rlhf_cli.rl.evaluation.signs import SIGNS, baseline_of, count_signs
 from rlhf_cli.rl.metrics import matched_distinct_2
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import RlConfig
 
 # An evaluation is due when the root of the KL has grown by both of these: at 0.5, 2, 4, 8, 12, 18, 24 and 31 nats. A
 # gain is about linear in that root, so none of the policies in between is much better than the evaluated ones.

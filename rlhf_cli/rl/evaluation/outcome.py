@@ -7,14 +7,14 @@ from typing import Any, NamedTuple
 
 from rlhf_cli.common.notices import COLLAPSE, DIVERGED, notify
 from rlhf_cli.common.stats.means import mean_of
+from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.options.schema.options import Unset
+from rlhf_cli.options.schema.stages.rl import HOLD_OUT, SelectionPlan
 from rlhf_cli.rl.alarms import counted_signs, exceeded_limits, watched_in_evaluations
 from rlhf_cli.rl.evaluation.gain_limit import GAIN_ALARM, LEVEL_KL, Excess, find_excesses
 from rlhf_cli.rl.evaluation.record import describe, difference, evaluation_at, num_scored, paired_gain
 from rlhf_cli.rl.evaluation.selection import KL_ALARM, Choice, Faults, Rule, choose, has_enough_scores
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.schema import RlConfig
-from rlhf_cli.schema.options import Unset
-from rlhf_cli.schema.stages.rl import HOLD_OUT, SelectionPlan
 
 WORSE_ERRORS = 2.0  # standard errors; a policy that has not changed is reported as worse in one of 40 runs
 COMPARED_WITH_START = ("eval_reward", "eval_kl", "eval_kl_per_token", "eval_divergence", "eval_tax_loss")

@@ -19,9 +19,9 @@ import torch
 from typing_extensions import NotRequired
 
 from rlhf_cli.common.stats.means import ROUNDING, Mean, mean_of
+from rlhf_cli.options.schema.stages.rl import MIN_PROMPTS
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import LEAST_STD, Scores, Tier, rank_last
-from rlhf_cli.schema.stages.rl import MIN_PROMPTS
 
 
 class Evaluation(TypedDict):

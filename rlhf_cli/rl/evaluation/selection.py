@@ -6,9 +6,9 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from rlhf_cli.options.schema.alarms import MAX_KL, MAX_KL_PER_TOKEN
 from rlhf_cli.rl.evaluation.record import Evaluation, difference, num_scored
 from rlhf_cli.rl.evaluation.signs import exceeded_signs
-from rlhf_cli.schema.alarms import MAX_KL, MAX_KL_PER_TOKEN
 
 KL_ALARM = "kl_budget"
 LEAD_ERRORS = 2.0

@@ -14,10 +14,10 @@ from torch import Tensor
 
 from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.sampling import draw_tokens, row_keys, token_hashes
+from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin.decoder import Decoder
 from rlhf_cli.rollout.request import Request, Sampled
 from rlhf_cli.rollout.stops import Stops, state_after
-from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 
 # Steps between two looks at which rows have ended, by device. A GPU's program has to wait at each look; a row that has
 # ended runs on in vain for half of them on average. A CPU computes in step with the program anyway.

@@ -29,6 +29,7 @@ from rlhf_cli.models.memory.errors import is_memory_error
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import check_untested_model
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema.generation import RolloutConfig, SamplingConfig
 from rlhf_cli.rollout.builtin.cpu_products import fast_decoding_products
 from rlhf_cli.rollout.builtin.decoder import PREFILL_TOKENS, open_decoder
 from rlhf_cli.rollout.builtin.kernels import fast_decoding_attention, merged_adapters
@@ -41,7 +42,6 @@ from rlhf_cli.rollout.request import Request, fit_request
 from rlhf_cli.rollout.stops import find_stops, settled_text
 from rlhf_cli.runtime.distributed import gather_objects
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema.generation import RolloutConfig, SamplingConfig
 
 # Rows of generation.batch_size=auto on a CPU: more are no faster there.
 CPU_ROWS = 64

@@ -26,6 +26,7 @@ from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.save import write_processor_files
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.ops.fast_paths import fast_paths
+from rlhf_cli.options.schema import RolloutConfig, WritingConfig
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.generation import Demand, Generation
 from rlhf_cli.rollout.stops import find_stops
@@ -37,7 +38,6 @@ from rlhf_cli.rollout.vllm.weights import WeightFiles, served_model, tied_head_n
 from rlhf_cli.runtime.distributed import GENERATION, Ranks, barrier, broadcast_object, long_work, memory_phase
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema import RolloutConfig, WritingConfig
 
 CPU_BLOCK_TOKENS = 32  # the prefix cache holds only full blocks, which by default have 128 tokens on a CPU
 CPU_CACHE_BYTES = 4 * 2**30  # the most for a KV cache on a CPU, where vLLM allocates all of it at once

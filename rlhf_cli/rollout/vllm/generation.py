@@ -10,12 +10,12 @@ from typing import Any
 import numpy as np
 
 from rlhf_cli.data.sample import Response
+from rlhf_cli.options.schema import RolloutConfig
 from rlhf_cli.rollout.generation import Counts
 from rlhf_cli.rollout.request import Request, Sampled, fit_request, starting_order
 from rlhf_cli.rollout.stops import Stops, finished_response, state_after
 from rlhf_cli.rollout.vllm.images import encoded_pixels
 from rlhf_cli.rollout.vllm.process import VllmProcess
-from rlhf_cli.schema import RolloutConfig
 
 POLL_SECONDS = 0.05  # that `collect` waits for a response
 

@@ -15,7 +15,7 @@ from rlhf_cli.data.images import ImageRef, load_image
 from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.models import architecture
 from rlhf_cli.models.vision.processor import Processor
-from rlhf_cli.schema.generation import VllmConfig
+from rlhf_cli.options.schema.generation import VllmConfig
 
 PROCESSOR_CACHE_GB = 1  # of CPU memory per vLLM; an image only has to stay there for one group
 WITHOUT_TORCHVISION = ("idefics3",)  # vLLM's other models import it

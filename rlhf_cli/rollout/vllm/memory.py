@@ -17,10 +17,10 @@ from rlhf_cli.models import architecture
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.models.memory import estimate as memory
 from rlhf_cli.models.memory.tower_sizes import block_widths, patches_per_token
+from rlhf_cli.options.schema.generation import VllmConfig
+from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.rollout.vllm.split import layers_per_gpu, usable_sizes, why_indivisible
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
-from rlhf_cli.schema.generation import VllmConfig
-from rlhf_cli.schema.options import Unset
 
 GPU_ROWS = 256  # concurrent responses per GPU with batch_size=auto; vLLM runs fewer if its KV cache is full
 RESIDENT = 2 * 2**30  # vLLM's CUDA context, graphs and NCCL buffers, which it keeps while it sleeps

@@ -17,12 +17,12 @@ from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem
 from rlhf_cli.models.vision.features import CACHE_BYTES
 from rlhf_cli.models.vision.inputs import vision_of
 from rlhf_cli.models.vision.probe import image_input_error
+from rlhf_cli.options.schema import DataConfig, LoadedModelConfig, RlConfig, SupervisedConfig
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle, load_rows, prepare_rows
 from rlhf_cli.run.data.record import Role
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.layout_probes import Call, decoder_output
-from rlhf_cli.schema import DataConfig, LoadedModelConfig, RlConfig, SupervisedConfig
 
 UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
 NUM_LONGEST = 1000

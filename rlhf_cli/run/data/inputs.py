@@ -47,6 +47,15 @@ from rlhf_cli.models.tokenizer import (
 )
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
+from rlhf_cli.options.schema import (
+    FeedbackDataConfig,
+    LoadedModelConfig,
+    PreferenceDataConfig,
+    PromptDataConfig,
+    SupervisedConfig,
+)
+from rlhf_cli.options.schema.data import TokenSourceConfig
+from rlhf_cli.options.schema.model import ModelConfig, TokenizerConfig
 from rlhf_cli.run.data.leakage import eval_rows_seen, record_prompts
 from rlhf_cli.run.data.record import Role, load_on_all_ranks, load_on_main_rank
 from rlhf_cli.run.data.shared_prompts import prompts_from_main
@@ -57,15 +66,6 @@ from rlhf_cli.run.data.shown_inputs import (
 )
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import local_first, long_work
-from rlhf_cli.schema import (
-    FeedbackDataConfig,
-    LoadedModelConfig,
-    PreferenceDataConfig,
-    PromptDataConfig,
-    SupervisedConfig,
-)
-from rlhf_cli.schema.data import TokenSourceConfig
-from rlhf_cli.schema.model import ModelConfig, TokenizerConfig
 
 Dataset = PreparedText | PreparedComparisons
 

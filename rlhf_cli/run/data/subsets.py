@@ -7,9 +7,9 @@ from collections.abc import Hashable, Mapping, Sequence
 
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, Prompt
+from rlhf_cli.options.schema.reward import RewardSourceConfig, file_names
+from rlhf_cli.options.schema.stages.rl import EvalConfig
 from rlhf_cli.reward.where import matches
-from rlhf_cli.schema.reward import RewardSourceConfig, file_names
-from rlhf_cli.schema.stages.rl import EvalConfig
 
 DATA_SOURCE = "data_source"
 MAX_SUBSETS = 32  # a column with more values identifies rows rather than datasets

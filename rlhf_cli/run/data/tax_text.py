@@ -9,12 +9,12 @@ import numpy as np
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import DataConfig, PromptDataConfig, TrainingSourceConfig
+from rlhf_cli.options.schema.sections import TaxConfig
 from rlhf_cli.run.data.images import load_text
 from rlhf_cli.run.data.inputs import Dataset, TokenizerBundle
 from rlhf_cli.run.data.leakage import trained_digests
 from rlhf_cli.run.session import Run
-from rlhf_cli.schema import DataConfig, PromptDataConfig, TrainingSourceConfig
-from rlhf_cli.schema.sections import TaxConfig
 
 TAX_LENGTH = 1024  # tokens of a row that count. It is the same in all stages, so that their taxes are comparable.
 

@@ -20,14 +20,14 @@ from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.models.router import enable_router_loss, router_loss_coef
 from rlhf_cli.models.trainable import count_parameters
 from rlhf_cli.models.vision.inputs import enable_images
+from rlhf_cli.options.schema import SupervisedConfig
+from rlhf_cli.options.schema.data import TokenSourceConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import Start, find_start, load_base, make_trainable, policy_config
 from rlhf_cli.run.model.stored_head import check_start, keep_score_scale
 from rlhf_cli.run.model.untrained_tokens import train_untrained_tokens
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.tiled_mlp import enable_tiled_mlp
-from rlhf_cli.schema import SupervisedConfig
-from rlhf_cli.schema.data import TokenSourceConfig
 
 WEIGHTS = "weights"  # a checkpoint's directory of whole weights (LISA)
 

@@ -22,9 +22,9 @@ from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.models.tokenizer import tokenizer_of
+from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import Start, find_start, policy_config
-from rlhf_cli.schema import RlConfig
 
 
 class EndTokens(NamedTuple):

@@ -1,15 +1,15 @@
-"""Apply the rules that measure a few responses of the initial policy; see automatic/lengths.py."""
+"""Apply the rules that measure a few responses of the initial policy; see options/automatic/lengths.py."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from typing import Any
 
-from rlhf_cli.automatic.facts import TEMPLATE, TRIALS
-from rlhf_cli.automatic.lengths import RESPONSE, SHORT_LIMIT, Trials
-from rlhf_cli.automatic.rule import Phase
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.automatic.facts import TEMPLATE, TRIALS
+from rlhf_cli.options.automatic.lengths import RESPONSE, SHORT_LIMIT, Trials
+from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.run.session import Run
 
 

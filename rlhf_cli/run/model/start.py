@@ -28,8 +28,8 @@ from rlhf_cli.models.lora.plan import describe_targets, plan_lora
 from rlhf_cli.models.lora.rounding import KeptChange, warn_of_lost_change
 from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, holds_base_tensors
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
+from rlhf_cli.options.schema import LoadedModelConfig, LoraConfig, RlConfig, SupervisedConfig
 from rlhf_cli.runtime.engine import sharded_loading
-from rlhf_cli.schema import LoadedModelConfig, LoraConfig, RlConfig, SupervisedConfig
 
 
 class Start(NamedTuple):

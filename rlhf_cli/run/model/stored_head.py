@@ -13,8 +13,8 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.architecture import is_causal
 from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.score_token import read_scoring_config
+from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.run.session import Run
-from rlhf_cli.schema import ReadModelConfig
 
 
 def check_start(model: ReadModelConfig, architecture: PretrainedConfig) -> None:

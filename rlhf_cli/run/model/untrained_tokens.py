@@ -22,11 +22,11 @@ from rlhf_cli.data.arrays import ComparisonRows, TokenRows
 from rlhf_cli.models.architecture import head, plain_model
 from rlhf_cli.models.lora.rows import can_add_rows, declare_rows
 from rlhf_cli.models.token_rows import ROWS, can_replace_rows, replace_rows, replaced_ids
+from rlhf_cli.options.schema import RlConfig, SupervisedConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
 from rlhf_cli.runtime.engine import gathered
-from rlhf_cli.schema import RlConfig, SupervisedConfig
 from rlhf_cli.store.manifest import read_manifest
 
 # Rows are alike if their distance is below this fraction of the average distance of a row from the mean row. The row

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from enum import Enum, auto
 
-from rlhf_cli.schema.options import Unset
+from rlhf_cli.options.schema.options import Unset
 
 AUTOSAVE_SECONDS = 1800.0  # the minimum between the checkpoints of a run without an interval
 MAX_TIME_FRACTION = 0.05  # of a run, for the checkpoints of train.save_every=auto

@@ -12,9 +12,9 @@ from rlhf_cli.common import notices
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import wrap_line
 from rlhf_cli.errors import message
+from rlhf_cli.options.schema.stages.info import REWARD
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.next_commands import shows_next_commands
-from rlhf_cli.schema.stages.info import REWARD
 
 MAX_LINES = 18  # they fit a screen of 24 lines, with the last metrics
 HELD_OUT = {

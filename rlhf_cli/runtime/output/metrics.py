@@ -12,9 +12,9 @@ import torch
 
 from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.common.notices import notify
+from rlhf_cli.options.schema import LoggingConfig
 from rlhf_cli.runtime.trackers import open_trackers
 from rlhf_cli.runtime.trackers.delivery import close_all
-from rlhf_cli.schema import LoggingConfig
 
 PEAK_REPEATS = 3
 

@@ -18,9 +18,9 @@ from typing import Any, Literal, NamedTuple
 
 from rlhf_cli.common.stats.means import padded_stderr
 from rlhf_cli.errors import visible
-from rlhf_cli.schema import STAGES, StageConfig
-from rlhf_cli.schema.reward import source_labels
-from rlhf_cli.schema.stages.info import KL, REWARD, Panel, StageInfo
+from rlhf_cli.options.schema import STAGES, StageConfig
+from rlhf_cli.options.schema.reward import source_labels
+from rlhf_cli.options.schema.stages.info import KL, REWARD, Panel, StageInfo
 
 Row = dict[str, Any]
 LARGEST = 1e100  # larger numbers cannot be drawn to scale

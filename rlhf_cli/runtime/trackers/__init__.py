@@ -7,11 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.errors import RunFailed, install_hint
+from rlhf_cli.options.schema import LoggingConfig, public
 from rlhf_cli.runtime.trackers.delivery import Delivery, Tracker
 from rlhf_cli.runtime.trackers.mlflow import MlflowTracker
 from rlhf_cli.runtime.trackers.trackio import TrackioTracker
 from rlhf_cli.runtime.trackers.wandb import WandbTracker
-from rlhf_cli.schema import LoggingConfig, public
 
 
 def open_trackers(run_dir: Path, logging: LoggingConfig, name: str, config: dict[str, Any]) -> list[Delivery]:

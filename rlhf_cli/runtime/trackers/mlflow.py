@@ -11,8 +11,8 @@ from typing import Any
 from urllib.parse import urlparse
 
 from rlhf_cli.common.files import write_text
+from rlhf_cli.options.schema import flatten
 from rlhf_cli.runtime.trackers.delivery import Point
-from rlhf_cli.schema import flatten
 
 ID_FILE = "mlflow_run_id.txt"  # in a run directory
 DEFAULT_EXPERIMENT = "rlhf"

@@ -16,6 +16,7 @@ from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.schema import DistillConfig, RlConfig
 from rlhf_cli.rl.engine_check import EngineCheck
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
@@ -27,7 +28,6 @@ from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.images import for_data
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_rows, pretrained_tokenizer_bundle, record_rows
 from rlhf_cli.run.session import Run, as_rank
-from rlhf_cli.schema import DistillConfig, RlConfig
 from rlhf_cli.stages.distill.data_responses import prompts_of, sample_of, text_settings
 from rlhf_cli.stages.distill.teacher import check_teacher
 from rlhf_cli.stages.distill.update import Distiller

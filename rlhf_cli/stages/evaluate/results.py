@@ -14,6 +14,8 @@ from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import pairwise_accuracy, pass_at_k, ranking_accuracy, win_rate
+from rlhf_cli.options.schema import EvaluateConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import response_columns
@@ -29,8 +31,6 @@ from rlhf_cli.runtime.output.tables import (
     in_parts,
     short_names,
 )
-from rlhf_cli.schema import EvaluateConfig
-from rlhf_cli.schema.reward import source_names
 from rlhf_cli.stages.evaluate.candidate import Candidate
 
 VERSION = 1  # of evaluation.json; a file without one has the same layout

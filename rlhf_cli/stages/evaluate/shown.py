@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from rlhf_cli.options.schema import EvaluateConfig
 from rlhf_cli.reward.judge import Judge
 from rlhf_cli.reward.judge.pairs import pair_of
 from rlhf_cli.reward.judge.prompts import comparison_question
 from rlhf_cli.reward.source import RewardSource
 from rlhf_cli.run.data.shown_inputs import Rows, reward_inputs, sampled_input, shown_question
-from rlhf_cli.schema import EvaluateConfig
 from rlhf_cli.stages.evaluate.candidate import Candidate
 
 

@@ -33,6 +33,7 @@ from rlhf_cli.environment.dry_run import try_episode
 from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.errors import DataError
 from rlhf_cli.models.policy import open_processor
+from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
 from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.plan.reward_models import describe_memory, expect_lengths
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
@@ -85,7 +86,6 @@ from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import JUDGE
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
 from rlhf_cli.stages.evaluate.shown import model_inputs

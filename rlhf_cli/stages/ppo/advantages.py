@@ -16,7 +16,7 @@ from rlhf_cli.objectives.function import ObjectiveFunction, describe_value
 from rlhf_cli.objectives.policy_trial import try_estimator
 from rlhf_cli.ops.gae import compute_gae
 from rlhf_cli.ops.masks import masked_mean, whiten
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 
 # Added to a group's standard deviation, as in TRL, so that rounding errors in equal rewards stay small.
 GROUP_STD_FLOOR = 1e-4

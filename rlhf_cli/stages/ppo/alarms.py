@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 
 from rlhf_cli.common.stats.means import Mean, t_quantile
 from rlhf_cli.ops.kl import MIN_RESPONSES
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 
 EXPLAINED = "val/explained_variance"
 MISLEADING = -0.1  # not 0: a critic that has learned nothing yet is a little below it by chance

@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli.artifacts import find
-from rlhf_cli.automatic.facts import EPISODES
-from rlhf_cli.automatic.resolver import Resolver
 from rlhf_cli.common.files import read_object, write_json
 from rlhf_cli.common.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
+from rlhf_cli.options.automatic.facts import EPISODES
+from rlhf_cli.options.automatic.resolver import Resolver
+from rlhf_cli.options.schema import PpoConfig, to_dict
+from rlhf_cli.options.schema.options import collect
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.schema import PpoConfig, to_dict
-from rlhf_cli.schema.options import collect
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 
 STATISTICS = "reward_statistics.json"  # in a finished run

@@ -7,8 +7,8 @@ from collections.abc import Mapping
 from transformers import PretrainedConfig
 
 from rlhf_cli.common.notices import notify
+from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.rollout.builtin.decoder import can_refill
-from rlhf_cli.schema import PpoConfig
 
 MEASURED_ITERATION = 2  # the first one's times include the warm-up
 MAX_SLOT_USE = 0.5

@@ -16,7 +16,7 @@ from rlhf_cli.objectives import PolicyLossInputs, policy_loss
 from rlhf_cli.objectives.function import LossOutput, ObjectiveFunction
 from rlhf_cli.objectives.policy import traits_of
 from rlhf_cli.objectives.policy_trial import try_policy_loss
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 
 CLIP_FRACTION = "clipfrac"
 

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.objectives import PolicyLossInputs
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 from rlhf_cli.stages.ppo.losses import log_ratios
 
 MASKED_TOKENS = "rollout/masked_tokens"

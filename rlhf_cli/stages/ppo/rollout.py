@@ -13,6 +13,7 @@ from torch import Tensor
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.ops.ranking import equal_groups
+from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.reward.rules import rule_names
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, discarding_rules, shape
 from rlhf_cli.rl import scoring
@@ -20,7 +21,6 @@ from rlhf_cli.rl.early_rewards import EarlyRewards
 from rlhf_cli.rl.generation import response_limits
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rollout.jobs import Job, request_for
-from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.flight import Flight, ResponseId, sample_number
 from rlhf_cli.stages.ppo.metrics import engine_metrics

@@ -22,12 +22,12 @@ from rlhf_cli.models import router
 from rlhf_cli.objectives import PolicyLossInputs
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.schema import PpoConfig
 from rlhf_cli.rl.forward import ResponseBatch, gather_tokens, predict_tokens, response_batches, token_values
 from rlhf_cli.rl.micro_batches import Batching, count_sequences
 from rlhf_cli.runtime.distributed import sum_over_batches
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.finite import check_finite
-from rlhf_cli.schema import PpoConfig
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.critic import value_unit
 from rlhf_cli.stages.ppo.losses import CLIP_FRACTION, PolicyLoss, log_ratios, value_loss
@@ -285,7 +285,7 @@ def learning_rates(config: PpoConfig, step: int) -> dict[str, float]:
     """Return `lr`, and `critic_lr` if there is a critic, for an optimizer step of the run (0 is the first)."""
     ppo = config.ppo
     optim = config.optim
-    assert optim.lr > 0, "see automatic/optimization.py"
+    assert optim.lr > 0, "see options/automatic/optimization.py"
     rates = {"lr": learning_rate(optim, step, ppo.total_steps)}
     if ppo.has_critic:
         rates["critic_lr"] = learning_rate(replace(optim, lr=ppo.critic_lr or optim.lr), step, ppo.total_steps)

@@ -33,6 +33,7 @@ from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder, response_
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.models import router
 from rlhf_cli.ops.schedule import learning_rate, num_steps
+from rlhf_cli.options.schema import RaftConfig, RlConfig, TrainConfig
 from rlhf_cli.rl.forward import flat_layout
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
 from rlhf_cli.rl.metrics import Work
@@ -46,7 +47,6 @@ from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import Ranks, from_main
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema import RaftConfig, RlConfig, TrainConfig
 from rlhf_cli.stages.raft.metrics import report_iteration
 from rlhf_cli.stages.raft.rollout import generate_ahead, produce_rollout
 from rlhf_cli.stages.raft.selection import Selection

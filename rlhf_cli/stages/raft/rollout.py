@@ -18,6 +18,7 @@ from rlhf_cli.common.notices import notify
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.environment.agent.starts import start_failure
 from rlhf_cli.errors import CheckpointError
+from rlhf_cli.options.schema import RaftConfig
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.rl import scoring
 from rlhf_cli.rl.early_rewards import EarlyRewards
@@ -30,7 +31,6 @@ from rlhf_cli.rollout.jobs import Job, request_for
 from rlhf_cli.rollout.storage import Row
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import barrier, broadcast_object, from_main
-from rlhf_cli.schema import RaftConfig
 from rlhf_cli.stages.raft.selection import OWN, Selection, select, selection_of, to_rows
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.stages.raft.store import ResponseStore, logprob_columns, with_logprobs

@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 
 from rlhf_cli.data.sample import Sample
+from rlhf_cli.options.schema import RaftConfig, RewardSourceConfig
+from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import (
     NO_MOMENTS,
@@ -29,8 +31,6 @@ from rlhf_cli.reward.source import ResponseFormat, stored_response
 from rlhf_cli.rl.engine_check import EngineGap
 from rlhf_cli.rollout import storage
 from rlhf_cli.rollout.storage import Row
-from rlhf_cli.schema import RaftConfig, RewardSourceConfig
-from rlhf_cli.schema.reward import ScorePlan
 
 NEGLIGIBLE = 1e-6  # a smaller soft weight is not worth its forward pass
 OWN = "mean_logprob"  # the reward where there is no source

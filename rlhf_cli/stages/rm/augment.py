@@ -20,9 +20,9 @@ from rlhf_cli.data.render.score_token import (
 )
 from rlhf_cli.data.render.tokenize import encode_pieces, make_encoder
 from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.schema import RmConfig
 from rlhf_cli.reward.quality.probes import first_part, other_responses
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import RmConfig
 from rlhf_cli.stages.rm.probes import best_response
 from rlhf_cli.supervised.row_prompts import prompt_digests
 

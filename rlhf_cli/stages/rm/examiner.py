@@ -18,10 +18,10 @@ from rlhf_cli.common.stats.intervals import Estimate
 from rlhf_cli.common.stats.means import accuracy_of
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.errors import ModelError
+from rlhf_cli.options.schema.reward import file_names
 from rlhf_cli.reward.quality.verdict import BAG_OF_WORDS, LENGTH, Baseline, make_verdict
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.session import Run
-from rlhf_cli.schema.reward import file_names
 from rlhf_cli.stages.rm.baselines import fit_baselines, row_accuracies
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.row_prompts import HeldOutUnits, held_out_units

@@ -29,6 +29,7 @@ from rlhf_cli.ops.fast_paths import fast_paths
 from rlhf_cli.ops.losses import (
     ComparisonStats,
 )
+from rlhf_cli.options.schema import RmConfig
 from rlhf_cli.plan import supervised
 from rlhf_cli.reward.quality.probes import ProbeResult
 from rlhf_cli.reward.quality.verdict import UNMEASURED
@@ -37,7 +38,6 @@ from rlhf_cli.run.movement import Movement, probe_rows, score_movement
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.schema import RmConfig
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.examiner import Examiner, knows_held_out_rows, rows_seen_before
 from rlhf_cli.stages.rm.head import MOST_SEQUENCES, fit_score_head

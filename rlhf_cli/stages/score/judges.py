@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from typing import Any
 
+from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.reward.judge.position import position_bias
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.reward.where import applies
-from rlhf_cli.schema import ScoreConfig
 from rlhf_cli.stages.score.parts import PART_BATCHES, in_parts
 from rlhf_cli.stages.score.rows import scorable_rows
 

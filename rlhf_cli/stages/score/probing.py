@@ -18,6 +18,8 @@ from typing import Any, NamedTuple
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.rows import ParsedRow, RankedRow, RowColumns, original_row
 from rlhf_cli.errors import ConfigError, Problem, RunFailed
+from rlhf_cli.options.schema import ScoreConfig
+from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.distributed import score_on_all_ranks
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, describe_judge
 from rlhf_cli.reward.function.source import FunctionSource
@@ -31,8 +33,6 @@ from rlhf_cli.reward.where import applies
 from rlhf_cli.run.partial import Progress
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.schema import ScoreConfig
-from rlhf_cli.schema.reward import source_names
 from rlhf_cli.stages.score.judges import ranking_judges
 from rlhf_cli.stages.score.rows import scorable_rows
 

@@ -18,8 +18,8 @@ from rlhf_cli.common.stats.means import accuracy_of
 from rlhf_cli.data.prepare.held_out import has_few_prompts
 from rlhf_cli.data.rows import template_columns
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy
+from rlhf_cli.options.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.reward.problems import ProblemKeys
-from rlhf_cli.schema.stages.inference import ScoreSummaryConfig
 from rlhf_cli.stages.score.rows import OUTPUT, scored_responses, source_scores
 from rlhf_cli.store.layout import COMPARISONS
 

@@ -16,9 +16,9 @@ from rlhf_cli.data.prepare.examples import parsed_rows
 from rlhf_cli.data.read.sources import Source, open_sources
 from rlhf_cli.data.rows import Message, ParsedRow, RowError, prompt_value, transcript_columns, with_columns
 from rlhf_cli.errors import DataError
+from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.reward.columns import cells_to_store, restored_columns, with_ignored_images
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.schema import SourceConfig
 
 OUTPUT = "scores.jsonl"
 # Keys of a line that `summarise` reads; a column of the file with such a name gets another one.

@@ -18,6 +18,7 @@ from rlhf_cli.common.files import write_json, write_rows
 from rlhf_cli.common.notices import kept_with, notify
 from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
+from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.plan.reward_models import describe_memory
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
 from rlhf_cli.reward.distributed import total_metrics
@@ -36,7 +37,6 @@ from rlhf_cli.runtime.distributed import broadcast_object, from_main
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.process import StopRequested
-from rlhf_cli.schema import ScoreConfig
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
 from rlhf_cli.stages.score.parts import (
     PART_BATCHES,

@@ -6,20 +6,20 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.automatic.afresh import resolve_afresh
-from rlhf_cli.automatic.block import Lines, as_typed, repeated_values, visible
-from rlhf_cli.automatic.optimization import BATCH
-from rlhf_cli.automatic.resolver import Record
-from rlhf_cli.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
-from rlhf_cli.automatic.rule import Phase
-from rlhf_cli.automatic.table import rules_of
 from rlhf_cli.compat.release import release_of_defaults
 from rlhf_cli.compat.shown_reasoning import explain_conflict
-from rlhf_cli.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict
-from rlhf_cli.schema.edits import option_in, with_options
-from rlhf_cli.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
-from rlhf_cli.schema.options import AUTO, collect
-from rlhf_cli.schema.stages.ppo import LAG_CAP
+from rlhf_cli.options.automatic.afresh import resolve_afresh
+from rlhf_cli.options.automatic.block import Lines, as_typed, repeated_values, visible
+from rlhf_cli.options.automatic.optimization import BATCH
+from rlhf_cli.options.automatic.resolver import Record
+from rlhf_cli.options.automatic.rewards import KL_COEF, NORMALIZATION, NORMALIZED
+from rlhf_cli.options.automatic.rule import Phase
+from rlhf_cli.options.automatic.table import rules_of
+from rlhf_cli.options.schema import STAGES, PpoMethodConfig, StageInfo, flatten, public, to_dict
+from rlhf_cli.options.schema.edits import option_in, with_options
+from rlhf_cli.options.schema.effects import CALL_OPTIONS, is_among, length_options, neutral_options
+from rlhf_cli.options.schema.options import AUTO, collect
+from rlhf_cli.options.schema.stages.ppo import LAG_CAP
 from rlhf_cli.store.manifest import (
     with_derived_values,
 )

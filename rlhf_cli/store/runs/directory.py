@@ -17,9 +17,9 @@ from rlhf_cli.common.files import directory_aside, write_text
 from rlhf_cli.common.messages import tell
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ConfigError, Problem
-from rlhf_cli.schema import STAGES, written
-from rlhf_cli.schema.edits import option_in
-from rlhf_cli.schema.effects import length_options
+from rlhf_cli.options.schema import STAGES, written
+from rlhf_cli.options.schema.edits import option_in
+from rlhf_cli.options.schema.effects import length_options
 from rlhf_cli.store.bases import unmark_base
 from rlhf_cli.store.layout import CHECKPOINTS, MANIFEST, OUT_OF_MEMORY
 from rlhf_cli.store.live import PROGRESS

@@ -14,8 +14,8 @@ from typing import Any, Generic, TypeVar
 from rlhf_cli.common.files import read_object
 from rlhf_cli.compat.release import started_before
 from rlhf_cli.errors import CheckpointError, ConfigError, Problem, RlhfError
+from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.runtime.inputs import named_inputs
-from rlhf_cli.schema import STAGES, flatten
 from rlhf_cli.store.decision import Action, Fact, decide
 from rlhf_cli.store.layout import (
     CHECKPOINTS,

@@ -13,10 +13,10 @@ from typing import Any
 from rlhf_cli.common.files import read_yaml
 from rlhf_cli.compat.shown_reasoning import with_reasoning_shown
 from rlhf_cli.errors import ConfigError, DataError, ModelError, Problem, RlhfError
+from rlhf_cli.options.schema import STAGES
+from rlhf_cli.options.schema.options import filled
+from rlhf_cli.options.schema.upgrade import contains, upgraded
 from rlhf_cli.runtime.inputs import files_of, named_inputs, recorded_inputs, variable_names
-from rlhf_cli.schema import STAGES
-from rlhf_cli.schema.options import filled
-from rlhf_cli.schema.upgrade import contains, upgraded
 from rlhf_cli.store.layout import RUN_CONFIG, has_checkpoint, has_iterations, has_parts
 from rlhf_cli.store.live import LiveState, live_state
 from rlhf_cli.store.manifest import missing_result, read_manifest

@@ -13,9 +13,9 @@ from torch import Tensor
 from harness import grpo_reward
 from harness.grpo_lengths import force_ends, forced_lengths
 from rlhf_cli.ops.sampling import draw_tokens
+from rlhf_cli.options.schema import SamplingConfig
 from rlhf_cli.rollout.builtin import rows, sampler
 from rlhf_cli.rollout.request import Request
-from rlhf_cli.schema import SamplingConfig
 
 
 class ForcedRows(rows.RunningRows):

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 import pytest
 
 from rlhf_cli.errors import RunFailed
+from rlhf_cli.options.schema.options import UnsetInt
 from rlhf_cli.run.saving import schedule
 from rlhf_cli.runtime import checkpoint
-from rlhf_cli.schema.options import UnsetInt
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.stand_in_run import MODEL_BYTES, StandInRun, steps_in
 

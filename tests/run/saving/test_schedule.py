@@ -3,8 +3,8 @@
 import pytest
 
 from rlhf_cli import api
+from rlhf_cli.options.schema.options import UnsetInt
 from rlhf_cli.run.saving.schedule import Reason, save_reason, wait_seconds
-from rlhf_cli.schema.options import UnsetInt
 
 LETTERS = {None: ".", Reason.REQUESTED: "R", Reason.OPTIONAL: "o"}
 

@@ -14,6 +14,8 @@ from rlhf_cli.ops.gae import compute_gae
 from rlhf_cli.ops.kl import kl_estimate, next_kl_coef
 from rlhf_cli.ops.masks import masked_mean, masked_sum, masked_variance, whiten
 from rlhf_cli.ops.ranking import equal_groups
+from rlhf_cli.options.schema import PpoMethodConfig
+from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.reward.shaping import Response, shape
 from rlhf_cli.rl.alarms import (
     DISTINCT_2,
@@ -26,8 +28,6 @@ from rlhf_cli.rl.alarms import (
     find_alarms,
     watched_in_evaluations,
 )
-from rlhf_cli.schema import PpoMethodConfig
-from rlhf_cli.schema.reward import ScorePlan
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.alarms import EXPLAINED, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch

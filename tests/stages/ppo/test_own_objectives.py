@@ -7,7 +7,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.launch.job import checked
 from rlhf_cli.objectives import PolicyLossInputs
-from rlhf_cli.schema import PpoMethodConfig
+from rlhf_cli.options.schema import PpoMethodConfig
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.losses import PolicyLoss

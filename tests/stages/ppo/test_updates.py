@@ -23,6 +23,7 @@ from rlhf_cli.data.arrays import TokenRows
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.ops.schedule import learning_rate
+from rlhf_cli.options.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.rl.forward import CPU
 from rlhf_cli.rl.micro_batches import Batching
 from rlhf_cli.run.session import Run
@@ -31,7 +32,6 @@ from rlhf_cli.runtime.engine import Engine, gathered_state_dict
 from rlhf_cli.runtime.finite import check_finite
 from rlhf_cli.runtime.layout_probes import why_not_shared
 from rlhf_cli.runtime.process import StopListener
-from rlhf_cli.schema import PpoConfig, RaftConfig, build
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.losses import PolicyLoss
 from rlhf_cli.stages.ppo.ptx import PtxTerm

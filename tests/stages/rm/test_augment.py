@@ -11,8 +11,8 @@ from rlhf_cli.cli import main
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ConfigError
+from rlhf_cli.options.schema import RmConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
-from rlhf_cli.schema import RmConfig
 from rlhf_cli.stages.rm.augment import with_degraded_pairs
 from rlhf_cli.stages.rm.linear import RowLosses, fit_head
 from rlhf_cli.store.manifest import read_manifest

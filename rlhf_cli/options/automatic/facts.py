@@ -1,0 +1,95 @@
+"""What rules read beside options, each with the options that it depends on."""
+
+from __future__ import annotations
+
+from operator import attrgetter
+from typing import Any
+
+from rlhf_cli.options.automatic.rule import Fact
+from rlhf_cli.options.schema import RlConfig
+
+POLICY = ("model.path", "model.revision")
+OTHER_MODELS = ("ppo.ref", "ppo.critic", "ppo.advantage", "reward.sources")
+PROMPTS = (
+    "data.path",
+    "data.split",
+    "data.revision",
+    "data.format",
+    "data.columns",
+    "data.weights",
+    "data.limit",
+    "data.filters",
+    "data.images",
+    "data.overlong",
+    "data.prompt_tokens",
+    "data.max_prompt_length",
+    "data.template",
+    "data.chat_template_kwargs",
+    "data.add_special_tokens",
+)
+SAMPLING = (
+    "generation.temperature",
+    "generation.top_k",
+    "generation.top_p",
+    "generation.stop",
+    "generation.min_new_tokens",
+)
+EPISODES = ("environment.factory", "environment.tools", "environment.agent")
+
+
+def _sampled_lengths(config: Any) -> list[int] | None:
+    return config.generation.length_sampler if isinstance(config, RlConfig) else None
+
+
+def _trains_on_given_responses(config: Any) -> bool:
+    return isinstance(config, RlConfig) and not config.iterations.is_generated
+
+
+# --- from the config
+
+RELEASE = Fact("the release of the defaults", ("defaults_of",), attrgetter("release_rules"))
+TUNING = Fact("the usual rates of the loss", (*RELEASE.options, "dpo.loss", "model.init"), attrgetter("tuning"))
+LENGTH_SAMPLER = Fact("sampled length limits", ("generation.length_sampler",), _sampled_lengths)
+GIVEN_RESPONSES = Fact("whether the data has the responses", ("distill.responses",), _trains_on_given_responses)
+HAS_EPISODES = Fact("whether there is an environment", EPISODES, attrgetter("environment.is_enabled"))
+MAY_ADD_REWARD = Fact("whether an environment may add a reward", EPISODES, attrgetter("environment.may_have_reward"))
+HAS_LEARNED_REWARD = Fact("whether the reward is learned", ("reward.sources",), attrgetter("has_learned_reward"))
+HAS_CRITIC = Fact("whether there is a critic", ("ppo.advantage", "ppo.critic"), attrgetter("ppo.has_critic"))
+OVERLONG_TOKENS = Fact("the length penalty", ("ppo.overlong_tokens",), attrgetter("scoring.overlong_tokens"))
+HAS_RUNNING_MOMENTS = Fact(
+    "whether the total reward is normalized",
+    ("reward.normalize", "reward.moments", "reward.sources"),
+    attrgetter("reward.has_running_moments"),
+)
+
+# --- from the command
+
+IS_GRPO = Fact("whether the method is GRPO or a variant")
+PARENT = Fact("the automatic values of a branch's parent")  # its choices, by the name of the rule
+
+# --- from files
+
+CONTEXT = Fact("the shortest context length of the models", (*POLICY, *OTHER_MODELS), stored_as="context_length")
+IS_MEASURED = Fact("whether the length limit is `measured`", ("generation.max_new_tokens",))
+LACKS_MOMENTS = Fact(
+    "whether a single reward model lacks stored statistics",
+    ("reward.sources", *EPISODES),
+    stored_as="lacks_reward_statistics",
+)
+TEMPLATE = Fact("the model's chat template", (*POLICY, "data.template"), stored_as="template")  # its name
+WIDTH = Fact("the model's hidden size", POLICY, stored_as="hidden_size")
+CRITIC = Fact("the critic's initial model", (*POLICY, *OTHER_MODELS), stored_as="critic")  # a `CriticStart`
+NUM_ROWS = Fact("the number of training rows", ("data",), stored_as="num_rows")  # with the repeats of a mixture
+LONGEST_ROW = Fact("the longest row", ("data",))
+
+# --- from the hardware
+
+NUM_RANKS = Fact("the number of ranks", stored_as="num_ranks")
+DEVICE_DTYPE = Fact("the device")  # the name of its usual precision
+MEMORY_PLAN = Fact("the estimated memory and speed")  # the `Choice` of plan/search.py
+
+# --- measured
+
+TRIALS = Fact("responses of the initial policy", (*POLICY, *PROMPTS, *SAMPLING))  # a `Trials`
+REWARD_STD = Fact("the standard deviation of the first rewards", ("reward.sources",))
+SOURCE_WEIGHTS = Fact("the stored statistics of reward models", ("reward.sources",))  # weight / std, by source

@@ -1,0 +1,221 @@
+"""The rules for length limits, and for the treatment of responses that reach theirs.
+
+The limits follow from the models. Batches are only as long as their rows, so time and memory follow the data.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+
+from rlhf_cli.errors import ConfigError, Problem
+from rlhf_cli.options.automatic.facts import (
+    CONTEXT,
+    GIVEN_RESPONSES,
+    HAS_EPISODES,
+    HAS_LEARNED_REWARD,
+    IS_MEASURED,
+    LENGTH_SAMPLER,
+    LONGEST_ROW,
+    OVERLONG_TOKENS,
+    TEMPLATE,
+    TRIALS,
+)
+from rlhf_cli.options.automatic.rule import GENERATING, SUPERVISED, Choice, Inputs, Phase, Rule
+from rlhf_cli.options.schema.data import DEFAULT_WINDOW, MAX_PROMPT_LENGTH, MAX_RESPONSE_LENGTH, MAX_SEQUENCE_LENGTH
+from rlhf_cli.options.schema.options import known_length
+
+SEQUENCE = "data.max_length"
+PROMPT = "data.max_prompt_length"
+RESPONSE = "generation.max_new_tokens"
+SHORT_LIMIT = 128  # for a policy that does not end its responses
+NUM_TRIALS = 32  # responses on which a policy is measured
+LEAST_TRIAL_LIMIT = 512  # five chat models' median responses to AlpacaEval have 295 to 470 tokens
+# With more truncated responses, ranking them last acts as a length penalty that outweighs the reward: at 19%, a run on
+# film reviews reached a quarter of the gain.
+MIN_ENDED = 0.9
+
+
+class Trials:
+    """A few responses of the initial policy, which are generated when a rule first asks for them.
+
+    Args:
+        generate: Returns the same samples on every rank, of at most the given number of tokens.
+        num_responses: How many the policy generates in the whole run.
+    """
+
+    def __init__(self, generate: Callable[[int], Sequence[Any]], num_responses: int):
+        self._generate = generate
+        self._limit = 0
+        self._samples: Sequence[Any] = []
+        # If no response ends, a trial of this length adds a quarter to the run's tokens, unless the run is very short.
+        self.affordable_limit = max(LEAST_TRIAL_LIMIT, SHORT_LIMIT * num_responses // (4 * NUM_TRIALS))
+
+    def lengths(self, limit: int) -> list[float]:
+        """Return the length of each response; infinite if it does not end within `limit` tokens."""
+        have_all_ended = bool(self._samples) and all(sample.is_finished for sample in self._samples)
+        if limit > self._limit and not have_all_ended:
+            self._samples = self._generate(limit)
+            self._limit = limit
+        lengths = (sample.num_sampled if sample.is_finished else math.inf for sample in self._samples)
+        return [length if length <= limit else math.inf for length in lengths]
+
+    @property
+    def is_reasoning(self) -> bool:
+        return 2 * sum(sample.text.lstrip().startswith("<think>") for sample in self._samples) > len(self._samples)
+
+
+def choose_sequence_limit(inputs: Inputs) -> Choice:
+    reason = f"the model's context length, up to {MAX_SEQUENCE_LENGTH}"
+    return Choice({SEQUENCE: min(MAX_SEQUENCE_LENGTH, inputs[CONTEXT])}, reason)
+
+
+def restate_window(inputs: Inputs) -> Choice:
+    """A typed number is also the length of packed sequences and of windows of text, so the upper limit would differ."""
+    length = min(inputs[SEQUENCE], max(DEFAULT_WINDOW, inputs[LONGEST_ROW]))
+    return Choice(
+        {SEQUENCE: length}, f"the longest row has {inputs[LONGEST_ROW]} tokens, of {inputs[SEQUENCE]} allowed"
+    )
+
+
+def share_context(inputs: Inputs) -> Choice:
+    context = inputs[CONTEXT]
+    response = _most_response_tokens(inputs, context) if inputs.is_unset(RESPONSE) else inputs[RESPONSE]
+    prompt = known_length(inputs[PROMPT], min(MAX_PROMPT_LENGTH, context - response))
+    if min(prompt, response) < 1:
+        key, length, other = (RESPONSE, response, "prompt") if prompt < 1 else (PROMPT, prompt, "response")
+        raise ConfigError(Problem(key, f"{length} leaves no room for a {other} in the model's context of {context}"))
+    return Choice({PROMPT: prompt, RESPONSE: response}, "prompt and response share the model's context length")
+
+
+def _most_response_tokens(inputs: Inputs, context: int) -> int:
+    least = SHORT_LIMIT if inputs[IS_MEASURED] else 0
+    if inputs[LENGTH_SAMPLER]:
+        return max(least, *inputs[LENGTH_SAMPLER])
+    if not inputs[IS_MEASURED]:
+        return min(MAX_RESPONSE_LENGTH, context - known_length(inputs[PROMPT], context // 2))
+    if inputs[GIVEN_RESPONSES]:
+        return least
+    # Responses take at most a quarter of the context from prompts whose limit is not set.
+    return max(least, min(MAX_RESPONSE_LENGTH, context - known_length(inputs[PROMPT], context - context // 4)))
+
+
+def measure_response_limit(inputs: Inputs) -> Choice | None:
+    """Episodes keep the upper limit, since the results of tools count towards it."""
+    upper = inputs[RESPONSE]
+    if not inputs[IS_MEASURED] or upper <= SHORT_LIMIT or inputs[LENGTH_SAMPLER] or inputs[HAS_EPISODES]:
+        return None
+    trials: Trials = inputs[TRIALS]
+    is_plain_text = inputs[TEMPLATE] == "none"
+    for trial_limit in (min(upper, trials.affordable_limit), upper):
+        lengths = trials.lengths(trial_limit)
+        limit = upper if trials.is_reasoning else limit_for(lengths, upper, is_plain_text)
+        if limit > SHORT_LIMIT or is_plain_text:
+            break
+    reason = "the initial policy reasons" if trials.is_reasoning else _ending(lengths, min(limit, trial_limit))
+    return Choice(inputs.unset_values(PROMPT) | {RESPONSE: int(limit)}, reason)
+
+
+def limit_for(lengths: Sequence[float], upper: int, is_plain_text: bool) -> int:
+    """Return twice the 90th percentile as a power of two, so that a rambling response does not hold up each batch.
+
+    Args:
+        lengths: The lengths of a few responses; infinite for the truncated ones.
+        is_plain_text: There is no chat template. A base model then ends some documents, which does not count.
+    """
+    percentile = sorted(lengths)[math.ceil(0.9 * len(lengths)) - 1]
+    if math.isfinite(percentile):
+        return min(upper, max(2 * SHORT_LIMIT, 1 << math.ceil(math.log2(2 * percentile))))
+    ended = sum(map(math.isfinite, lengths)) / len(lengths)
+    return upper if ended > 0.25 and not is_plain_text else SHORT_LIMIT
+
+
+def choose_missing_eos(option: str, inputs: Inputs) -> Choice:
+    if not inputs[HAS_LEARNED_REWARD]:
+        return Choice({option: "none"}, "no learned reward is trained on")
+    if inputs[LENGTH_SAMPLER] or inputs[OVERLONG_TOKENS]:
+        return Choice({option: "none"}, "lengths are sampled or penalized")
+    if inputs[HAS_EPISODES]:
+        return Choice({option: "none"}, "an episode may be meant to use all of its turns")
+    limit = inputs[RESPONSE]
+    lengths = inputs[TRIALS].lengths(limit)
+    most_end = sum(map(math.isfinite, lengths)) >= MIN_ENDED * len(lengths)
+    return Choice({option: "last" if most_end else "none"}, _ending(lengths, limit))
+
+
+def _ending(lengths: Sequence[float], limit: int) -> str:
+    return f"{sum(length <= limit for length in lengths)} of {len(lengths)} first responses end within {limit} tokens"
+
+
+def choose_truncation_alarm(option: str, inputs: Inputs) -> Choice:
+    if inputs[TEMPLATE] == "none":
+        return Choice({option: 0.95}, "plain text may run to the limit")
+    return Choice({option: float(inputs[option])}, "responses in a chat should end")
+
+
+SEQUENCE_LIMIT = Rule(
+    "sequence_limit",
+    SUPERVISED,
+    Phase.START,
+    {SEQUENCE: f"the model's context length, up to {MAX_SEQUENCE_LENGTH}"},
+    reads=(CONTEXT,),
+    choose=choose_sequence_limit,
+    stored_in="lengths",
+)
+WINDOW = Rule(
+    "window",
+    "sft",
+    Phase.DATA,
+    {SEQUENCE: f"for packing, the longest row but at least {DEFAULT_WINDOW}; for a .txt file, {DEFAULT_WINDOW}"},
+    reads=(SEQUENCE, LONGEST_ROW),
+    choose=restate_window,
+    stored_in=None,
+    restates=True,
+)
+CONTEXT_SHARES = Rule(
+    "context_shares",
+    GENERATING,
+    Phase.START,
+    {
+        PROMPT: f"what the context length leaves after the response, up to {MAX_PROMPT_LENGTH}",
+        RESPONSE: f"auto = {MAX_RESPONSE_LENGTH}, or less if the context length requires it",
+    },
+    reads=(PROMPT, RESPONSE, CONTEXT, IS_MEASURED, LENGTH_SAMPLER, GIVEN_RESPONSES),
+    choose=share_context,
+    stored_in="lengths",
+)
+RESPONSE_LIMIT = Rule(
+    "response_limit",
+    GENERATING,
+    Phase.POLICY,
+    {RESPONSE: f"measured = about twice the initial policy's 90th percentile, or {SHORT_LIMIT} if it seldom ends"},
+    reads=(PROMPT, RESPONSE, IS_MEASURED, LENGTH_SAMPLER, HAS_EPISODES, TEMPLATE, TRIALS),
+    choose=measure_response_limit,
+)
+
+
+def missing_eos_rule(stage: str) -> Rule:
+    option = f"{stage}.missing_eos"
+    return Rule(
+        "missing_eos",
+        stage,
+        Phase.POLICY,
+        {option: f"last under a learned reward if {MIN_ENDED:.0%} of the initial policy's responses end"},
+        reads=(RESPONSE, HAS_LEARNED_REWARD, LENGTH_SAMPLER, OVERLONG_TOKENS, HAS_EPISODES, TRIALS),
+        choose=partial(choose_missing_eos, option),
+    )
+
+
+def truncation_alarm_rule(stage: str) -> Rule:
+    option = f"{stage}.alarms.truncated"
+    return Rule(
+        "truncation_alarm",
+        stage,
+        Phase.DATA,
+        {option: "0.25, or 0.95 without a chat template"},
+        reads=(option, TEMPLATE),
+        choose=partial(choose_truncation_alarm, option),
+        stored_in=None,
+    )

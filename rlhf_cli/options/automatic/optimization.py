@@ -1,0 +1,214 @@
+"""The rules for batch sizes, epochs, learning rates and the weights of losses. ops/defaults.py has the formulas."""
+
+from __future__ import annotations
+
+import math
+
+from rlhf_cli.ops import defaults
+from rlhf_cli.ops.schedule import num_steps, rate_for_size, steps_per_epoch
+from rlhf_cli.options.automatic.facts import CRITIC, HAS_CRITIC, IS_GRPO, NUM_RANKS, NUM_ROWS, RELEASE, TUNING, WIDTH
+from rlhf_cli.options.automatic.rule import SUPERVISED, Choice, Inputs, Phase, Rule
+from rlhf_cli.options.schema.options import Unset, split_function
+
+BATCH = "train.global_batch_size"
+EPOCHS = "train.epochs"
+RATE = "optim.lr"
+LORA = "lora.enabled"
+INIT = "model.init"
+SIMPO_BETA = 2.0  # arXiv 2405.14734, appendix B
+RUN_LENGTH = (NUM_ROWS, BATCH, EPOCHS, "train.max_steps")
+WITH_LORA = "ten times that with LoRA"
+PPO_EPOCHS = "ppo.ppo_epochs"
+MINI_BATCHES = "ppo.num_mini_batches"
+ROLLOUT_BATCH = "ppo.rollout_batch_size"
+STEPS_PER_ITERATION = 4
+
+
+def choose_batch_size(inputs: Inputs) -> Choice:
+    if inputs[INIT] == "scratch":
+        size = defaults.BATCH_SIZES[0]
+        reason = "the usual size for a new model"
+    else:
+        size = defaults.batch_size_for(inputs[NUM_ROWS])
+        reason = f"for {_counted(inputs[NUM_ROWS], 'training row')}"
+    least = max(int(inputs["train.micro_batch_size"]), inputs[NUM_RANKS])
+    if least > size:
+        return Choice({BATCH: least}, "at least one micro-batch, and one row per rank")
+    return Choice({BATCH: size}, reason)
+
+
+def choose_epochs(inputs: Inputs) -> Choice | None:
+    if inputs["train.max_steps"] is not None:
+        return None
+    per_epoch = steps_per_epoch(inputs[NUM_ROWS], inputs[BATCH])
+    epochs = 1 if inputs[INIT] == "scratch" else defaults.epochs_for(inputs[TUNING], per_epoch)
+    return Choice({EPOCHS: float(epochs)}, f"an epoch has {_counted(per_epoch, 'step')}")
+
+
+def choose_ppo_steps(inputs: Inputs) -> Choice | None:
+    """One epoch of four steps learned more in the same time than four epochs of one step, on two tasks."""
+    if not inputs[RELEASE].trains_one_epoch or inputs[IS_GRPO]:
+        return None
+    are_both_unset = inputs.is_unset(PPO_EPOCHS) and inputs.is_unset(MINI_BATCHES)
+    if not are_both_unset or inputs[ROLLOUT_BATCH] % STEPS_PER_ITERATION:
+        return None
+    return Choice({PPO_EPOCHS: 1, MINI_BATCHES: STEPS_PER_ITERATION}, "each response is trained on once")
+
+
+def choose_supervised_rate(inputs: Inputs) -> Choice:
+    rates = defaults.rates_for(inputs[TUNING], inputs[WIDTH], inputs[LORA])
+    if not _follows_data(inputs):
+        return Choice({RATE: rates.long}, _for_model(inputs))
+    num_samples = _num_samples(inputs)
+    reason = f"{_for_model(inputs)}, and {_counted(math.ceil(num_samples), 'row')} over all epochs"
+    return Choice({RATE: defaults.learning_rate_for(rates, num_samples)}, reason)
+
+
+def choose_dpo_rate(inputs: Inputs) -> Choice:
+    """At a short run's rate, the DPO loss alone drifts away from both responses, to text that does not end.
+
+    The SFT loss prevents that. Its full weight of 1 is that of Pang et al., arXiv 2404.19733.
+    """
+    if not inputs.is_unset(RATE):
+        return Choice({"dpo.sft_coef": 0.0}, "the learning rate is set")
+    values, reason = choose_supervised_rate(inputs)
+    may_drift = inputs["dpo.loss"] == "sigmoid" or split_function(inputs["dpo.loss"]) is not None
+    weight = round(defaults.shortness(_num_samples(inputs)), 1) if may_drift and _follows_data(inputs) else 0.0
+    if weight and inputs.is_unset("dpo.sft_coef"):
+        reason += "; an SFT loss is added to steady a short run, unless you set dpo.sft_coef=0"
+    return Choice(values | {"dpo.sft_coef": weight}, reason)
+
+
+def _follows_data(inputs: Inputs) -> bool:
+    """A new model gets the rate of a long run, and so does `optim.lr=0`."""
+    return isinstance(inputs[RATE], Unset) and inputs[INIT] != "scratch"
+
+
+def _num_samples(inputs: Inputs) -> float:
+    """Return the rows that are trained on. A trial of a few steps counts as a whole epoch."""
+    num_rows: int = inputs[NUM_ROWS]
+    steps = num_steps(num_rows, inputs[BATCH], inputs[EPOCHS], inputs["train.max_steps"])
+    return num_rows * max(1.0, steps / steps_per_epoch(num_rows, inputs[BATCH]))
+
+
+def choose_beta(inputs: Inputs) -> Choice:
+    beta = SIMPO_BETA if inputs["dpo.loss"] == "simpo" else float(inputs["dpo.beta"])
+    return Choice({"dpo.beta": beta}, "the usual value for this loss")
+
+
+def choose_ppo_rates(inputs: Inputs) -> Choice | None:
+    """A critic's rate is higher than a large policy's, as in verl and OpenRLHF."""
+    if not inputs.is_unset(RATE):
+        return Choice({"ppo.critic_lr": inputs[RATE]}, "the policy's learning rate") if inputs[HAS_CRITIC] else None
+    values = {RATE: defaults.policy_rate(inputs[WIDTH], inputs[LORA], inputs[RELEASE].large_policy_rate)}
+    if inputs[HAS_CRITIC]:
+        values["ppo.critic_lr"] = rate_for_size(*defaults.RL_RATE, inputs[CRITIC].width, inputs[LORA])
+    return Choice(values, _for_model(inputs))
+
+
+def choose_raft_rate(inputs: Inputs) -> Choice:
+    rate = rate_for_size(defaults.RAFT_RATE, defaults.REFERENCE_WIDTH, inputs[WIDTH], inputs[LORA])
+    return Choice({RATE: rate}, _for_model(inputs))
+
+
+def choose_student_rate(inputs: Inputs) -> Choice:
+    return Choice({RATE: rate_for_size(*defaults.RL_RATE, inputs[WIDTH], inputs[LORA])}, _for_model(inputs))
+
+
+def _for_model(inputs: Inputs) -> str:
+    return f"for a hidden size of {inputs[WIDTH]}" + (" with LoRA" if inputs[LORA] else "")
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}" + ("" if count == 1 else "s")
+
+
+BATCH_SIZE = Rule(
+    "batch_size",
+    SUPERVISED,
+    Phase.DATA,
+    {BATCH: f"the largest of 64, 32, 16 and 8 that gives an epoch {defaults.STEPS_PER_EPOCH} steps"},
+    reads=(NUM_ROWS, NUM_RANKS, INIT, "train.micro_batch_size"),
+    choose=choose_batch_size,
+)
+NUM_EPOCHS = Rule(
+    "epochs",
+    SUPERVISED,
+    Phase.DATA,
+    {EPOCHS: f"enough for {defaults.MIN_STEPS} steps, from 1 to 8 (rm: to 4)"},
+    reads=(NUM_ROWS, BATCH, "train.max_steps", INIT, TUNING),
+    choose=choose_epochs,
+)
+STEPS_CONDITION = f"{STEPS_PER_ITERATION} does not divide {ROLLOUT_BATCH}"
+PPO_STEPS = Rule(
+    "steps",
+    "ppo",
+    Phase.CONFIG,
+    {
+        PPO_EPOCHS: f"1 in PPO, but 4 if you set {MINI_BATCHES} or if {STEPS_CONDITION}",
+        MINI_BATCHES: f"{STEPS_PER_ITERATION} in PPO, but 1 if you set {PPO_EPOCHS} or if {STEPS_CONDITION}",
+    },
+    reads=(RELEASE, IS_GRPO, ROLLOUT_BATCH),
+    choose=choose_ppo_steps,
+    stored_in=None,
+)
+RATE_READS = (RATE, TUNING, WIDTH, LORA, INIT, *RUN_LENGTH)
+PREFERENCE_RATE = f"0.002 / hidden size (5e-7 for 4096), more on few rows, and {WITH_LORA}"
+SUPERVISED_RATE = Rule(
+    "rate",
+    "sft rm",
+    Phase.DATA,
+    {
+        RATE: f"2e-5 (rm on many rows: 5e-6 at a hidden size of 4096), up to 1e-4 for a small model on"
+        f" few rows, and {WITH_LORA}"
+    },
+    reads=RATE_READS,
+    choose=choose_supervised_rate,
+)
+KTO_RATE = Rule("rate", "kto", Phase.DATA, {RATE: PREFERENCE_RATE}, reads=RATE_READS, choose=choose_supervised_rate)
+DPO_RATE = Rule(
+    "rate",
+    "dpo",
+    Phase.DATA,
+    {
+        RATE: f"{PREFERENCE_RATE} (orpo: as in SFT)",
+        "dpo.sft_coef": "up to 1 if the automatic rate is raised for few rows and the loss is sigmoid or your own",
+    },
+    reads=(*RATE_READS, "dpo.loss"),
+    choose=choose_dpo_rate,
+)
+DPO_BETA = Rule(
+    "beta",
+    "dpo",
+    Phase.START,
+    {"dpo.beta": f"0.1, or {SIMPO_BETA:g} for simpo"},
+    reads=("dpo.beta", "dpo.loss"),
+    choose=choose_beta,
+)
+PPO_RATES = Rule(
+    "rate",
+    "ppo",
+    Phase.DATA,
+    {
+        RATE: f"3e-5 at a hidden size of 576, falling to 1e-6 at 4096, and {WITH_LORA}",
+        "ppo.critic_lr": f"optim.lr if you set that, otherwise 0.017 / hidden size, and {WITH_LORA}",
+    },
+    reads=(RATE, WIDTH, LORA, RELEASE, HAS_CRITIC, CRITIC),
+    choose=choose_ppo_rates,
+)
+RAFT_RATE = Rule(
+    "rate",
+    "raft",
+    Phase.DATA,
+    {RATE: f"0.02 / hidden size (5e-6 for 4096), and {WITH_LORA}"},
+    reads=(WIDTH, LORA),
+    choose=choose_raft_rate,
+)
+STUDENT_RATE = Rule(
+    "rate",
+    "distill",
+    Phase.DATA,
+    {RATE: f"0.017 / hidden size (4e-6 for 4096), and {WITH_LORA}"},
+    reads=(WIDTH, LORA),
+    choose=choose_student_rate,
+)

@@ -1,0 +1,67 @@
+"""Every rule, in the order in which a run applies them."""
+
+from __future__ import annotations
+
+from rlhf_cli.options.automatic import lengths, models, optimization, rewards
+from rlhf_cli.options.automatic.rule import Phase, Rule
+
+RULES = (
+    # Phase.CONFIG
+    rewards.HELD_OUT_PROMPTS,
+    rewards.NORMALIZATION,
+    rewards.GRPO_KL,
+    optimization.PPO_STEPS,
+    # Phase.START
+    rewards.PPO_KL,
+    rewards.STATISTICS,
+    rewards.WHITENING,
+    optimization.DPO_BETA,
+    lengths.SEQUENCE_LIMIT,
+    lengths.CONTEXT_SHARES,
+    # Phase.DATA
+    models.CHAT_TEMPLATE,
+    models.CRITIC_MODEL,
+    lengths.WINDOW,
+    lengths.truncation_alarm_rule("ppo"),
+    lengths.truncation_alarm_rule("raft"),
+    optimization.BATCH_SIZE,
+    optimization.NUM_EPOCHS,
+    optimization.SUPERVISED_RATE,
+    optimization.DPO_RATE,
+    optimization.KTO_RATE,
+    optimization.PPO_RATES,
+    optimization.RAFT_RATE,
+    optimization.STUDENT_RATE,
+    # Phase.PLAN
+    models.MEMORY,
+    models.DTYPE,
+    # Phase.POLICY
+    lengths.RESPONSE_LIMIT,
+    lengths.missing_eos_rule("ppo"),
+    lengths.missing_eos_rule("raft"),
+    # Phase.REWARD
+    rewards.RAW_KL_COEF,
+    rewards.WEIGHTS,
+)
+
+# For these options, `auto` is a behavior and stands for no single value. Each reason has patterns of their keys.
+MODES = {
+    "Decided for each file or row": "*data.format *data.cell_types *data.images *data.loss_on *data.overlong",
+    "Decided for each reward source": "reward.sources* raft.min_reward",
+    "A sample of the rows, whereas a number takes the last ones": "data.validation_split_percentage",
+    "Follows the time that training and saving take": "train.save_every",
+    "Follows the number of iterations, the KL or the responses during training": "train.eval_every *.alarms.*",
+    "Changes only the speed": "*.share_prompts model.attn_implementation generation.vllm.memory",
+    "Describes one start of a command": "resume launch.* logging.progress",
+    "Belongs to a conversion": "merge.* export.*",
+}
+
+
+def rules_of(stage: str, *phases: Phase) -> list[Rule]:
+    """Return a stage's rules of these phases, or of all."""
+    return [rule for rule in RULES if stage in rule.stages.split() and (rule.phase in phases or not phases)]
+
+
+def composed_options(stage: str) -> list[str]:
+    """Return the options whose automatic values stand in config.yaml."""
+    return [key for rule in rules_of(stage, Phase.CONFIG) for key in rule.options]

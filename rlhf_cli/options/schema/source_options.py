@@ -1,0 +1,121 @@
+"""Which options a reward source reads.
+
+Any other option is rejected if it has another value than its default. If it is only named, with its default, releases
+have accepted it, so it gets a warning: `sandbox: bwrap` on a function must not pass for a sandbox.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from rlhf_cli.errors import Problem
+from rlhf_cli.options.schema.options import Unread, unread
+
+MODELS = ("model", "classifier")
+READ_BY = {
+    ("model", "classifier", "function"): ("path",),
+    ("model", "classifier"): (
+        "revision",
+        "label",
+        "measure",
+        "sees",
+        "template",
+        "append_eos",
+        "max_length",
+        "dtype",
+        "trust_remote_code",
+        "processor_kwargs",
+    ),
+    ("model", "classifier", "judge", "http"): ("images",),
+    ("model", "classifier", "judge"): ("show_reasoning",),
+    ("function",): (
+        "function",
+        "kwargs",
+        "convention",
+        "messages",
+        "include_prompt",
+        "tokenizer",
+        "responses_per_call",
+    ),
+    ("rouge", "math", "judge", "function"): ("reference",),
+    ("rouge",): ("rouge",),
+    ("http", "judge"): ("url", "headers_env", "timeout", "retries", "dry_run_request"),
+    ("judge",): (
+        "model",
+        "rubric",
+        "rubric_column",
+        "use_reference",
+        "mode",
+        "opponents",
+        "prompt",
+        "temperature",
+        "max_tokens",
+        "reasoning_effort",
+        "parallel",
+        "price",
+    ),
+    ("code", "math"): ("time_limit",),
+    ("code",): ("sandbox", "partial_credit", "memory_limit", "workers"),
+}
+DEFAULTS_BY_TYPE: dict[str, dict[str, Any]] = {
+    **{name: {"show_reasoning": True} for name in MODELS},
+    **{name: {"show_reasoning": False} for name in ("function", "rouge", "http", "math", "code", "environment")},
+    "judge": {"show_reasoning": False, "timeout": 600.0},  # a reasoning model may take minutes for a verdict
+}
+# Stored configs hold these defaults for sources of every type; that of max_length is from releases up to 0.5.0.
+STORED_DEFAULTS = {"max_length": 2048, "show_reasoning": False}
+# Only a copy of a stored config, which lists every option, names all of these in one source.
+IN_STORED_CONFIGS = {"label", "function", "rouge", "url"}
+
+
+def rejected_options(source: Any) -> Iterator[Problem]:
+    """Yield the options that a RewardSourceConfig does not read, and that differ from their defaults."""
+    default = type(source)()
+    for option, reason in _of_other_types(source).items():
+        unset = getattr(default, option)
+        if getattr(source, option) not in (unset, STORED_DEFAULTS.get(option, unset)):
+            yield Unread(option, reason)
+    for option, setting in _switched_off(source).items():
+        yield from unread(source, (option,), setting)
+
+
+def ignored_options(sources: Sequence[Any], given: Any) -> Iterator[Problem]:
+    """Yield the options that the user has named, and that their source does not read.
+
+    Args:
+        given: `reward.sources` as the user wrote it: a list, a mapping of the entries that were set by index, or None.
+    """
+    by_index = dict(enumerate(given)) if isinstance(given, list) else given
+    if not isinstance(by_index, Mapping):
+        return
+    for number, source in enumerate(sources):
+        entry = by_index.get(number) or by_index.get(str(number))
+        if not isinstance(entry, Mapping) or entry.keys() >= IN_STORED_CONFIGS:
+            continue
+        reasons = {option: f"is only used with {setting}" for option, setting in _switched_off(source).items()}
+        for option, reason in (reasons | _of_other_types(source)).items():
+            if entry.get(option) is not None:
+                yield Problem(f"sources[{number}].{option}", reason)
+
+
+def _of_other_types(source: Any) -> dict[str, str]:
+    """Return a message for each option that the source's type never reads."""
+    return {
+        option: f"is not read by type {source.type}; it belongs to {' and '.join(types)}"
+        for types, options in READ_BY.items()
+        for option in options
+        if source.type not in types
+    }
+
+
+def _switched_off(source: Any) -> dict[str, str]:
+    """Return the missing setting for each option that the source's type reads only with it."""
+    missing: dict[str, str] = {}
+    if source.is_model and source.sees == "response":
+        missing |= dict.fromkeys(("images", "processor_kwargs"), "sees: dialogue")
+    elif source.is_model and source.images == "ignore":
+        missing["processor_kwargs"] = "images: read"
+    if source.type == "judge" and source.mode != "rank":
+        missing |= dict.fromkeys(("opponents", "prompt"), "mode: rank")
+    if source.type == "judge" and not source.use_reference:
+        missing["reference"] = "use_reference: true"
+    return missing
