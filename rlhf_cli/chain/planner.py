@@ -33,7 +33,7 @@ from rlhf_cli.options.schema.options import collect
 from rlhf_cli.plan.choice import chain_forecasts
 from rlhf_cli.plan.disk import chain_uses
 from rlhf_cli.run.model.writer import MODEL
-from rlhf_cli.runtime.inputs import named_inputs
+from rlhf_cli.store.runs.input_files import named_inputs
 from rlhf_cli.store.runs.inputs import set_path
 
 T = TypeVar("T")

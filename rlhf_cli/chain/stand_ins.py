@@ -18,7 +18,6 @@ import torch
 from peft import get_peft_model_state_dict
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import find, find_adapter
 from rlhf_cli.common.files import write_json
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
@@ -44,6 +43,7 @@ from rlhf_cli.run.data.inputs import load_tokenizer_bundle, prepare_rows, pretra
 from rlhf_cli.run.model.build import model_config, model_start
 from rlhf_cli.run.model.start import Start, find_start, policy_config
 from rlhf_cli.run.model.writer import MODEL, ModelWriter
+from rlhf_cli.store.artifacts import find, find_adapter
 from rlhf_cli.store.layout import ADAPTER, MANIFEST
 
 # Only training gives the statistics of a reward model's scores, and a plan needs only to know that there are some.

@@ -15,20 +15,20 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rlhf_cli import artifacts
-from rlhf_cli.artifacts import Artifact
 from rlhf_cli.config.untrained_inputs import warn_if_untrained
 from rlhf_cli.data.read.sources import SourceError, open_source, paths_of
 from rlhf_cli.errors import ModelError, Problem, RlhfError, install_hint
-from rlhf_cli.export.checkpoints import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.install.llama_cpp import missing_tools
 from rlhf_cli.options import schema
 from rlhf_cli.options.automatic.block import repeated_values
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.options.schema.options import AUTO, Unset, known_length
 from rlhf_cli.options.schema.reward import RlRewardConfig
-from rlhf_cli.run.steps import checkpoints_of
+from rlhf_cli.store import artifacts
+from rlhf_cli.store.artifacts import Artifact
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint
+from rlhf_cli.store.policies import checkpoints_of
+from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint, prepare_checkpoints
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 DATA_KEYS = ("data.path", "data.eval_path", "eval.tax_path", "ppo.ptx.data.path")

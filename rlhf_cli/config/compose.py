@@ -40,7 +40,7 @@ from rlhf_cli.options.schema.edits import option_in, with_options
 from rlhf_cli.options.schema.options import collect, nested
 from rlhf_cli.options.schema.reward import PpoRewardConfig
 from rlhf_cli.options.schema.upgrade import reset_unread
-from rlhf_cli.run.steps import with_sweep_runs
+from rlhf_cli.store.policies import with_sweep_runs
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 # How an option begins: the setting with which it is read, and whether that is on. One that is typed is refused when

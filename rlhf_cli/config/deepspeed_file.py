@@ -10,7 +10,6 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.artifacts import near
 from rlhf_cli.config.deepspeed_settings import Translation, translate
 from rlhf_cli.config.layers import Layer
 from rlhf_cli.config.merge import is_same, merge
@@ -21,6 +20,7 @@ from rlhf_cli.errors import ConfigError, Problem
 from rlhf_cli.options.schema import DeepspeedConfig, StageInfo, flatten
 from rlhf_cli.options.schema.options import nested
 from rlhf_cli.options.schema.sections import mapping
+from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.runs.stored_run import StoredRun
 
 SECTION = "deepspeed"

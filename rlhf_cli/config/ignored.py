@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from rlhf_cli import artifacts
 from rlhf_cli.config.checks import Problems, evaluated_checkpoints, section_of
 from rlhf_cli.errors import Problem
 from rlhf_cli.options import schema
 from rlhf_cli.options.schema.source_options import ignored_options
+from rlhf_cli.store import artifacts
 
 LITERAL_TEXTS = ("generation.stop", "data.row_format")
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from rlhf_cli.artifacts import Artifact
 from rlhf_cli.common.notices import notify, stored_notices
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.store.artifacts import Artifact
 
 CODE = "untrained_input"
 

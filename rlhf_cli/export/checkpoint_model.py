@@ -41,13 +41,13 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, zero_state
 from rlhf_cli.runtime.device import device_or_cpu
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.inputs import RecordedInput, as_entry
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.manifest import finished_manifest, read_manifest
 from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.input_files import RecordedInput, as_entry
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.supervised.train import OPTIMIZER
 

@@ -18,7 +18,6 @@ from safetensors.torch import save_file
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model
 from rlhf_cli.common.files import check_space, digest_tree
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.templates import Template, resolve_template
@@ -43,9 +42,10 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.metrics import private_memory_gb
+from rlhf_cli.store.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of
-from rlhf_cli.stored_heads import VALUE_HEAD_FILE, find_head
+from rlhf_cli.store.stored_heads import VALUE_HEAD_FILE, find_head
 
 # Largest difference of a logit, relative to the largest logit. Merging adds in another order, which moves the last of
 # fp32's 24 bits; a weight rounded to bf16's 8 bits moves logits by about a percent. Ten times that is a mistake.

@@ -13,7 +13,6 @@ from huggingface_hub import snapshot_download
 from torch import nn
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import Artifact, at_key, find_readable
 from rlhf_cli.common.files import CARD, check_space
 from rlhf_cli.data.render.renderer import Renderer, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
@@ -32,6 +31,7 @@ from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ExportConfig, MergeConfig, ReadModelConfig
 from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.store.artifacts import Artifact, at_key, find_readable
 from rlhf_cli.store.layout import CONFIG
 
 # What a model consists of. Anything else in its directory, such as optimizer states, must not be published with it.

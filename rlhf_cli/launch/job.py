@@ -28,13 +28,13 @@ from rlhf_cli.launch.layout import layout
 from rlhf_cli.launch.places import require_common_run_dir, require_local_outputs
 from rlhf_cli.options.automatic.composed import CHOICES
 from rlhf_cli.options.schema import LaunchConfig
-from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.process import rank_log
 from rlhf_cli.store.layout import MANIFEST, RUN_CONFIG
 from rlhf_cli.store.live import heartbeat
 from rlhf_cli.store.lock import lock
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.directory import acquire, default_run_dir, freeze, refusal, restore, set_aside, writing_to
+from rlhf_cli.store.runs.manifest import notice_handler
 from rlhf_cli.store.runs.plan import OutdatedRun, StartPlan, Step, plan_start
 from rlhf_cli.store.runs.stored_run import StoredRun
 from rlhf_cli.store.versions import next_aside_path

@@ -17,7 +17,7 @@ from rlhf_cli.config.spelling import aliased, canonical
 from rlhf_cli.errors import ConfigError, Problem, masked
 from rlhf_cli.launch.sweep_words import Combination
 from rlhf_cli.options.schema import StageInfo
-from rlhf_cli.run.steps import SWEEP_NAMES
+from rlhf_cli.store.policies import SWEEP_NAMES
 
 LONGEST_NAME = 200  # bytes; file systems take 255
 

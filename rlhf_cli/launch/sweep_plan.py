@@ -16,7 +16,7 @@ from rlhf_cli.launch.places import require_common_run_dir
 from rlhf_cli.launch.sweep_dirs import name_runs
 from rlhf_cli.launch.sweep_words import Combination, combinations
 from rlhf_cli.options.schema import STAGES, RlConfig
-from rlhf_cli.run.steps import SWEEP_NAMES, SWEEP_TABLE
+from rlhf_cli.store.policies import SWEEP_NAMES, SWEEP_TABLE
 from rlhf_cli.store.runs.directory import default_run_dir
 
 

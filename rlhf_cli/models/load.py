@@ -29,7 +29,6 @@ from transformers.core_model_loading import WeightConverter, WeightRenaming, dot
 from transformers.integrations import is_deepspeed_zero3_enabled
 from transformers.utils import SAFE_WEIGHTS_INDEX_NAME, cached_file
 
-from rlhf_cli.artifacts import at_key, check_weights, is_hub_id
 from rlhf_cli.errors import ModelError, UnknownStructure, install_hint
 from rlhf_cli.models.architecture import caps_attention, context_length, plain_model
 from rlhf_cli.models.classes import CLASSIFIER, auto_class, has_language_model, is_classifier, without_towers
@@ -46,8 +45,9 @@ from rlhf_cli.models.layout.sinks_and_caps import replace_eager_attention
 from rlhf_cli.models.router import suspend_router_outputs
 from rlhf_cli.options.schema import ArchConfig, LoadedModelConfig, ReadModelConfig
 from rlhf_cli.options.schema.model import MOST_LAYERS
+from rlhf_cli.store.artifacts import at_key, check_weights, is_hub_id
 from rlhf_cli.store.layout import CONFIG
-from rlhf_cli.stored_heads import BACKBONE, stored_tensors
+from rlhf_cli.store.stored_heads import BACKBONE, stored_tensors
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32, "fp16": torch.float16}
 OTHER_TASK = re.compile(

@@ -9,7 +9,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from rlhf_cli.artifacts import find_readable
 from rlhf_cli.data.render.templates import Template, TemplateChoice, as_trained
 from rlhf_cli.models.load import load_config, load_policy, resolve_dtype
 from rlhf_cli.models.lora import load_adapter
@@ -18,6 +17,7 @@ from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ReadModelConfig
+from rlhf_cli.store.artifacts import find_readable
 
 
 class Policy(NamedTuple):

@@ -11,9 +11,9 @@ from typing import Any, Literal
 from tokenizers import AddedToken, Regex, Tokenizer, decoders, models, pre_tokenizers, trainers
 from transformers import AutoTokenizer, PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from rlhf_cli.artifacts import Artifact, has_tokenizer
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.load import check_depth, explain_load_error
+from rlhf_cli.store.artifacts import Artifact, has_tokenizer
 
 PAD, EOS, UNK = "<|pad|>", "<|endoftext|>", "<unk>"
 SPECIAL_TOKENS = [PAD, EOS, UNK]

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import torch
 
-from rlhf_cli.artifacts import find_readable
 from rlhf_cli.data.prepare.prompts import Prompt
 from rlhf_cli.data.prompts.sequence import image_prompts, longest_prompt
 from rlhf_cli.errors import ConfigError, Problem
@@ -25,6 +24,7 @@ from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.vllm.images import check_images
 from rlhf_cli.rollout.vllm.memory import VllmNeeds, plan_vllm
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.store.artifacts import find_readable
 
 WritingStageConfig = schema.GenerateConfig | schema.EvaluateConfig
 

@@ -10,7 +10,6 @@ from typing import NamedTuple
 import torch
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import locate
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import UnknownStructure
 from rlhf_cli.models.architecture import context_length
@@ -27,6 +26,7 @@ from rlhf_cli.reward.model.info import source_errors
 from rlhf_cli.reward.model.passes import ROW_TOKENS, rows_per_pass
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import RewardSource
+from rlhf_cli.store.artifacts import locate
 
 
 class RewardModel(NamedTuple):

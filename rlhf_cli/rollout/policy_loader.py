@@ -10,7 +10,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from rlhf_cli.artifacts import find_readable
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.load import load_config, meta_model, resolve_dtype
 from rlhf_cli.models.policy import open_policy, open_processor, open_tokenizer
@@ -22,6 +21,7 @@ from rlhf_cli.options.schema.data import TemplateName
 from rlhf_cli.options.schema.options import Unset
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.frozen import FrozenModel, load_frozen, with_resolved_dtype
+from rlhf_cli.store.artifacts import find_readable
 
 
 class PolicyLoader:

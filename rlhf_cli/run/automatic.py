@@ -9,7 +9,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from rlhf_cli import artifacts
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.compat.old_rates import stored_rates
 from rlhf_cli.environment.toolbox import with_environment_reward
@@ -26,9 +25,10 @@ from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.schema.edits import option_in, with_values
 from rlhf_cli.options.schema.options import check
 from rlhf_cli.reward.model.info import inspect_model
+from rlhf_cli.store import artifacts
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
-from rlhf_cli.stored_heads import stored_moments
+from rlhf_cli.store.stored_heads import stored_moments
 
 TITLE = "automatic values"
 NEW_MODEL_CONTEXT = 1024  # of model.init=scratch without model.arch.max_positions

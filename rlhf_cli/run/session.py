@@ -34,7 +34,6 @@ from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.edited_code import read_code
 from rlhf_cli.run.out_of_memory import Failures, record_failure
 from rlhf_cli.run.revisions import inherit_commits, with_commits
-from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.checkpoint import seed_everything
 from rlhf_cli.runtime.cuda_errors import advising_on_cuda_errors
 from rlhf_cli.runtime.distributed import (
@@ -56,6 +55,7 @@ from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, r
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.store.layout import PARTS
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs import manifest
 from rlhf_cli.store.runs.comparison import require_resumable
 from rlhf_cli.store.runs.stored_run import StoredRun
 

@@ -13,7 +13,7 @@ from rlhf_cli.errors import ConfigError
 from rlhf_cli.options.schema import RewardSourceConfig, to_dict
 from rlhf_cli.run.partial import open_unfinished
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime import manifest
+from rlhf_cli.store.runs import manifest
 from rlhf_cli.store.runs.directory import freeze
 from rlhf_cli.store.runs.stored_run import StoredRun
 

@@ -18,12 +18,12 @@ from typing import Any
 import pytest
 
 from rlhf_cli import cli
-from rlhf_cli.artifacts import find, token_mismatch
 from rlhf_cli.common.files import digest_tree
 from rlhf_cli.config.checks import check_request
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import TRACEBACK_VARIABLE
 from rlhf_cli.launch import worker
+from rlhf_cli.store.artifacts import find, token_mismatch
 from tests.support.command_line import RLHF
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.reward_models import write_adapter, write_decoder, write_policy, write_run

@@ -13,12 +13,10 @@ import pytest
 import torch
 
 from rlhf_cli import cli
-from rlhf_cli.artifacts import find, find_readable
 from rlhf_cli.common.files import digest_tree, write_json, write_rows
 from rlhf_cli.common.notices import was_raised
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ModelError
-from rlhf_cli.export.checkpoints import prepare_checkpoint
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.models.policy import open_policy
@@ -27,7 +25,9 @@ from rlhf_cli.report.chain import make_chain
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import read_runs
 from rlhf_cli.reward import open_reward
+from rlhf_cli.store.artifacts import find, find_readable
 from rlhf_cli.store.manifest import read_manifest
+from rlhf_cli.store.runs.checkpoint_models import prepare_checkpoint
 from tests.releases import RELEASES, read_json, rewind, unpack
 from tests.support.stored_runs import accepted_plan
 

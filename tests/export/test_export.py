@@ -16,7 +16,6 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from rlhf_cli import api, cli
-from rlhf_cli.artifacts import find
 from rlhf_cli.common.files import CARD_MARK, digest_tree
 from rlhf_cli.errors import ConfigError, ModelError, RunFailed
 from rlhf_cli.export.gguf_header import set_scalars
@@ -29,6 +28,7 @@ from rlhf_cli.options.schema import ExportConfig, ExportedModelConfig, ExportTar
 from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import export
+from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.export_cases import TURNS, Hub, LlamaCpp, gguf_header, json_server, projector_header, write_policy

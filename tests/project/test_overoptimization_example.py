@@ -10,10 +10,10 @@ import pytest
 import torch
 
 from rlhf_cli.cli import main
-from rlhf_cli.export import checkpoints
 from rlhf_cli.report.gains import gain_charts
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import find_runs, read_runs
+from rlhf_cli.store.runs import checkpoint_models as checkpoints
 from tests.support import ROOT
 from tests.support.pipeline_scripts import RECORDER, write_tool
 from tests.support.ppo_models import write_policy_run

@@ -13,7 +13,6 @@ from safetensors.torch import load_file, save_file
 from tokenizers import Tokenizer, models, pre_tokenizers
 from transformers import AutoModelForSequenceClassification, LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
 
-from rlhf_cli.artifacts import find, find_readable
 from rlhf_cli.data.rows import Message
 from rlhf_cli.errors import ModelError
 from rlhf_cli.export.merge import find_inputs, write_merged_model
@@ -32,6 +31,7 @@ from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.engine import sharded_loading
 from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.store.artifacts import find, find_readable
 
 WEIGHT = torch.linspace(-1, 1, 16)[None]
 BIAS = 0.75

@@ -14,7 +14,6 @@ from huggingface_hub.errors import HfHubHTTPError, LocalEntryNotFoundError
 from huggingface_hub.utils import enable_progress_bars
 from transformers import BertConfig
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import ModelError
@@ -27,9 +26,10 @@ from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.run import session
 from rlhf_cli.run.data.inputs import TokenizerBundle, pretrained_tokenizer_bundle
 from rlhf_cli.run.revisions import with_commits
-from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.stages.evaluate.stage import open_candidates
+from rlhf_cli.store.artifacts import find
+from rlhf_cli.store.runs import manifest
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.ppo_models import ppo_config
 from tests.support.reward_models import write_encoder, write_policy

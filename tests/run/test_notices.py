@@ -18,9 +18,9 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs
-from rlhf_cli.runtime.manifest import notice_handler
 from rlhf_cli.runtime.output.next_commands import without_next_commands
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs.manifest import notice_handler
 from rlhf_cli.supervised.loop import Loop
 from tests.support import ROOT
 from tests.support.notices import record_notices

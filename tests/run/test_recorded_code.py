@@ -20,8 +20,8 @@ from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.run.edited_code import read_code
 from rlhf_cli.run.partial import source_keys
-from rlhf_cli.runtime import manifest
 from rlhf_cli.store.manifest import read_manifest, update_manifest
+from rlhf_cli.store.runs import manifest
 
 RUN = Path("runs/a")
 MODULE = "reward.sources[0].path (imports scale.py)"

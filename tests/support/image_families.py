@@ -15,10 +15,10 @@ from tokenizers.processors import TemplateProcessing
 from transformers import CONFIG_MAPPING, AutoTokenizer, ProcessorMixin
 from transformers.models.auto.image_processing_auto import AutoImageProcessor
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.data.images import image_ref
 from rlhf_cli.models.vision.processor import Processor, processor_class
 from rlhf_cli.options.schema import ReadModelConfig
+from rlhf_cli.store.artifacts import find
 from tests.support.families import DELTA_NET, GEMMA4, QWEN_ROPE, VISION, WINDOWS
 from tests.support.tiny_models import SIZES, noisy, tiny_tokenizer
 

@@ -19,12 +19,10 @@ import yaml
 from safetensors.torch import load_file, save_file
 
 from rlhf_cli import cli
-from rlhf_cli.artifacts import find_readable
 from rlhf_cli.common import files
 from rlhf_cli.common.files import directory_aside, write_json, write_rows
 from rlhf_cli.config import compose
 from rlhf_cli.errors import EXIT_DONE
-from rlhf_cli.export import checkpoints
 from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.automatic.facts import CONTEXT
@@ -33,11 +31,12 @@ from rlhf_cli.options.schema import PpoConfig, from_file, to_dict
 from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.saving.contents import Output
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.checkpoint import CheckpointPart
 from rlhf_cli.runtime.distributed import Ranks
+from rlhf_cli.store.artifacts import find_readable
 from rlhf_cli.store.manifest import finished_manifest, read_manifest, update_manifest
-from rlhf_cli.store.runs import stored_run
+from rlhf_cli.store.runs import checkpoint_models as checkpoints
+from rlhf_cli.store.runs import manifest, stored_run
 from rlhf_cli.store.runs.comparison import require_resumable
 from tests.support.automatic import resolved
 from tests.support.stand_in_run import State, only_rank

@@ -10,8 +10,8 @@ from copy import deepcopy
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from rlhf_cli.artifacts import is_hub_id
 from rlhf_cli.errors import DataError
+from rlhf_cli.store.artifacts import is_hub_id
 
 SAVED_SPLITS = "dataset_dict.json"
 SAVED_BY_DATASETS = ("state.json", SAVED_SPLITS)

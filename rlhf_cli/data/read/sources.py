@@ -15,7 +15,6 @@ from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.artifacts import near
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.images import Images
@@ -29,6 +28,7 @@ from rlhf_cli.data.rows import MAX_NESTING, Row, RowError, is_too_deep
 from rlhf_cli.errors import DataError, Problem
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.options.schema.data import WEIGHT, LearningSourceConfig, TrainingSourceConfig
+from rlhf_cli.store.artifacts import near
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.manifest import read_manifest
 

@@ -18,7 +18,6 @@ from safetensors.torch import load_file
 from torch import Tensor
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import check_head_readable
 from rlhf_cli.common.files import read_object
 from rlhf_cli.data.render.score_token import (
     TOKEN,
@@ -26,8 +25,9 @@ from rlhf_cli.data.render.score_token import (
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.load import local_folder
+from rlhf_cli.store.artifacts import check_head_readable
 from rlhf_cli.store.manifest import read_json_object
-from rlhf_cli.stored_heads import (
+from rlhf_cli.store.stored_heads import (
     ADAPTER_PREFIX,
     SCORE,
     VALUE_HEAD,

@@ -30,7 +30,6 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from transformers import PretrainedConfig, PreTrainedModel
 
-from rlhf_cli.artifacts import Artifact, check_head_readable, find_readable
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import load, long_rope
 from rlhf_cli.models.architecture import plain_model
@@ -48,7 +47,8 @@ from rlhf_cli.models.lora.stored import adapter_shapes
 from rlhf_cli.models.router import record_router_loss, router_arguments
 from rlhf_cli.models.vision.inputs import taking_images
 from rlhf_cli.options.schema import ReadModelConfig
-from rlhf_cli.stored_heads import VALUE_HEAD_FILE, StoredHead
+from rlhf_cli.store.artifacts import Artifact, check_head_readable, find_readable
+from rlhf_cli.store.stored_heads import VALUE_HEAD_FILE, StoredHead
 
 HEAD = "score"
 HEAD_FACTOR = "head_factor"  # in a stored `reward`: by how much the trained head was multiplied

@@ -17,7 +17,6 @@ from typing import Any, get_args
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import Artifact, find_readable
 from rlhf_cli.common.files import CARD_MARK, read_object
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.score_token import OWN_TEMPLATE, OWN_TOKEN, SKIPS_PAD, TOKEN, Rule, ScoreToken
@@ -26,6 +25,7 @@ from rlhf_cli.errors import ModelError
 from rlhf_cli.models.heads.foreign_head import HEAD_CONFIG, adapter_head_settings, set_head_settings
 from rlhf_cli.models.heads.reward_head import continues_head, read_reward_config
 from rlhf_cli.options.schema import ReadModelConfig
+from rlhf_cli.store.artifacts import Artifact, find_readable
 
 
 def read_scoring_config(found: Artifact, revision: str | None, trust_remote_code: bool) -> PretrainedConfig:

@@ -31,7 +31,6 @@ from torch import Tensor, nn
 from transformers import PreTrainedModel, PreTrainedTokenizerBase
 from transformers.pytorch_utils import Conv1D
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.common.files import directory_aside, write_json
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ModelError
@@ -57,8 +56,9 @@ from rlhf_cli.models.save import save_tokenizer
 from rlhf_cli.models.save.base import model_folder, warn_on_failure
 from rlhf_cli.models.save.processor import StoredProcessor, write_processor_files
 from rlhf_cli.options.schema import LoraConfig
+from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.layout import ADAPTER
-from rlhf_cli.stored_heads import find_head
+from rlhf_cli.store.stored_heads import find_head
 
 ADAPTER_NAME = "default"
 REBUILD = "rebuild"  # attribute of W + delta: a function that computes it again, for models/expert_weights.py

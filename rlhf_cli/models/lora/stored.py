@@ -28,7 +28,7 @@ from rlhf_cli.models.heads.foreign_head import base_head_weight, head_weight
 from rlhf_cli.models.heads.unused_tensors import check_all_used
 from rlhf_cli.models.load import grow_embeddings
 from rlhf_cli.models.lora.plan import module_targets
-from rlhf_cli.stored_heads import SCORE, StoredHead
+from rlhf_cli.store.stored_heads import SCORE, StoredHead
 
 PREFIX = "base_model.model."  # PeftModel.base_model is the tuner, whose .model is the transformers model
 WEIGHTS = "adapter_model.safetensors"

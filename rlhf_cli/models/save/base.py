@@ -12,11 +12,11 @@ from typing import Any
 from huggingface_hub import is_offline_mode, snapshot_download, try_to_load_from_cache
 from transformers import PretrainedConfig, PreTrainedTokenizerBase
 
-from rlhf_cli.artifacts import is_hub_id
 from rlhf_cli.common.files import write_json
 from rlhf_cli.common.notices import notify
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.internals.of_transformers import commit_hash
+from rlhf_cli.store.artifacts import is_hub_id
 from rlhf_cli.store.layout import CONFIG
 
 # Only files that are named here are inherited. Anything else may be stale: weights in other formats, the model card,

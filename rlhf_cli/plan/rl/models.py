@@ -8,7 +8,6 @@ from typing import NamedTuple
 import torch
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import at_key, choose_label, has_tokenizer, locate
 from rlhf_cli.models.architecture import grow_vocab_size
 from rlhf_cli.models.classes import is_classifier
 from rlhf_cli.models.heads.reward_head import load_reward_config, read_reward_config, reward_config
@@ -24,6 +23,7 @@ from rlhf_cli.plan.rl.sources import check_lengths, find_critic, find_paths
 from rlhf_cli.reward.model.info import labels_of
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import describe_adapter, find_start, policy_config
+from rlhf_cli.store.artifacts import at_key, choose_label, has_tokenizer, locate
 
 
 class PlannedTrained(NamedTuple):

@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import Artifact, find, find_model, find_readable, locate, why_no_critic
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models.classes import AUTO_CLASSIFIER, is_classifier, remote_class
 from rlhf_cli.models.heads import reward_head
@@ -23,6 +22,7 @@ from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.build import check_rows
 from rlhf_cli.run.model.start import find_start
 from rlhf_cli.runtime.frozen import Placement
+from rlhf_cli.store.artifacts import Artifact, find, find_model, find_readable, locate, why_no_critic
 
 AT_REST = {
     "keep": "unsharded on every device",

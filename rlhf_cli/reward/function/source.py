@@ -13,7 +13,6 @@ from typing import Any
 
 import torch
 
-from rlhf_cli.artifacts import at_key, find
 from rlhf_cli.common.notices import notify
 from rlhf_cli.common.user_code import LoadedFunction, await_all, code_of, describe_error, import_name
 from rlhf_cli.common.user_code.pinned import read_source
@@ -43,6 +42,7 @@ from rlhf_cli.reward.function.form import Form, record_form, recorded_forms
 from rlhf_cli.reward.function.images import ImageArguments
 from rlhf_cli.reward.source import Progress, RunContext, ScoredText, Stats, check_rewards, group_indices, pack_groups
 from rlhf_cli.runtime.distributed import out_of_memory
+from rlhf_cli.store.artifacts import at_key, find
 
 LOGS = "reward_logs"  # the folder of a run directory for TRL's log_extra
 WRONG_TYPE = (TypeError, AttributeError)

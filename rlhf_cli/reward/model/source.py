@@ -19,7 +19,6 @@ from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 from transformers import PreTrainedModel
 
-from rlhf_cli.artifacts import OWN_CLASS
 from rlhf_cli.common.notices import notify
 from rlhf_cli.errors import ModelError, RunFailed
 from rlhf_cli.models import long_rope
@@ -48,6 +47,7 @@ from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.source import Progress, ScoredText, Stats, describe_text
 from rlhf_cli.runtime.distributed import out_of_memory
 from rlhf_cli.runtime.layout_probes import why_not_shared
+from rlhf_cli.store.artifacts import OWN_CLASS
 
 MEASURES = ("log_prob", "probability", "margin", "logit")
 

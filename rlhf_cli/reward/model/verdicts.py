@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from rlhf_cli.artifacts import locate
 from rlhf_cli.common.notices import notify
 from rlhf_cli.models.load import read_config
 from rlhf_cli.options.schema import RewardConfig
 from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.model.info import source_errors
+from rlhf_cli.store.artifacts import locate
 
 
 def stored_verdicts(config: RewardConfig) -> Iterator[tuple[str, str]]:

@@ -8,7 +8,6 @@ from functools import partial
 import numpy as np
 from torch import nn
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
 from rlhf_cli.data.prepare.text import PreparedText
@@ -23,6 +22,7 @@ from rlhf_cli.run.data.record import Role
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import Ranks, gather_objects
 from rlhf_cli.runtime.layout_probes import Call, decoder_output
+from rlhf_cli.store.artifacts import find
 
 UNUSED = "is set, but the data has no images; remove it, or put the images into a column `images`"
 NUM_LONGEST = 1000

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.common.files import directory_aside
 from rlhf_cli.compat.added_pad import pad_as_started
 from rlhf_cli.compat.old_data import options_as_started
@@ -66,6 +65,7 @@ from rlhf_cli.run.data.shown_inputs import (
 )
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import local_first, long_work
+from rlhf_cli.store.artifacts import find
 
 Dataset = PreparedText | PreparedComparisons
 

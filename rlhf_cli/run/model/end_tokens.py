@@ -16,7 +16,6 @@ from typing import Any, NamedTuple
 import numpy as np
 from transformers import GenerationConfig
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.data.render.renderer import ANSWER, ASKED, renderer_for
 from rlhf_cli.data.render.templates import Template, resolve_template
 from rlhf_cli.data.rows import Message
@@ -25,6 +24,7 @@ from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import Start, find_start, policy_config
+from rlhf_cli.store.artifacts import find
 
 
 class EndTokens(NamedTuple):

@@ -16,7 +16,6 @@ import torch
 from torch import nn
 from transformers import PretrainedConfig, PreTrainedModel
 
-from rlhf_cli.artifacts import find_readable
 from rlhf_cli.errors import ModelError
 from rlhf_cli.models import lora
 from rlhf_cli.models.architecture import is_trained_vision, vocab_size
@@ -30,6 +29,7 @@ from rlhf_cli.models.lora.stored import adapter_settings, adapter_shapes, holds_
 from rlhf_cli.models.trainable import apply_trainable, matching_patterns
 from rlhf_cli.options.schema import LoadedModelConfig, LoraConfig, RlConfig, SupervisedConfig
 from rlhf_cli.runtime.engine import sharded_loading
+from rlhf_cli.store.artifacts import find_readable
 
 
 class Start(NamedTuple):

@@ -6,7 +6,6 @@ from typing import Any
 
 from transformers import PretrainedConfig
 
-from rlhf_cli.artifacts import find_readable
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.score_tokens import continues_scale
 from rlhf_cli.errors import ModelError
@@ -15,6 +14,7 @@ from rlhf_cli.models.heads import reward_head
 from rlhf_cli.models.heads.score_token import read_scoring_config
 from rlhf_cli.options.schema import ReadModelConfig
 from rlhf_cli.run.session import Run
+from rlhf_cli.store.artifacts import find_readable
 
 
 def check_start(model: ReadModelConfig, architecture: PretrainedConfig) -> None:

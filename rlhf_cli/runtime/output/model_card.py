@@ -17,7 +17,6 @@ import yaml
 
 from rlhf_cli.analysis.findings import read_findings
 from rlhf_cli.analysis.summary import describe_change, describe_filters, describe_source, publishable, verb
-from rlhf_cli.artifacts import is_hub_id
 from rlhf_cli.common.files import CARD, CARD_MARK, digest_tree, read_yaml, write_text
 from rlhf_cli.common.notices import Notice, affecting_result, notify, stored_notices
 from rlhf_cli.errors import DataError, ModelError
@@ -29,6 +28,7 @@ from rlhf_cli.options.schema.stages.info import CONTINUED, applying
 from rlhf_cli.options.schema.where import describe_where
 from rlhf_cli.runtime.output.card_usage import adapter_usage, model_usage
 from rlhf_cli.runtime.output.tables import gain_cell, is_shown, measure_name, with_error
+from rlhf_cli.store.artifacts import is_hub_id
 from rlhf_cli.store.layout import ADAPTER, CONFIG
 from rlhf_cli.store.locate import find_parent, model_in
 from rlhf_cli.store.manifest import describe_code_changes, describe_memory_plan, read_manifest, with_derived_values

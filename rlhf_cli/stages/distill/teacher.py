@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from rlhf_cli.artifacts import at_key, find
 from rlhf_cli.common.notices import notify
 from rlhf_cli.data.render.renderer import TemplateRefusal
 from rlhf_cli.data.render.templates import Template, render, resolve_template
@@ -16,6 +15,7 @@ from rlhf_cli.models.tokenizer import PAD, tokenizer_of
 from rlhf_cli.options.schema import DistillConfig
 from rlhf_cli.run.data.inputs import TokenizerBundle
 from rlhf_cli.run.model.start import find_start, policy_config
+from rlhf_cli.store.artifacts import at_key, find
 
 TEACHER = "distill.teacher"
 # With a system message, so that the default ones of two templates do not count as a difference.

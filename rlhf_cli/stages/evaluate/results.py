@@ -19,7 +19,6 @@ from rlhf_cli.options.schema.reward import source_names
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import response_columns
-from rlhf_cli.run.steps import origin_of
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import (
     ACCURACY,
@@ -32,6 +31,7 @@ from rlhf_cli.runtime.output.tables import (
     short_names,
 )
 from rlhf_cli.stages.evaluate.candidate import Candidate
+from rlhf_cli.store.policies import origin_of
 
 VERSION = 1  # of evaluation.json; a file without one has the same layout
 RATERS = "judge_vs_raters"

@@ -81,7 +81,6 @@ from rlhf_cli.run.data.shown_inputs import (
 from rlhf_cli.run.partial import Progress, once, open_unfinished, source_keys
 from rlhf_cli.run.revisions import commit_of
 from rlhf_cli.run.session import Run, as_rank
-from rlhf_cli.run.steps import with_checkpoints
 from rlhf_cli.runtime.distributed import from_main
 from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.output.tables import JUDGE
@@ -89,6 +88,7 @@ from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows
 from rlhf_cli.stages.evaluate.shown import model_inputs
+from rlhf_cli.store.policies import with_checkpoints
 
 OUTPUT, RESPONSES = "evaluation.json", "responses.jsonl"
 READ_AT_ONCE = 16  # responses in a forward pass, for the KL

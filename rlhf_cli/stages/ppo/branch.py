@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.artifacts import find
 from rlhf_cli.common.files import read_object, write_json
 from rlhf_cli.common.notices import notify
 from rlhf_cli.ops.kl import next_kl_coef
@@ -15,6 +14,7 @@ from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.options.schema.options import collect
 from rlhf_cli.reward.shaping import RunningMoments
 from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 
 STATISTICS = "reward_statistics.json"  # in a finished run

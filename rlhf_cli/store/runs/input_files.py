@@ -9,7 +9,6 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from rlhf_cli.artifacts import TOKENIZER_FILES, find, model_differs
 from rlhf_cli.common.bundled import or_bundled
 from rlhf_cli.common.files import Stamps, stamp_files
 from rlhf_cli.common.user_code.imports import Imports
@@ -19,6 +18,7 @@ from rlhf_cli.errors import ModelError, RlhfError
 from rlhf_cli.options.schema import STAGES, flatten, split_function
 from rlhf_cli.options.schema.data import TEMPLATE_EXTENSIONS
 from rlhf_cli.options.schema.options import FromEnv
+from rlhf_cli.store.artifacts import TOKENIZER_FILES, find, model_differs
 from rlhf_cli.store.layout import MANIFEST, is_checkpoint, model_files
 from rlhf_cli.store.locate import run_of
 from rlhf_cli.store.manifest import RERUN, read_manifest

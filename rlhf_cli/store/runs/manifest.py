@@ -14,13 +14,17 @@ from pathlib import Path
 from typing import Any
 
 from rlhf_cli import __version__
-from rlhf_cli.artifacts import Artifact, find
 from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.common.notices import Handler, notify, stored_notices
 from rlhf_cli.errors import CheckpointError, ModelError
 from rlhf_cli.options.schema import STAGES, flatten, public, split_function
 from rlhf_cli.options.schema.upgrade import dated_options
-from rlhf_cli.runtime.inputs import (
+from rlhf_cli.store.artifacts import Artifact, find
+from rlhf_cli.store.bases import mark_base
+from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
+from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
+from rlhf_cli.store.record import Manifest
+from rlhf_cli.store.runs.input_files import (
     IMPORTED,
     RecordedInput,
     as_entry,
@@ -29,10 +33,6 @@ from rlhf_cli.runtime.inputs import (
     recorded_inputs,
     variable_names,
 )
-from rlhf_cli.store.bases import mark_base
-from rlhf_cli.store.layout import JUDGEMENTS, MANIFEST, has_checkpoint, has_iterations
-from rlhf_cli.store.manifest import MANIFEST_VERSION, read_manifest, stored_manifest, update_manifest, utc_now
-from rlhf_cli.store.record import Manifest
 
 SCHEMA_VERSION = MANIFEST_VERSION
 PACKAGES = ("torch", "transformers", "datasets", "peft", "deepspeed", "hydra-core")
@@ -240,7 +240,7 @@ def inputs(config: dict[str, Any], found: list[dict[str, str]]) -> dict[str, str
 def git_commit() -> str | None:
     """The commit of the checkout this package runs from, or None for an installed package, even inside another one's
     checkout."""
-    package = Path(__file__).resolve().parent.parent
+    package = Path(__file__).resolve().parents[2]
     lines = _git(package, "rev-parse", "--show-toplevel", "HEAD")
     return lines[1] if lines and Path(lines[0]).resolve() == package.parent else None
 

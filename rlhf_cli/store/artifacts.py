@@ -22,8 +22,7 @@ from rlhf_cli.options.schema import RewardSourceConfig, RlConfig
 from rlhf_cli.store.layout import ADAPTER, CONFIG, MANIFEST, model_files
 from rlhf_cli.store.locate import find_input, model_in, output_at, run_of
 from rlhf_cli.store.manifest import read_json_object
-from rlhf_cli.store.versions import in_other_versions, in_renamed_runs
-from rlhf_cli.stored_heads import (
+from rlhf_cli.store.stored_heads import (
     GENERATES,
     VALUE_HEAD,
     VALUE_HEAD_FILE,
@@ -32,6 +31,7 @@ from rlhf_cli.stored_heads import (
     find_head,
     stored_moments,
 )
+from rlhf_cli.store.versions import in_other_versions, in_renamed_runs
 
 HUB_ID = re.compile(r"[A-Za-z0-9][\w.-]*(/[A-Za-z0-9][\w.-]*)?")
 NAMES = {"policy": "a policy", "reward": "a reward model", "gguf": "a GGUF file"}

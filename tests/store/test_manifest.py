@@ -16,8 +16,8 @@ from rlhf_cli.common.files import digest_file, digest_tree, write_json
 from rlhf_cli.errors import CheckpointError
 from rlhf_cli.options.schema import LoggingConfig, PpoConfig, ScoreConfig, to_dict
 from rlhf_cli.options.schema.options import FromEnv
-from rlhf_cli.runtime import manifest
 from rlhf_cli.runtime.output.metrics import MetricsLog
+from rlhf_cli.store.runs import manifest
 from rlhf_cli.store.runs.comparison import require_resumable
 from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.reward_models import write_run
@@ -121,7 +121,7 @@ def test_the_commit_is_that_of_this_checkout_only(tmp_path: Path, monkeypatch: p
     subprocess.run([*git, "init", "-q"], check=True)
     subprocess.run([*git, "commit", "-q", "--allow-empty", "-m", "empty"], check=True)
     for folder, is_ours in ((tmp_path / "rlhf_cli", True), (tmp_path / ".venv" / "lib" / "rlhf_cli", False)):
-        monkeypatch.setattr(manifest, "__file__", str(folder / "runtime" / "manifest.py"))
+        monkeypatch.setattr(manifest, "__file__", str(folder / "store" / "runs" / "manifest.py"))
         folder.mkdir(parents=True)
         assert (manifest.git_commit() is not None) == is_ours
 
