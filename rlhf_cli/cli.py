@@ -24,7 +24,7 @@ from rlhf_cli.errors import EXIT_BAD_REQUEST, EXIT_DONE, ConfigError, Problem, R
 from rlhf_cli.install.system import require_linux
 from rlhf_cli.options.schema import STAGES, ChatConfig, known_keys
 from rlhf_cli.options.schema.options import collect
-from rlhf_cli.runtime.output.next_commands import without_next_commands
+from rlhf_cli.reporting.next_commands import without_next_commands
 
 FLAGS = {"-h": "--help", "-m": "--multirun"} | {
     flag: flag for flag in ("--help", "--dry-run", "--multirun", "--resolve")

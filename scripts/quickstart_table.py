@@ -27,7 +27,7 @@ from rlhf_cli.common.bundled import quickstart_dir
 from rlhf_cli.common.messages import tell_error
 from rlhf_cli.errors import RlhfError
 from rlhf_cli.report.runs import read_run
-from rlhf_cli.runtime.output.plots import KL
+from rlhf_cli.reporting.plots import KL
 
 # Heading: (metric of `rlhf evaluate`, decimals, whether its standard error is shown).
 COLUMNS = {

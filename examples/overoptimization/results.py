@@ -15,9 +15,9 @@ from typing import Any
 
 import numpy as np
 
-from rlhf_cli.analysis.favored import Corpus
-from rlhf_cli.analysis.stored import read_responses, rollout_files
 from rlhf_cli.common.stats.means import mean_over_seeds
+from rlhf_cli.reporting.analysis.favored import Corpus
+from rlhf_cli.reporting.analysis.stored import read_responses, rollout_files
 from rlhf_cli.rl.evaluation.gain_limit import find_excesses
 from rlhf_cli.rl.evaluation.record import Evaluation
 from rlhf_cli.supervised.tax import paired_tax

@@ -11,7 +11,6 @@ import secrets
 from contextlib import suppress
 from pathlib import Path
 
-from rlhf_cli.analysis.stored import evaluation_files, training_files
 from rlhf_cli.browse.index import Index
 from rlhf_cli.browse.page import Pages
 from rlhf_cli.browse.server import Server
@@ -20,7 +19,8 @@ from rlhf_cli.common.messages import tell
 from rlhf_cli.common.wrapping import print_help, print_wrapped
 from rlhf_cli.errors import EXIT_DONE, ConfigError, DataError, Problem, message
 from rlhf_cli.report.runs import find_runs, read_runs
-from rlhf_cli.serving import read_keys
+from rlhf_cli.reporting.analysis.stored import evaluation_files, training_files
+from rlhf_cli.reporting.serving import read_keys
 
 DEFAULT_PORT = 8642
 SECRET_FOLDER = Path("~/.cache/rlhf/browse")

@@ -11,10 +11,16 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import NamedTuple
 
-from rlhf_cli.analysis.stored import StoredResponse, evaluation_files, read_responses, response_of, training_files
 from rlhf_cli.browse.parts import Part, prompt_parts, response_parts, unparsed_text
 from rlhf_cli.browse.view import HELD_OUT, TRAINING, View
 from rlhf_cli.errors import ConfigError, Problem, RunFailed, visible
+from rlhf_cli.reporting.analysis.stored import (
+    StoredResponse,
+    evaluation_files,
+    read_responses,
+    response_of,
+    training_files,
+)
 
 RESPONSES_PER_PAGE = 96
 MAX_GROUPS_PER_PAGE = 24

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
-from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.browse.charts import make_charts
 from rlhf_cli.browse.index import Index
 from rlhf_cli.browse.parts import prompt_parts, response_parts, unparsed_text
@@ -19,6 +18,7 @@ from rlhf_cli.data.kept_images import IMAGES
 from rlhf_cli.data.shown_images import name_mark
 from rlhf_cli.errors import ConfigError, visible
 from rlhf_cli.report.images import row_images
+from rlhf_cli.reporting.analysis.stored import StoredResponse
 
 MAX_PROBLEMS = 5
 

@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
-from rlhf_cli.analysis.stored import StoredResponse
 from rlhf_cli.data.kept_images import is_image_part
+from rlhf_cli.reporting.analysis.stored import StoredResponse
 
 
 class Part(NamedTuple):

@@ -15,7 +15,7 @@ from rlhf_cli.data.images import image_ref
 from rlhf_cli.data.shown_images import upright_file
 from rlhf_cli.errors import ConfigError, RlhfError
 from rlhf_cli.report.images import UNREADABLE
-from rlhf_cli.serving import HEADERS, LOOPBACK_NAMES, Rejected, admit
+from rlhf_cli.reporting.serving import HEADERS, LOOPBACK_NAMES, Rejected, admit
 
 LOOPBACK = "127.0.0.1"
 # The page has no script, so none can run, whatever a response holds.

@@ -14,7 +14,7 @@ from rlhf_cli.errors import EXIT_DONE, ConfigError, Problem, message, require_lo
 from rlhf_cli.launch import job
 from rlhf_cli.launch.signals import reported_signal
 from rlhf_cli.report.page import write_report
-from rlhf_cli.runtime.output.next_commands import without_next_commands
+from rlhf_cli.reporting.next_commands import without_next_commands
 
 DEFAULT_RUNS = "runs/quickstart"
 TRAINING_STAGES = ("sft", "rm", "ppo", "raft")

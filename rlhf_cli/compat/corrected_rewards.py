@@ -20,6 +20,7 @@ from rlhf_cli.data.render.score_token import OWN_TOKEN, TOKEN
 from rlhf_cli.models.heads.score_token import find_score_token
 from rlhf_cli.models.save.token_ids import may_end_text
 from rlhf_cli.options.schema import RewardSourceConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.function.source import FunctionSource
 from rlhf_cli.reward.model.info import RewardModelInfo
 from rlhf_cli.reward.model.source import ModelSource
@@ -28,7 +29,6 @@ from rlhf_cli.reward.source import ResponseFormat, ScoredText
 from rlhf_cli.reward.where import prompt_text
 from rlhf_cli.rollout.stops import kept_part
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.output.metrics import read_metrics
 
 STATE_VERSIONS = {"0.7.0": 3, "0.8.0": 4}  # the releases with corrections, and the RL loop state that each stores
 # These names enter the keys of stored scores; their descriptions do not.

@@ -8,9 +8,9 @@ from typing import Any
 
 from rlhf_cli.common.files import whole_rows
 from rlhf_cli.compat.release import started_before
+from rlhf_cli.reporting.tables import JUDGE
 from rlhf_cli.reward.judge.client import Judge, Verdict, VerdictStore
 from rlhf_cli.reward.judge.pairs import Pair, questions_of
-from rlhf_cli.runtime.output.tables import JUDGE
 
 
 def restore_verdicts(

@@ -29,6 +29,7 @@ from rlhf_cli.models.load import resolve_dtype
 from rlhf_cli.options.automatic.resolver import Record, Resolver
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import STAGES, DeepspeedConfig, from_file
+from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.rl.models import AVERAGE, POLICY
 from rlhf_cli.run.automatic import apply_phase, start_facts
 from rlhf_cli.run.data.inputs import TokenizerBundle, load_tokenizer_bundle, pretrained_tokenizer_bundle
@@ -41,7 +42,6 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint, zero_state
 from rlhf_cli.runtime.device import device_or_cpu
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import StopListener
 from rlhf_cli.store.layout import MANIFEST
 from rlhf_cli.store.locate import find_parent

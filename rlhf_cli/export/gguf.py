@@ -22,7 +22,7 @@ from rlhf_cli.install.llama_cpp import INSTALL, SERVER, find_program
 from rlhf_cli.models.architecture import is_wrapper
 from rlhf_cli.models.save.base import GENERATION_CONFIG, TOKENIZER_FILES, copy_files, model_folder, read_settings
 from rlhf_cli.options.schema import ExportTargetConfig
-from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of
 

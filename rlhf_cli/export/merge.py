@@ -40,8 +40,8 @@ from rlhf_cli.models.token_rows import layers_with_rows
 from rlhf_cli.models.tokenizer import load_tokenizer
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import MergeConfig, ReadModelConfig
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.metrics import private_memory_gb
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.metrics import private_memory_gb
 from rlhf_cli.store.artifacts import Artifact, at_key, check_base, find, find_adapter, find_model
 from rlhf_cli.store.layout import CONFIG
 from rlhf_cli.store.locate import run_of

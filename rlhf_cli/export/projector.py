@@ -31,7 +31,7 @@ from rlhf_cli.install.llama_cpp import SERVER, find_program
 from rlhf_cli.models.vision.inputs import TOKEN_TYPES
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.options.schema import ExportTargetConfig
-from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.reporting.display import Display
 
 # The families for which `_image_input` has llama.cpp's rules (tools/mtmd in build 9222).
 ANY_SIZE = ("glm4v", "mistral3", "qwen2_5_vl", "qwen2_vl", "qwen3_5", "qwen3_5_moe", "qwen3_vl", "qwen3_vl_moe")

@@ -30,7 +30,7 @@ from rlhf_cli.models.tokenizer import tokenizer_of
 from rlhf_cli.models.vision.processor import Processor
 from rlhf_cli.models.vision.template import resolve_model_template
 from rlhf_cli.options.schema import ExportConfig, MergeConfig, ReadModelConfig
-from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.store.artifacts import Artifact, at_key, find_readable
 from rlhf_cli.store.layout import CONFIG
 

@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
-from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.gpu_check.checks import Finding, FinishedRun, below, positive, series
+from rlhf_cli.reporting.analysis.stored import evaluation_files
 from rlhf_cli.store.manifest import read_manifest
 
 REWARD_RUN = "chain_rm"

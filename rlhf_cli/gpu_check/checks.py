@@ -13,8 +13,8 @@ from torch import Tensor
 
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.notices import stored_notices
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rl import engine_check
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 
 MAX_GAP = 0.1  # nats per token between the engine and the policy; other weights are about 1 apart

@@ -24,8 +24,8 @@ from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.plan.predict import Device, Prediction, predict_grpo, predict_sft
 from rlhf_cli.plan.rl.dry_run import NO_ROOM_FOR_VLLM
 from rlhf_cli.plan.supervised import planned_dtype
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.engine import choose_engine
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.store.manifest import read_manifest
 

@@ -16,8 +16,8 @@ from rlhf_cli.options.schema.stages.info import KL, REWARD
 from rlhf_cli.report.conditions import group_by_seed
 from rlhf_cli.report.ranking import describe_notices, rank_settings
 from rlhf_cli.report.runs import RunRecord, read_run
-from rlhf_cli.runtime.output.next_commands import shows_next_commands
-from rlhf_cli.runtime.output.tables import Cell, Table, with_error
+from rlhf_cli.reporting.next_commands import shows_next_commands
+from rlhf_cli.reporting.tables import Cell, Table, with_error
 
 SEED = re.compile(r"\bseed=\d+")
 METRICS = (

@@ -45,7 +45,7 @@ def main(argv: list[str]) -> int:
         _imported(stage.module).run(config, path.parent, process)
     except BaseException as error:  # whatever it is, the launcher has to show it
         end_rank(report_failure(path.parent, error))
-    from rlhf_cli.runtime.trackers.delivery import abandoned
+    from rlhf_cli.reporting.trackers.delivery import abandoned
 
     if abandoned.is_set():
         end_rank(0)

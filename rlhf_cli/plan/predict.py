@@ -18,9 +18,9 @@ from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.options.schema import PpoConfig, SftConfig
 from rlhf_cli.plan.rl.memory import Estimate
 from rlhf_cli.plan.supervised import planned_dtype
+from rlhf_cli.reporting.metrics import flops_per_token, measured_peak_flops
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.runtime.device import open_device
-from rlhf_cli.runtime.output.metrics import flops_per_token, measured_peak_flops
 
 TRAINING_EFFICIENCY = 0.55  # of the matrix throughput, with the recomputation of gradient checkpointing counted
 DECODING_EFFICIENCY = {"own": 0.5, "vllm": 0.7}  # of the memory bandwidth

@@ -41,6 +41,7 @@ from rlhf_cli.plan.overrides import GENERATION_BATCH, TOKENS, Overrides
 from rlhf_cli.plan.recomputation import LargestPass
 from rlhf_cli.plan.search import Needs
 from rlhf_cli.plan.slow_paths import report_missing_paths
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.automatic import apply_phase, start_dry_run
 from rlhf_cli.run.data.images import describe_images, for_data, has_images, most_image_tokens
@@ -64,7 +65,6 @@ from rlhf_cli.run.model.start import Start, changes_base, describe_adapter, find
 from rlhf_cli.run.model.untrained_tokens import describe_check
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.distributed import GENERATION, LOADING, REFERENCE, TRAINING
-from rlhf_cli.runtime.output.display import Display
 
 Rows = list[tuple[str, str]]
 

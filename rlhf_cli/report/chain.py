@@ -11,7 +11,7 @@ from rlhf_cli.common.notices import has_collapsed
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.results import key_metric
 from rlhf_cli.report.runs import RunRecord, entries, manifest_of
-from rlhf_cli.runtime.output.plots import Row
+from rlhf_cli.reporting.plots import Row
 from rlhf_cli.store.locate import find_input, find_parent
 
 BOX_WIDTH = 260

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
-from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.common.stats.means import Z_95, mean_over_seeds, t_quantile
 from rlhf_cli.options.schema.stages.info import EVAL_REWARD, KL
 from rlhf_cli.report.conditions import GainConditions, gain_conditions
@@ -14,8 +13,9 @@ from rlhf_cli.report.curves import list_names
 from rlhf_cli.report.legend import Legend
 from rlhf_cli.report.ranking import Ranking, Setting, prompt_gains, ranking_table
 from rlhf_cli.report.runs import RunRecord, attempt, read_samples
-from rlhf_cli.runtime.output.plots import Chart, Curve, Point
-from rlhf_cli.runtime.output.tables import Table, measure_name
+from rlhf_cli.reporting.analysis.stored import evaluation_files
+from rlhf_cli.reporting.plots import Chart, Curve, Point
+from rlhf_cli.reporting.tables import Table, measure_name
 
 
 class Block(NamedTuple):

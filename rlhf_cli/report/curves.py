@@ -9,9 +9,9 @@ from typing import NamedTuple
 from rlhf_cli.report.conditions import reward_scales
 from rlhf_cli.report.legend import Legend
 from rlhf_cli.report.runs import RunRecord, attempt
-from rlhf_cli.runtime.output import plots
-from rlhf_cli.runtime.output.plots import SOURCE_TITLE, Chart
-from rlhf_cli.runtime.output.score_tables import best_of_n_charts
+from rlhf_cli.reporting import plots
+from rlhf_cli.reporting.plots import SOURCE_TITLE, Chart
+from rlhf_cli.reporting.score_tables import best_of_n_charts
 
 CHART_GROUPS = {"policies": "Reinforcement learning", "students": "Distillation", "supervised": "Supervised stages"}
 REWARD_AXES = ("reward", "reward in training")

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rlhf_cli.errors import DataError
 from rlhf_cli.options.schema.reward import unique_names
-from rlhf_cli.runtime.output.plots import Chart, write_png
+from rlhf_cli.reporting.plots import Chart, write_png
 
 NAME_CHARS = 80
 

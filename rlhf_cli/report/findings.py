@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from rlhf_cli.analysis.findings import FINDINGS, Analysis, Finding, analyze_run, read_findings
-from rlhf_cli.analysis.summary import (
+from rlhf_cli.report.runs import RunRecord
+from rlhf_cli.reporting.analysis.findings import FINDINGS, Analysis, Finding, analyze_run, read_findings
+from rlhf_cli.reporting.analysis.summary import (
     describe_basis,
     describe_change,
     describe_effect,
@@ -14,7 +15,6 @@ from rlhf_cli.analysis.summary import (
     describe_source,
     verb,
 )
-from rlhf_cli.report.runs import RunRecord
 
 
 class FindingRow(NamedTuple):

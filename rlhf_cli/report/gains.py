@@ -21,15 +21,15 @@ from pathlib import Path
 from statistics import fmean
 from typing import NamedTuple
 
-from rlhf_cli.analysis.stored import evaluation_files, read_responses
 from rlhf_cli.common.files import read_rows
 from rlhf_cli.common.stats.means import mean_over_seeds
 from rlhf_cli.report.conditions import Conditions, initial_policy, reward_sources, sampling_options, without_seed
 from rlhf_cli.report.legend import Legend
 from rlhf_cli.report.outdated import Outdated
 from rlhf_cli.report.runs import Prompt, RunRecord, attempt, read_run
-from rlhf_cli.runtime.output.plots import Chart, Curve, Point, as_number
-from rlhf_cli.runtime.output.tables import short_names
+from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses
+from rlhf_cli.reporting.plots import Chart, Curve, Point, as_number
+from rlhf_cli.reporting.tables import short_names
 from rlhf_cli.store.locate import find_parent
 from rlhf_cli.store.runs.stored_run import StoredRun
 

@@ -36,8 +36,8 @@ from rlhf_cli.report.results import (
 from rlhf_cli.report.runs import RunRecord, find_runs, read_runs
 from rlhf_cli.report.settings import automatic_values, differences, settings
 from rlhf_cli.report.svg import as_svg
-from rlhf_cli.runtime.output import plots
-from rlhf_cli.runtime.output.score_tables import judge_remarks, score_remarks
+from rlhf_cli.reporting import plots
+from rlhf_cli.reporting.score_tables import judge_remarks, score_remarks
 from rlhf_cli.store.manifest import describe_code_changes, utc_now
 
 

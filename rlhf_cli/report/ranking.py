@@ -24,8 +24,8 @@ from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
 from rlhf_cli.report.conditions import GainConditions, gain_conditions, group_by_seed, selected_measure
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord, attempt
 from rlhf_cli.report.settings import differing_options
-from rlhf_cli.runtime.output.plots import as_number
-from rlhf_cli.runtime.output.tables import Cell, Table, measure_name, truncated, with_error, with_interval
+from rlhf_cli.reporting.plots import as_number
+from rlhf_cli.reporting.tables import Cell, Table, measure_name, truncated, with_error, with_interval
 
 
 @dataclass(eq=False)

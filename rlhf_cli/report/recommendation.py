@@ -21,7 +21,7 @@ from rlhf_cli.report.ranking import RankedGroup, Ranking, Setting, describe_diff
 from rlhf_cli.report.responses import Comparison, before_and_after
 from rlhf_cli.report.results import key_change
 from rlhf_cli.report.runs import RunRecord
-from rlhf_cli.runtime.output.tables import measure_name, with_interval
+from rlhf_cli.reporting.tables import measure_name, with_interval
 
 WEIGHT_ROLES = ("policy", "base", "adapter", CONTINUED)  # of the parents whose weights a run starts from
 

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from rlhf_cli.report.runs import Prompt, Responses, RunRecord
-from rlhf_cli.runtime.output import plots
-from rlhf_cli.runtime.output.tables import short_names
+from rlhf_cli.reporting import plots
+from rlhf_cli.reporting.tables import short_names
 
 NUM_PROMPTS, NUM_ALONE = 6, 3  # shown of runs that answer the same prompts, and of a run that stands alone
 NUM_BEFORE_AND_AFTER = 2

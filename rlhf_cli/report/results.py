@@ -10,9 +10,9 @@ from statistics import fmean
 
 from rlhf_cli.options.schema.stages.info import DISTINCT_2, EVAL_REWARD, KL, LENGTH, REWARD
 from rlhf_cli.report.runs import Group, RunRecord, entries
-from rlhf_cli.runtime.output.plots import Point, as_number
-from rlhf_cli.runtime.output.score_tables import score_tables
-from rlhf_cli.runtime.output.tables import Cell, Table, gain_cell, is_shown, with_error
+from rlhf_cli.reporting.plots import Point, as_number
+from rlhf_cli.reporting.score_tables import score_tables
+from rlhf_cli.reporting.tables import Cell, Table, gain_cell, is_shown, with_error
 from rlhf_cli.store.manifest import describe_memory_plan
 
 PHASES = {"generation": "perf/generate_s", "rewards": "perf/score_s", "training": "perf/train_s"}

@@ -12,7 +12,6 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, TypeVar, cast
 
-from rlhf_cli.analysis.stored import evaluation_files, numbered_files
 from rlhf_cli.common.files import read_rows, read_yaml
 from rlhf_cli.common.notices import CORRECTED_REWARD, Notice, has_collapsed, stored_notices
 from rlhf_cli.data.kept_images import IMAGES, with_text
@@ -24,9 +23,10 @@ from rlhf_cli.options.schema.effects import is_among, neutral_options
 from rlhf_cli.options.schema.options import collect
 from rlhf_cli.options.schema.stages.info import Panel
 from rlhf_cli.report.images import image_key, row_images
-from rlhf_cli.runtime.output.plots import Row, RunMetrics, alarms, as_number
-from rlhf_cli.runtime.output.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
-from rlhf_cli.runtime.output.tables import Opinion, Table, comparison, opinion, short_names
+from rlhf_cli.reporting.analysis.stored import evaluation_files, numbered_files
+from rlhf_cli.reporting.plots import Row, RunMetrics, alarms, as_number
+from rlhf_cli.reporting.score_tables import SUMMARY, best_of_n_charts, judge_remarks, score_remarks, score_tables
+from rlhf_cli.reporting.tables import Opinion, Table, comparison, opinion, short_names
 from rlhf_cli.runtime.process import FailureReport, read_failures
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 from rlhf_cli.store.record import Manifest

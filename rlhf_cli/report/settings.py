@@ -12,7 +12,7 @@ from rlhf_cli.options.schema import STAGES, flatten, known_keys, to_dict
 from rlhf_cli.options.schema.options import item_class
 from rlhf_cli.options.schema.reward import OWN_MOMENTS, RewardSourceConfig
 from rlhf_cli.report.runs import RunRecord
-from rlhf_cli.runtime.output.tables import Cell, Table, cut
+from rlhf_cli.reporting.tables import Cell, Table, cut
 
 # What must be the same for the rewards of two runs to be comparable.
 SHARED = (

@@ -11,7 +11,7 @@ from typing import Any
 from markupsafe import Markup
 
 from rlhf_cli.errors import visible
-from rlhf_cli.runtime.output.plots import COLOURS, GRID, STYLE, Chart, draw_axes, draw_curve
+from rlhf_cli.reporting.plots import COLOURS, GRID, STYLE, Chart, draw_axes, draw_curve
 
 # In inches. The margins are fixed, because a constrained layout takes twice as long.
 SIZES = {"small": (4.2, 2.8), "medium": (6.0, 2.8), "large": (7.0, 3.8)}

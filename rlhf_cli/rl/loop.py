@@ -12,8 +12,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from rlhf_cli.analysis.rollout_log import RolloutLog
-from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.common.notices import notify
 from rlhf_cli.compat.corrected_rewards import forget_corrected_scores
 from rlhf_cli.compat.rl_state import upgrade_state
@@ -37,6 +35,9 @@ from rlhf_cli.plan.rl.engine_advice import suggest_vllm
 from rlhf_cli.plan.rl.facts import model_facts
 from rlhf_cli.plan.rl.memory import largest_pass
 from rlhf_cli.plan.rl.reward_rows import check_reward_rows
+from rlhf_cli.reporting.analysis.rollout_log import RolloutLog
+from rlhf_cli.reporting.analysis.stored import evaluation_files
+from rlhf_cli.reporting.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.reward.function.source import check_functions
 from rlhf_cli.reward.model.verdicts import stored_verdicts
 from rlhf_cli.reward.shaping import RunningMoments, Scores
@@ -73,7 +74,6 @@ from rlhf_cli.run.saving.contents import held_engine_weights
 from rlhf_cli.run.session import Run
 from rlhf_cli.runtime.checkpoint import CheckpointPart, saved_state
 from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
-from rlhf_cli.runtime.output.metrics import PeakFlops, measured_peak_flops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 
 StateT = TypeVar("StateT", bound=RlState)

@@ -16,11 +16,11 @@ from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.models.trainable import multiplied_parameters
 from rlhf_cli.ops.diversity import SEPARATORS, distinct_n, expectation_adjusted_distinct, repetition
+from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.micro_batches import count_tokens
 from rlhf_cli.rl.models import Models
 from rlhf_cli.rollout.stops import token_pieces
-from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token
 
 
 def reward_metrics(scores: Scores, rows: Sequence[int] | slice = slice(None)) -> dict[str, float]:

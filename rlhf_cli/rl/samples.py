@@ -6,22 +6,22 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.analysis.findings import Analysis, analyze_run, compare_policies
-from rlhf_cli.analysis.stored import StoredResponse
-from rlhf_cli.analysis.summary import brief_lines, record_findings, summary_lines
 from rlhf_cli.common.files import write_rows
 from rlhf_cli.data.kept_images import with_kept_images
 from rlhf_cli.data.prepare.prompts import REFERENCE
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.data.shown_images import prompt_end
 from rlhf_cli.options.schema import RlConfig
+from rlhf_cli.reporting.analysis.findings import Analysis, analyze_run, compare_policies
+from rlhf_cli.reporting.analysis.stored import StoredResponse
+from rlhf_cli.reporting.analysis.summary import brief_lines, record_findings, summary_lines
+from rlhf_cli.reporting.metrics import MetricsLog
+from rlhf_cli.reporting.tables import Table, for_tensorboard, short_names
 from rlhf_cli.reward.columns import find_reference
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.reward.source import ResponseFormat, scored_response, stored_response
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.output.metrics import MetricsLog
-from rlhf_cli.runtime.output.tables import Table, for_tensorboard, short_names
 
 SHOWN_CHARS = 240  # of a prompt's end and a response in a table
 SHOWN = {"score": "score", "rank": "rank", "kl": "KL"}

@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.analysis.stored import training_files
 from rlhf_cli.options.schema import STAGES, RlConfig, StageConfig, SupervisedConfig, flatten, to_dict
+from rlhf_cli.reporting.analysis.stored import training_files
 
 PLAIN = re.compile(r"[\w.-]*[/A-Za-z][\w./-]*", re.ASCII)  # needs no quotes in an override
 NOT_TEXT = re.compile(r"true|false|null|inf|nan|[-\d_.]+e-?[\d_]+", re.IGNORECASE)

@@ -29,6 +29,12 @@ from rlhf_cli.options.automatic.rule import Facts, Phase
 from rlhf_cli.options.automatic.table import rules_of
 from rlhf_cli.options.schema import RlConfig, StageConfig, SupervisedConfig, public, to_dict
 from rlhf_cli.options.schema.edits import frozen, with_options
+from rlhf_cli.reporting.closing import name_warnings, show_closing
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.metrics import MetricsLog, read_metrics
+from rlhf_cli.reporting.model_card import write_model_card
+from rlhf_cli.reporting.plots import plot_run, plot_scores
+from rlhf_cli.reporting.tables import summary_rows
 from rlhf_cli.run.automatic import TITLE, apply_phase, check_given_length, read_history, start_facts, with_all_rewards
 from rlhf_cli.run.commands import command_name, next_commands
 from rlhf_cli.run.edited_code import read_code
@@ -45,12 +51,6 @@ from rlhf_cli.runtime.distributed import (
     init,
     out_of_memory,
 )
-from rlhf_cli.runtime.output.closing import name_warnings, show_closing
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.metrics import MetricsLog, read_metrics
-from rlhf_cli.runtime.output.model_card import write_model_card
-from rlhf_cli.runtime.output.plots import plot_run, plot_scores
-from rlhf_cli.runtime.output.tables import summary_rows
 from rlhf_cli.runtime.process import RankProcess, StopListener, StopRequested, rank_log
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from rlhf_cli.store.layout import PARTS

@@ -35,8 +35,8 @@ from rlhf_cli.models.internals.of_transformers import commit_hash
 from rlhf_cli.models.lora.merge import warn_of_idle_adapter
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, TENSORS_MERGED, warn_of_lost_change
 from rlhf_cli.options.schema import ExportConfig, ExportTargetConfig, to_dict
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.model_card import write_model_card
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess
 from rlhf_cli.store.layout import EXPORT_RECORD
 from rlhf_cli.store.manifest import read_manifest, update_manifest

@@ -23,6 +23,7 @@ from rlhf_cli.environment.toolbox import open_toolbox
 from rlhf_cli.models.policy import open_processor
 from rlhf_cli.options.schema import GenerateConfig
 from rlhf_cli.plan.inference import describe_plan
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.source import scored_response
 from rlhf_cli.rl.responses import (
     Questions,
@@ -44,7 +45,6 @@ from rlhf_cli.run.data.shown_inputs import (
 )
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object
-from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.runtime.process import StopRequested
 
 OUTPUT = "responses.jsonl"

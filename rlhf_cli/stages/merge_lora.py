@@ -19,10 +19,10 @@ from rlhf_cli.export.merge import (
 )
 from rlhf_cli.models.lora.rounding import KEPT_FRACTION, warn_of_lost_change
 from rlhf_cli.options.schema import MergeLoraConfig, to_dict
+from rlhf_cli.reporting.closing import show_closing
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.run.commands import next_commands
-from rlhf_cli.runtime.output.closing import show_closing
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess, rank_log
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest

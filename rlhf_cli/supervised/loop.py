@@ -23,13 +23,13 @@ from rlhf_cli.models.architecture import text_config
 from rlhf_cli.models.memory.block_sizes import attention_flops
 from rlhf_cli.ops.schedule import num_steps
 from rlhf_cli.options.schema import TrainConfig
+from rlhf_cli.reporting.metrics import PeakFlops, peak_memory_gb
 from rlhf_cli.run.movement import Movement
 from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.run.session import Run, TrainingConfig
 from rlhf_cli.runtime.distributed import sum_over_ranks
 from rlhf_cli.runtime.engine import Engine
 from rlhf_cli.runtime.finite import check_finite
-from rlhf_cli.runtime.output.metrics import PeakFlops, peak_memory_gb
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.supervised.samples import SampleWriter
 

@@ -12,9 +12,9 @@ from rlhf_cli.common.notices import notify, was_raised
 from rlhf_cli.models.architecture import hidden_size, plain_model
 from rlhf_cli.ops.defaults import learning_rate_for, rates_for
 from rlhf_cli.options.schema import SupervisedConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.run.advice import RATE_FACTOR, length_in_epochs, lower_rate, stronger_run
 from rlhf_cli.run.movement import Movement, check_movement, kept_too_early
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.supervised.loop import Loop
 from rlhf_cli.supervised.samples import RUNS_ON, Row, has_ended
 

@@ -25,6 +25,8 @@ from rlhf_cli.ops.schedule import learning_rate
 from rlhf_cli.options.automatic.rule import Phase
 from rlhf_cli.options.schema import SupervisedConfig
 from rlhf_cli.plan.supervised import RowSizes, SupervisedT, data_facts, plan_memory
+from rlhf_cli.reporting.closing import describe_metrics
+from rlhf_cli.reporting.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.run.advice import few_steps, length_in_epochs
 from rlhf_cli.run.data.images import check_image_inputs, for_data
 from rlhf_cli.run.data.inputs import AddRows, Dataset, TokenizerBundle, load_data
@@ -42,8 +44,6 @@ from rlhf_cli.runtime.checkpoint import CheckpointPart, Parts
 from rlhf_cli.runtime.compiled.probe import compile_model
 from rlhf_cli.runtime.distributed import LOADING, from_main, memory_phase
 from rlhf_cli.runtime.engine import Engine, gathered_state_dict, make_engine, param_groups
-from rlhf_cli.runtime.output.closing import describe_metrics
-from rlhf_cli.runtime.output.metrics import PeakFlops, flops_per_token, measured_peak_flops
 from rlhf_cli.store.layout import LAST_MODEL
 from rlhf_cli.supervised.loop import Ending, Loop, LoopState, Objective
 from rlhf_cli.supervised.outcome import check_outcome

@@ -19,8 +19,8 @@ from urllib.request import ProxyHandler, build_opener
 
 import psutil
 
-from rlhf_cli.analysis.stored import rollout_path
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.reporting.analysis.stored import rollout_path
 
 BATCH_SIZE = 1000
 QUERIES = ("", "iteration=1", "prompt=7", "text=the+sea", "source=judge&min_score=0.9", "sort=spread&page=100")

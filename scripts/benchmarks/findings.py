@@ -17,8 +17,8 @@ import sys
 from pathlib import Path
 from unittest import mock
 
-from rlhf_cli.analysis.findings import read_findings
 from rlhf_cli.cli import main as command_line
+from rlhf_cli.reporting.analysis.findings import read_findings
 
 # The bonus as an expression of `text`, and a pattern for the name of its finding.
 BONUSES = {

@@ -14,10 +14,10 @@ import random
 from dataclasses import replace
 from pathlib import Path
 
-from rlhf_cli.analysis.changed import find_changes
-from rlhf_cli.analysis.favored import Corpus
-from rlhf_cli.analysis.findings import compare_policies
-from rlhf_cli.analysis.stored import StoredResponse
+from rlhf_cli.reporting.analysis.changed import find_changes
+from rlhf_cli.reporting.analysis.favored import Corpus
+from rlhf_cli.reporting.analysis.findings import compare_policies
+from rlhf_cli.reporting.analysis.stored import StoredResponse
 
 PAIRS = [("alpaca-7b", "alpaca-farm-ppo-sim-gpt4-20k"), ("Meta-Llama-3-8B-Instruct", "Llama-3-Instruct-8B-SimPO")]
 

@@ -24,7 +24,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[2]))  # the server and t
 
 from harness.compare import markdown
 
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from tests.support.http_server import Server
 from tests.support.ppo_models import write_policy_run
 

@@ -23,7 +23,7 @@ from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.errors import CheckpointError, DataError
 from rlhf_cli.options.schema import AnnotationConfig, SourceConfig
 from rlhf_cli.report.page import write_report
-from rlhf_cli.runtime.output.tables import opinion
+from rlhf_cli.reporting.tables import opinion
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import annotate
 from rlhf_cli.stages.annotate import read_items

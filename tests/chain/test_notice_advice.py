@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from rlhf_cli.analysis.advice import rules_override
 from rlhf_cli.common import notices
 from rlhf_cli.common.stage_prefix import naming_stages
 from rlhf_cli.config.request import owners_in
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.reporting.analysis.advice import rules_override
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.advised import COMPUTED, LITERAL, OVERRIDE, PACKAGE, strings
 

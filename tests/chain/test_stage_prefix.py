@@ -9,8 +9,8 @@ from rlhf_cli.cli import main
 from rlhf_cli.common.stage_prefix import naming_stages, with_stage
 from rlhf_cli.config.owners import option_owners
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.runtime.output.closing import show_closing
-from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.reporting.closing import show_closing
+from rlhf_cli.reporting.display import Display
 
 OWNERS = option_owners(STAGES["ppo"], [STAGES["sft"], STAGES["rm"]])
 

@@ -10,9 +10,9 @@ from rlhf_cli.compat.cells import CELLS, make_cell
 from rlhf_cli.data.prepare.prompts import prepare_prompts
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.options.schema import PromptDataConfig, RewardConfig, SourceConfig, build
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.score.rows import scorable_rows, score_line
 from rlhf_cli.store.manifest import update_manifest
 from tests.releases import FOLDER, cell_rewards

@@ -12,9 +12,9 @@ from rlhf_cli.data.parse.transcripts import as_prompt, parse_transcript
 from rlhf_cli.data.rows import Message
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig
 from rlhf_cli.report.runs import read_runs
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import open_rewards
 from rlhf_cli.reward.source import ScoredText, response_format
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.raft.algorithm import RaftState
 from rlhf_cli.store.manifest import update_manifest
 from tests.support.family_runs import run_words

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import psutil
 import pytest
 
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.stored_run import StoredRun
 from tests.support.null_cuda.node import Node

@@ -15,10 +15,10 @@ from rlhf_cli.data.prepare.text import prepare_text, train_texts
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.errors import DataError
 from rlhf_cli.options import schema
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.run.data.shown_inputs import (
     training_inputs,
 )
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from tests.support.data_tokenizers import byte_bpe, data_keys, sentencepiece_like
 from tests.support.ppo_models import write_policy_run

@@ -20,9 +20,9 @@ from rlhf_cli.data.render import clock
 from rlhf_cli.data.render.builtin_templates import CHATML, TEMPLATES, Template
 from rlhf_cli.data.render.templates import render
 from rlhf_cli.data.rows import Message
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.function.arguments import rendered_prompt_and_query
 from rlhf_cli.reward.source import ScoredText
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs import manifest
 from tests.support import rl_cases, stage_cases

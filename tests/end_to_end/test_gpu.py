@@ -22,12 +22,12 @@ from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
 from rlhf_cli.options.schema import DeepspeedConfig, LoadedModelConfig, LoraConfig, OptimConfig, RolloutConfig
+from rlhf_cli.reporting import metrics as flops
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.rollout.request import Request
 from rlhf_cli.runtime import distributed
 from rlhf_cli.runtime.engine import has_room_to_gather, make_engine, param_groups
-from rlhf_cli.runtime.output import metrics as flops
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.process import STORE_VARIABLE, rank_log
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import ROOT, simulated_gpu

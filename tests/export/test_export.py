@@ -25,7 +25,7 @@ from rlhf_cli.export.verify import bucketed_kl
 from rlhf_cli.launch.job import request_problems
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.options.schema import ExportConfig, ExportedModelConfig, ExportTargetConfig, from_file
-from rlhf_cli.runtime.output.model_card import write_model_card
+from rlhf_cli.reporting.model_card import write_model_card
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import export
 from rlhf_cli.store.artifacts import find

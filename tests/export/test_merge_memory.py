@@ -11,7 +11,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from rlhf_cli.export.merge import find_inputs, write_merged_model
 from rlhf_cli.options.schema import MergeConfig
-from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.reporting.display import Display
 from tests.support.tiny_models import small_config, tiny_tokenizer
 
 LARGE_BYTES = 2**15

@@ -15,7 +15,7 @@ import pytest
 import yaml
 
 from rlhf_cli.launch.launcher import SAME_SIGNAL_SECONDS
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.command_line import RLHF
 from tests.support.launch_case import PATIENCE, ROOT, Job, until

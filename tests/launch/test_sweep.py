@@ -18,7 +18,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.sweep import preview_sweep, run_sweep, split
 from rlhf_cli.launch.sweep_plan import plan_sweep
 from rlhf_cli.options.schema.bare_paths import with_quoted_paths
-from rlhf_cli.runtime.output.next_commands import without_next_commands
+from rlhf_cli.reporting.next_commands import without_next_commands
 from rlhf_cli.runtime.process import request_stop
 from rlhf_cli.store.runs.directory import freeze
 

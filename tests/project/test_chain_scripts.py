@@ -32,7 +32,7 @@ def test_the_quickstart_script_passes_everything_on(tmp_path: Path) -> None:
 
 
 def test_the_stages_of_a_script_print_no_next_commands():
-    program = "from rlhf_cli.runtime.output.next_commands import shows_next_commands; print(shows_next_commands())"
+    program = "from rlhf_cli.reporting.next_commands import shows_next_commands; print(shows_next_commands())"
     script = 'source scripts/chain.sh; run "$@"; "$@"'
     shown = subprocess.check_output(
         ["bash", "-c", script, "-", sys.executable, "-c", program], cwd=SCRIPTS.parent, text=True

@@ -19,7 +19,7 @@ from rlhf_cli.report.responses import compare_responses
 from rlhf_cli.report.results import results, time_and_memory
 from rlhf_cli.report.runs import find_runs, read_run, read_runs, short_names
 from rlhf_cli.report.settings import differences, settings
-from rlhf_cli.runtime.output.tables import Cell
+from rlhf_cli.reporting.tables import Cell
 from rlhf_cli.runtime.process import FailureReport, write_record
 from tests.support.report_cases import PPO, RAFT, RM, SFT, cells, make_run, parsed, texts
 

@@ -6,7 +6,7 @@ import pytest
 from rlhf_cli.common.stats.intervals import fraction_estimate
 from rlhf_cli.report.results import key_metric, results
 from rlhf_cli.report.runs import read_run
-from rlhf_cli.runtime.output.tables import comparison, summary_rows
+from rlhf_cli.reporting.tables import comparison, summary_rows
 from tests.support.report_cases import PPO, make_run
 
 

@@ -27,10 +27,10 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora import load_adapter
 from rlhf_cli.models.save import save_model
 from rlhf_cli.options.schema import DeepspeedConfig, MergeConfig, ModelConfig
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward import open_reward
 from rlhf_cli.reward.source import ScoredText
 from rlhf_cli.runtime.engine import sharded_loading
-from rlhf_cli.runtime.output.display import Display
 from rlhf_cli.store.artifacts import find, find_readable
 
 WEIGHT = torch.linspace(-1, 1, 16)[None]

@@ -31,8 +31,8 @@ from rlhf_cli.models.memory.estimate import TrainingMemory
 from rlhf_cli.models.save import save_model
 from rlhf_cli.models.trainable import apply_trainable, count_parameters
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig, TrainableConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.support.reward_models import ragged, random_rows, scores_of, tiny_reward
 from tests.support.stage_cases import rm_words, words_from, write_pairs
 from tests.support.tiny_models import ARCHS, tiny_config, tiny_model, tiny_tokenizer

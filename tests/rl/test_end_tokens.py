@@ -15,10 +15,10 @@ from transformers import AutoModelForCausalLM, GenerationConfig
 from rlhf_cli import api
 from rlhf_cli.data.rows import Message
 from rlhf_cli.data.sample import Episode
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rl.generation import SampleGenerator
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
 from rlhf_cli.run.model.end_tokens import EndTokens, find_end_tokens
-from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.support.dense_divergence import dense_divergence, with_one_outcome
 from tests.support.families import family_model
 from tests.support.family_runs import ZERO3

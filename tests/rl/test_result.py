@@ -9,11 +9,11 @@ from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.config.recipes import recipes
 from rlhf_cli.options.schema import STAGES
+from rlhf_cli.reporting import model_card
 from rlhf_cli.rl.evaluation.delivery import Delivery
 from rlhf_cli.rl.evaluation.held_out import update_stored_values
 from rlhf_cli.rl.evaluation.outcome import check_worse_than_start, choose_outcome
 from rlhf_cli.rl.loop import IterationLoop
-from rlhf_cli.runtime.output import model_card
 from tests.support.monitored import evaluate, monitor_of
 
 

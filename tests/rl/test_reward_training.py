@@ -2,7 +2,7 @@
 
 import pytest
 
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from tests.support.http_server import Server, completion, tagged
 from tests.support.rl_cases import Runs, function, rows
 

@@ -11,12 +11,12 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.options.schema import AlarmConfig, PpoConfig, RewardSourceConfig, RuleConfig, build
 from rlhf_cli.options.schema.reward import ScorePlan
 from rlhf_cli.options.schema.stages.rl import EvalConfig
+from rlhf_cli.reporting.plots import RunMetrics, make_charts
 from rlhf_cli.reward.shaping import Response, Tier, shape
 from rlhf_cli.rl.alarms import find_select_by_alarm
 from rlhf_cli.rl.evaluation.record import apply_floor, difference, evaluation_of
 from rlhf_cli.rl.evaluation.selection import Rule, choose
 from rlhf_cli.run.data.subsets import pick_prompts, subset_metrics
-from rlhf_cli.runtime.output.plots import RunMetrics, make_charts
 
 
 def evaluation(iteration, reward, gold=(), tiers=None):

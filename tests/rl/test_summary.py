@@ -13,10 +13,10 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.report.ranking import rank_settings
 from rlhf_cli.report.results import results
 from rlhf_cli.report.runs import read_run
+from rlhf_cli.reporting.metrics import read_metrics
+from rlhf_cli.reporting.tables import with_interval
 from rlhf_cli.rl.evaluation.before_after import describe_response
 from rlhf_cli.rl.samples import write_samples
-from rlhf_cli.runtime.output.metrics import read_metrics
-from rlhf_cli.runtime.output.tables import with_interval
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.rl_cases import Runs, function, rows, said
 

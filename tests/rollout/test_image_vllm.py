@@ -22,6 +22,7 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.options.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.options.schema.generation import VllmConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.engine import choose_engine
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import make_stops
@@ -31,7 +32,6 @@ from rlhf_cli.rollout.vllm.generation import VllmGeneration
 from rlhf_cli.rollout.vllm.images import check_images, encoded_pixels
 from rlhf_cli.rollout.vllm.memory import VllmNeeds
 from rlhf_cli.rollout.vllm.weights import tied_head_name
-from rlhf_cli.runtime.output.metrics import read_metrics
 from tests.support.generation import generate_all
 from tests.support.image_families import our_processor, plain_processor, write_image, write_image_model
 from tests.support.image_vllm import check_greedy_responses

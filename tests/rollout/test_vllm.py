@@ -27,6 +27,7 @@ from rlhf_cli.models.load import load_policy
 from rlhf_cli.models.lora.adapter import add_lora, save_adapter
 from rlhf_cli.options.schema import LoraConfig, ReadModelConfig, RolloutConfig
 from rlhf_cli.options.schema.generation import VllmConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rollout.request import NOTHING, Request
 from rlhf_cli.rollout.stops import make_stops, token_pieces
 from rlhf_cli.rollout.vllm.client import VllmClient
@@ -34,7 +35,6 @@ from rlhf_cli.rollout.vllm.generation import VllmGeneration, sampling_parameters
 from rlhf_cli.rollout.vllm.memory import WORKSPACE, VllmNeeds, gpu_arguments
 from rlhf_cli.rollout.vllm.process import SERVER, VllmProcess
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo import dry_run
 from tests.support.data_tokenizers import byte_bpe
 from tests.support.response_runs import run

@@ -21,7 +21,7 @@ from rlhf_cli.options.schema import STAGES, flatten, to_dict
 from rlhf_cli.plan.overrides import with_micro_batch
 from rlhf_cli.plan.supervised import dry_run, with_rows_per_pass
 from rlhf_cli.report.runs import read_run
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs.directory import freeze
 from tests.support import automatic

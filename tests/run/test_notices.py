@@ -18,7 +18,7 @@ from rlhf_cli.launch import job
 from rlhf_cli.launch.launcher import JobResult
 from rlhf_cli.report.page import render
 from rlhf_cli.report.runs import read_runs
-from rlhf_cli.runtime.output.next_commands import without_next_commands
+from rlhf_cli.reporting.next_commands import without_next_commands
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.manifest import notice_handler
 from rlhf_cli.supervised.loop import Loop

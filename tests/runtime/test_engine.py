@@ -19,11 +19,11 @@ from rlhf_cli.models.load import DTYPES, load_policy
 from rlhf_cli.models.lora.adapter import add_lora
 from rlhf_cli.models.memory.estimate import steps_in_place
 from rlhf_cli.options.schema import DeepspeedConfig, LoraConfig, ModelConfig
+from rlhf_cli.reporting.metrics import private_memory_gb
 from rlhf_cli.runtime import engine as engines
 from rlhf_cli.runtime import zero_state
 from rlhf_cli.runtime.distributed import Ranks, barrier
 from rlhf_cli.runtime.frozen import FrozenModel
-from rlhf_cli.runtime.output.metrics import private_memory_gb
 from tests.support.dist_cases import (
     difference,
     first_moments,

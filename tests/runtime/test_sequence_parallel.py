@@ -14,8 +14,8 @@ from rlhf_cli.models import router
 from rlhf_cli.models.heads.lm_head import enable_loss
 from rlhf_cli.models.layout.sequence_shard import exchanged_heads
 from rlhf_cli.models.recomputation import enable_gradient_checkpointing
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.runtime.layout_probes import require_splitting
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.runtime.sequence_parallel import with_sequence_groups
 from tests.support import ROOT
 from tests.support.families import FAMILIES, automatic_model, family_model

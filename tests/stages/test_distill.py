@@ -18,8 +18,8 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.models import router
 from rlhf_cli.options.schema import RewardSourceConfig
 from rlhf_cli.plan.rl.models import find_models
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.run.data.inputs import pretrained_tokenizer_bundle
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.distill import algorithm as distill
 from rlhf_cli.stages.distill import plan
 from rlhf_cli.store.manifest import read_manifest

@@ -20,10 +20,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.ops.losses import best_and_worst
 from rlhf_cli.options.schema import DpoConfig, DpoMethodConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.run import resumable_pass
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.dpo import PreferenceLoss, PreferenceObjective
 from rlhf_cli.stages.rm.losses import kwise_reward_loss
 from rlhf_cli.store.manifest import read_manifest

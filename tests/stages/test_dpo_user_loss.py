@@ -12,7 +12,7 @@ from rlhf_cli import api
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import ConfigError, RunFailed
 from rlhf_cli.options.schema import DpoMethodConfig
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages import dpo
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family

@@ -17,8 +17,8 @@ from rlhf_cli.config.ignored import request_warnings
 from rlhf_cli.data.sample import Sample
 from rlhf_cli.options.schema.evaluation import EvaluationConfig
 from rlhf_cli.report.outdated import Outdated
+from rlhf_cli.reporting.tables import comparison, in_parts
 from rlhf_cli.rl.evaluation.record import apply_floor
-from rlhf_cli.runtime.output.tables import comparison, in_parts
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import summarise, to_rows
 from rlhf_cli.stages.evaluate.stage import record_scores

@@ -18,7 +18,7 @@ from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.data.batches import BatchSchedule
 from rlhf_cli.ops.ranking import area_under_curve
 from rlhf_cli.options.schema import STAGES
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.kto import _reward_metrics, kto_losses
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.families import write_family

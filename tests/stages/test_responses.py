@@ -23,9 +23,9 @@ from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.options.schema import SourceConfig
 from rlhf_cli.report.page import write_report
+from rlhf_cli.reporting.tables import comparison
 from rlhf_cli.reward import open_reward
 from rlhf_cli.rl.responses import Questions
-from rlhf_cli.runtime.output.tables import comparison
 from rlhf_cli.stages import evaluate, generate
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import response_runs

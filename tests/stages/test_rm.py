@@ -18,8 +18,8 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
 from rlhf_cli.data.prepare.comparisons import PreparedComparisons
 from rlhf_cli.data.render.templates import resolve_template
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.rm.losses import class_weights, kwise_reward_loss
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.evaluation import evaluate_comparisons, evaluate_labels

@@ -10,8 +10,8 @@ from safetensors.torch import load_file
 from torch.nn.functional import cross_entropy, softplus
 from transformers import AutoModelForSequenceClassification, AutoTokenizer
 
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward import open_reward
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.rm.linear import RowLosses, fit_factor, fit_head, sample_rows
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.manifest import read_manifest

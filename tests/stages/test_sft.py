@@ -22,6 +22,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlhf_cli.compat.added_pad import ADDED_PAD
 from rlhf_cli.errors import RunFailed
 from rlhf_cli.models.trainable import lisa_draw
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.run.model.writer import ModelWriter
 from rlhf_cli.run.saving import schedule
 from rlhf_cli.run.saving.checkpointer import Checkpointer
@@ -29,7 +30,6 @@ from rlhf_cli.run.session import Run
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
 from rlhf_cli.runtime.engine import Engine, make_engine
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.sft import LanguageModelObjective
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.store.runs import manifest

@@ -13,7 +13,7 @@ import pytest
 
 from rlhf_cli.cli import main
 from rlhf_cli.common.files import write_json
-from rlhf_cli.runtime.output.display import Display
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.store import live
 
 PROGRAM = """
@@ -31,7 +31,7 @@ def status(tmp_path, capsys):
     write_json(tmp_path / "manifest.json", {"stage": "sft", "status": "running"})
     (tmp_path / "config.yaml").write_text("stage: sft\n")
     display = Display(io.StringIO(), "none", "sft", run_dir=tmp_path)
-    with mock.patch("rlhf_cli.runtime.output.display.time") as clock:
+    with mock.patch("rlhf_cli.reporting.display.time") as clock:
         clock.time.return_value = clock.monotonic.return_value = 0
         display.start(0, 6)
         clock.time.return_value = clock.monotonic.return_value = 600

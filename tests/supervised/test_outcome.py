@@ -12,10 +12,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from rlhf_cli.data.render.renderer import renderer_for
 from rlhf_cli.data.render.templates import TEMPLATES
 from rlhf_cli.data.rows import Message
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.metrics import PeakFlops
 from rlhf_cli.run.data.readable import last_user_message
 from rlhf_cli.run.movement import policy_movement, preference_movement, score_movement, text_movement
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.metrics import PeakFlops
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised import loop as trainer
 from rlhf_cli.supervised import samples
@@ -298,7 +298,7 @@ def test_a_phase_is_named_once_and_not_without_progress():
 def test_the_time_left_is_estimated_from_the_steps_alone():
     terminal = io.StringIO()
     display = Display(terminal, "lines", "sft")
-    with mock.patch("rlhf_cli.runtime.output.display.time") as clock:
+    with mock.patch("rlhf_cli.reporting.display.time") as clock:
         clock.monotonic.side_effect = [0.0, 600.0, 610.0, 610.0]
         display.start(0, 7)
         display.restart_clock()

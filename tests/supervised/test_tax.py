@@ -18,9 +18,9 @@ from rlhf_cli.launch.job import checked
 from rlhf_cli.plan.supervised import dry_run
 from rlhf_cli.report.results import results
 from rlhf_cli.report.runs import read_run
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.rl.evaluation.outcome import Outcome, final_metrics
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.raft.state import RaftState
 from rlhf_cli.store.manifest import read_manifest
 from rlhf_cli.supervised.loop import Loop

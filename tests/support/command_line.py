@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from tests.support.launch_case import until
 
 RLHF = [sys.executable, "-m", "rlhf_cli"]

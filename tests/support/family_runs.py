@@ -17,7 +17,7 @@ from safetensors.torch import load_file
 from torch import Tensor
 
 from rlhf_cli.options.schema import MergeConfig, MergeLoraConfig
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.runtime.process import RankProcess, StopListener
 from rlhf_cli.stages import merge_lora
 from tests.support import ROOT

@@ -47,7 +47,7 @@ def act(config: dict[str, Any], me: RankProcess, run_dir: Path) -> None:
             print(f"hello from rank {me.rank} tty={me.terminal.isatty()}", file=me.terminal, flush=True)
             return
         case "progress", _:
-            from rlhf_cli.runtime.output.display import Display  # imports torch, which takes seconds
+            from rlhf_cli.reporting.display import Display  # imports torch, which takes seconds
 
             display = Display(me.terminal, "auto", "sft")
             print(f"width={display.console.width}")

@@ -11,7 +11,7 @@ from transformers import Qwen3Config, Qwen3ForCausalLM
 
 from rlhf_cli.common.notices import stored_notices
 from rlhf_cli.models.tokenizer import train_tokenizer
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support import ROOT
 

@@ -2,8 +2,8 @@
 
 import random
 
-from rlhf_cli.analysis.stored import rollout_path
 from rlhf_cli.common.files import write_rows
+from rlhf_cli.reporting.analysis.stored import rollout_path
 
 WORDS = [f"{a}{b}{c}" for a in "bdgkm" for b in ("a", "ou", "eeee") for c in ("", "n", "rst")]
 EXTRAS = ["thank you", "thank me", "see you", "#", ":)", ":(", "(so)", "WOW", "Indeed", "😀", "🎉", "$x'!"]

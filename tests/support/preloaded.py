@@ -7,7 +7,7 @@ import pkgutil
 
 MODULES = [
     *("deepspeed", "peft", "transformers", "hydra", "rich.live"),
-    *("matplotlib.figure", "matplotlib.backends.backend_agg", "rlhf_cli.runtime.output.plots"),
+    *("matplotlib.figure", "matplotlib.backends.backend_agg", "rlhf_cli.reporting.plots"),
     *("transformers.models.llama.modeling_llama", "tests.support.ranks", "tests.support.stage_cases"),
     *("torch._inductor.lowering", "torch._inductor.scheduler"),  # DeepSpeed's first engine on a simulated GPU
     *(f"transformers.models.{name}.modeling_{name}" for name in ("gemma3", "gpt2", "mistral", "qwen3", "qwen3_moe")),

@@ -28,7 +28,7 @@ from rlhf_cli.common.messages import tell
 from rlhf_cli.launch.launcher import JobResult, JobStart, job_result
 from rlhf_cli.launch.layout import Layout
 from rlhf_cli.launch.worker import main
-from rlhf_cli.runtime.output import next_commands
+from rlhf_cli.reporting import next_commands
 from rlhf_cli.runtime.process import STORE_VARIABLE, clear_last_start
 from tests.support import ROOT
 

@@ -15,6 +15,7 @@ import torch
 from safetensors.torch import load_file
 
 from rlhf_cli.errors import RlhfError
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.rewards import Rewards
 from rlhf_cli.rl import loop, scoring
 from rlhf_cli.rl.evaluation.held_out import EVALUATION
@@ -24,7 +25,6 @@ from rlhf_cli.rollout.builtin import sampler
 from rlhf_cli.run.saving.checkpointer import Checkpointer
 from rlhf_cli.runtime import checkpoint
 from rlhf_cli.runtime.distributed import Ranks
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo import algorithm as ppo
 from rlhf_cli.stages.ppo.flight import Flight
 from rlhf_cli.stages.raft import algorithm as raft

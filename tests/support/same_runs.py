@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file
 
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 
 

@@ -12,7 +12,6 @@ from typing import TypeVar
 
 import torch
 
-from rlhf_cli.analysis.rollout_log import describe_limit
 from rlhf_cli.common.stage_prefix import with_stage
 from rlhf_cli.common.wrapping import print_wrapped
 from rlhf_cli.data.prepare.prompts import PreparedPrompts, prepare_prompts
@@ -40,6 +39,8 @@ from rlhf_cli.plan.rl.reward_rows import check_reward_rows
 from rlhf_cli.plan.rl.workload import RlWorkload
 from rlhf_cli.plan.supervised import Rows, attention_shell, describe_data_ranks, planned_dtype
 from rlhf_cli.plan.tensor_parallel import count_node_ranks
+from rlhf_cli.reporting.analysis.rollout_log import describe_limit
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.coverage import EVALUATED, TRAINING, describe_coverage
 from rlhf_cli.reward.dry_run import Workload, placeholder_samples, try_on_prompt
 from rlhf_cli.reward.model.verdicts import stored_verdicts
@@ -59,7 +60,6 @@ from rlhf_cli.run.data.shown_inputs import (
 )
 from rlhf_cli.run.data.tax_text import describe_tax_text, load_tax_text, warn_of_trained_rows
 from rlhf_cli.run.session import Run
-from rlhf_cli.runtime.output.display import Display
 
 NO_ROOM_FOR_VLLM = "own, since vLLM does not fit beside the trainer"
 

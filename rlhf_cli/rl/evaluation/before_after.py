@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from rlhf_cli.analysis.stored import StoredResponse, evaluation_files, stream_responses
 from rlhf_cli.errors import message
+from rlhf_cli.reporting.analysis.stored import StoredResponse, evaluation_files, stream_responses
 from rlhf_cli.rl.alarms import LENGTH
 from rlhf_cli.rl.state import RlState
 

@@ -13,7 +13,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from rlhf_cli.analysis.stored import evaluation_files
 from rlhf_cli.common.files import read_rows, write_rows
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.data.prepare.prompts import PreparedPrompts
@@ -22,6 +21,7 @@ from rlhf_cli.environment.metrics import episode_metrics
 from rlhf_cli.ops.diversity import overlap
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.rl import EVAL_COLUMNS
+from rlhf_cli.reporting.analysis.stored import evaluation_files
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Response, RunningMoments, Scores, shape
 from rlhf_cli.rl import scoring

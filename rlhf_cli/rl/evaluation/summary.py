@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from rlhf_cli.analysis.stored import evaluation_files, read_responses
 from rlhf_cli.options.schema import RlConfig
 from rlhf_cli.options.schema.stages.rl import SelectionPlan
+from rlhf_cli.reporting.analysis.stored import evaluation_files, read_responses
+from rlhf_cli.reporting.closing import describe_metrics
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.tables import kl_cell, measure_name, with_error, with_interval
 from rlhf_cli.rl.evaluation.outcome import Outcome
 from rlhf_cli.rl.evaluation.record import describe, difference, evaluation_at, paired_gain
 from rlhf_cli.rl.evaluation.selection import LEAD_ERRORS
 from rlhf_cli.rl.state import RlState
-from rlhf_cli.runtime.output.closing import describe_metrics
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.tables import kl_cell, measure_name, with_error, with_interval
 
 EXCERPT_CHARS = 36  # from each end of a response, so that it fits 80 columns
 OTHERS = {"eval_kl_per_token": "KL/token", "alignment_tax": "tax"}

@@ -19,6 +19,7 @@ from rlhf_cli.models.heads.reward_head import reward_config
 from rlhf_cli.models.load import meta_model
 from rlhf_cli.options.schema import RewardConfig, RewardSourceConfig, RlConfig
 from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.reporting.display import Display
 from rlhf_cli.reward.judge.prompts import Question
 from rlhf_cli.reward.judge.source import JudgeSource
 from rlhf_cli.reward.model.info import inspect_model
@@ -26,7 +27,6 @@ from rlhf_cli.reward.model.reader import ModelReader
 from rlhf_cli.reward.model.source import ModelSource
 from rlhf_cli.reward.source import ResponseFormat, RewardSource, ScoredText, scored_response
 from rlhf_cli.reward.where import applies
-from rlhf_cli.runtime.output.display import Display
 
 Rows = list[tuple[str, str]]
 FIRST_ROW = "the first row to train on, as the model reads it"

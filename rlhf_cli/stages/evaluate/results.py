@@ -16,20 +16,11 @@ from rlhf_cli.ops.diversity import distinct_n
 from rlhf_cli.ops.ranking import pairwise_accuracy, pass_at_k, ranking_accuracy, win_rate
 from rlhf_cli.options.schema import EvaluateConfig
 from rlhf_cli.options.schema.reward import source_names
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.tables import ACCURACY, GAIN, JUDGE, REWARD, SIDE_BY_SIDE, comparison, in_parts, short_names
 from rlhf_cli.reward.judge.pairs import describe_agreement
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.rl.responses import response_columns
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.tables import (
-    ACCURACY,
-    GAIN,
-    JUDGE,
-    REWARD,
-    SIDE_BY_SIDE,
-    comparison,
-    in_parts,
-    short_names,
-)
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.store.policies import origin_of
 

@@ -36,6 +36,8 @@ from rlhf_cli.models.policy import open_processor
 from rlhf_cli.options.schema import EvaluateConfig, ReadModelConfig, RewardConfig, WritingConfig, to_dict
 from rlhf_cli.plan.inference import describe_plan
 from rlhf_cli.plan.reward_models import describe_memory, expect_lengths
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.tables import JUDGE
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
 from rlhf_cli.reward.distributed import on_main_rank, score_on_all_ranks
 from rlhf_cli.reward.dry_run import CHARS_PER_TOKEN, Workload, describe_requests, placeholder_samples, try_on_prompt
@@ -82,8 +84,6 @@ from rlhf_cli.run.partial import Progress, once, open_unfinished, source_keys
 from rlhf_cli.run.revisions import commit_of
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.tables import JUDGE
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.evaluate.candidate import Candidate
 from rlhf_cli.stages.evaluate.results import POSITION, RATERS, show, summarise, to_rows

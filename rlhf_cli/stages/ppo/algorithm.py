@@ -24,6 +24,7 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.models.heads.reward_head import ScoreScale
 from rlhf_cli.ops.kl import next_kl_coef
 from rlhf_cli.options.schema import PpoConfig
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.engine_check import EngineCheck
 from rlhf_cli.rl.loop import IterationLoop, open_prompts
@@ -32,7 +33,6 @@ from rlhf_cli.run.advice import length_in_iterations, stronger_run
 from rlhf_cli.run.data.tax_text import warn_of_trained_rows
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import from_main
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.stages.ppo.advantages import AdvantageEstimator
 from rlhf_cli.stages.ppo.branch import branch_state, store_statistics
 from rlhf_cli.stages.ppo.critic import calibrate_critic

@@ -12,8 +12,8 @@ from rlhf_cli.options.automatic.facts import EPISODES
 from rlhf_cli.options.automatic.resolver import Resolver
 from rlhf_cli.options.schema import PpoConfig, to_dict
 from rlhf_cli.options.schema.options import collect
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.reward.shaping import RunningMoments
-from rlhf_cli.runtime.output.metrics import read_metrics
 from rlhf_cli.store.artifacts import find
 from rlhf_cli.store.manifest import read_manifest, with_derived_values
 

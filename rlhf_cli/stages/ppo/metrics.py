@@ -12,6 +12,7 @@ from rlhf_cli.models.architecture import plain_model
 from rlhf_cli.ops.kl import kl_estimate
 from rlhf_cli.ops.masks import masked_sum
 from rlhf_cli.options.schema import PpoConfig
+from rlhf_cli.reporting.tables import kl_cell
 from rlhf_cli.reward.rewards import nan_to_none
 from rlhf_cli.reward.shaping import Scores
 from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
@@ -21,7 +22,6 @@ from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.metrics import reward_metrics, text_metrics
 from rlhf_cli.rollout.engine import EngineName
 from rlhf_cli.rollout.generation import Counts
-from rlhf_cli.runtime.output.tables import kl_cell
 from rlhf_cli.stages.ppo.alarms import CRITIC_ITERATIONS, EXPLAINED, find_mask_alarm, find_ppo_alarms
 from rlhf_cli.stages.ppo.batch import RolloutBatch
 from rlhf_cli.stages.ppo.lag_advice import suggest_lag

@@ -10,12 +10,12 @@ import torch
 from rlhf_cli.common.stats.means import mean_of
 from rlhf_cli.ops.diversity import distinct_n, msttr, ngram_entropy, self_bleu, unique_n
 from rlhf_cli.options.schema import RaftConfig
+from rlhf_cli.reporting.tables import kl_cell
 from rlhf_cli.reward.shaping import Tier
 from rlhf_cli.rl.alarms import find_bonus_alarm, watched_metrics
 from rlhf_cli.rl.learning_signal import due_alarms, find_symptoms, with_constant_tasks
 from rlhf_cli.rl.loop import IterationLoop
 from rlhf_cli.rl.metrics import reward_metrics, text_metrics
-from rlhf_cli.runtime.output.tables import kl_cell
 from rlhf_cli.stages.raft.selection import Selection, response_columns
 from rlhf_cli.stages.raft.state import RaftState
 

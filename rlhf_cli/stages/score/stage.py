@@ -20,6 +20,8 @@ from rlhf_cli.compat.corrected_rewards import score_revisions
 from rlhf_cli.data.read.sources import open_sources
 from rlhf_cli.options.schema import ScoreConfig
 from rlhf_cli.plan.reward_models import describe_memory
+from rlhf_cli.reporting.display import Display
+from rlhf_cli.reporting.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
 from rlhf_cli.reward.coverage import ROWS, RowCounts, check_coverage, describe_coverage
 from rlhf_cli.reward.distributed import total_metrics
 from rlhf_cli.reward.dry_run import SAMPLE_ROWS, Workload, first_texts, try_sources
@@ -34,8 +36,6 @@ from rlhf_cli.run.data.shown_inputs import (
 from rlhf_cli.run.partial import Progress, open_unfinished
 from rlhf_cli.run.session import Run, as_rank
 from rlhf_cli.runtime.distributed import broadcast_object, from_main
-from rlhf_cli.runtime.output.display import Display
-from rlhf_cli.runtime.output.score_tables import SUMMARY, judge_remarks, score_remarks, score_tables
 from rlhf_cli.runtime.process import StopRequested
 from rlhf_cli.stages.score.judges import measure_judges, ranking_judges
 from rlhf_cli.stages.score.parts import (

@@ -32,7 +32,7 @@ SHAPES = {
 BYTES_PER_PARAMETER, SHARE_OF_MEMORY = 20, 0.85
 MEASURE = """
 import torch
-from rlhf_cli.runtime.output.metrics import measured_peak_flops
+from rlhf_cli.reporting.metrics import measured_peak_flops
 device = torch.device("cuda" if torch.cuda.is_available() else "cpu")
 memory = torch.cuda.get_device_properties(device).total_memory if device.type == "cuda" else 1 << 34
 print(torch.cuda.get_device_name(device) if device.type == "cuda" else "CPU")

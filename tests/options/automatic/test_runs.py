@@ -20,8 +20,8 @@ from rlhf_cli.options.automatic.table import RULES
 from rlhf_cli.options.schema import STAGES, flatten
 from rlhf_cli.report.runs import read_run
 from rlhf_cli.report.settings import automatic_values
-from rlhf_cli.runtime.output import metrics
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting import metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest, update_manifest
 from rlhf_cli.store.runs.plan import plan_start
 from tests.support.automatic import command_for, rule_id

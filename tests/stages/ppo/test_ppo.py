@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 
 from rlhf_cli.config.compose import compose_stage
 from rlhf_cli.errors import RlhfError
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.stages.ppo import dry_run
 from rlhf_cli.stages.ppo.alarms import EXPLAINED
 from rlhf_cli.store.manifest import read_manifest

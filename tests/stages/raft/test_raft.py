@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from rlhf_cli.runtime.output.metrics import read_metrics
+from rlhf_cli.reporting.metrics import read_metrics
 from rlhf_cli.store.manifest import read_manifest
 from tests.support.ppo_updates import naive_logprobs
 from tests.support.rl_cases import Runs, assert_same_run, done, equal, function, lines, rows, said, weights
